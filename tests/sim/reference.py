@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.state.state import Event, State
-from swarmbus.kit.state.transaction import Transaction
+from swarmbus.kit.state.transaction import ConflictReason, Transaction
 from swarmbus.raft.core.commands import membership_of, transactions_of
 from swarmbus.raft.core.entries import Entry
 from swarmbus.raft.core.members import ChangeKind
@@ -69,6 +69,10 @@ class Reference:
         for transaction in transactions_of(entry):
             before = self._applying.version
             result, changes = self._applying.apply(transaction)
+            if result.conflict is not None and result.conflict.reason is ConflictReason.BACKWARD:
+                raise Broken(
+                    "observed state only moves forward", f"it was asked of the store: {result.conflict.message}"
+                )
             if self._applying.version == before:
                 continue
             events = tuple(self.state.absorb(result.version, changes, transaction.at))

@@ -52,6 +52,20 @@ def test_what_has_completed_stays_so_when_its_node_was_put_back_and_calls_it_fai
     assert swarm.report(node, [report(task, TaskState.FAILED)]) == []
 
 
+@pytest.mark.parametrize("end", [TaskState.COMPLETE, TaskState.SHUTDOWN, TaskState.FAILED, TaskState.REJECTED])
+def test_an_end_that_is_told_anew_in_other_words_changes_nothing(end: TaskState) -> None:
+    """A node that was put back finds out once more that its task is over, when that one has long been given up."""
+    swarm, task, node = a_task()
+    swarm.report(node, [report(task, end)])
+    swarm.settle(agents=False)
+    stored = swarm.state.tasks[task.id]
+    assert stored.desired_state is TaskState.SHUTDOWN
+    again = TaskStatus(state=end, timestamp=2.0, error="how it ended is not known")
+    assert swarm.report(node, [StatusUpdate(task_id=task.id, status=again)]) == []
+    swarm.settle(agents=False)
+    assert swarm.state.tasks[task.id] == stored
+
+
 def test_a_step_that_was_overtaken_is_never_stored() -> None:
     swarm, task, node = a_task()
     before = swarm.state.version

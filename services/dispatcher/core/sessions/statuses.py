@@ -104,7 +104,9 @@ class Statuses:
 
 def _is_news(old: TaskStatus, new: TaskStatus) -> bool:
     """Tell whether a status says more than the one that is known."""
+    if old.state.terminal:
+        return False
     if new.state is not old.state:
-        return new.state > old.state and not old.state.terminal
+        return new.state > old.state
     blank = replace(new, applied_by=old.applied_by, applied_at=old.applied_at, ran_s=old.ran_s)
     return blank != old
