@@ -78,6 +78,18 @@ def test_a_write_that_is_refused_for_good_waits_alone_and_long(reason: ConflictR
     assert scene.managers == ["w1", "w2"]
 
 
+@pytest.mark.parametrize("reason", [ConflictReason.BACKWARD, ConflictReason.NAME, ConflictReason.REFERENCE])
+def test_a_write_that_is_refused_twice_in_the_same_words_holds_up_no_other(reason: ConflictReason) -> None:
+    scene = Scene(reason)
+    scene.run(UPGRADE_S / 2)
+    assert scene.managers == ["w2"]
+    assert scene.refused == 2, "the first time somebody else may have been faster"
+    assert [refusal.id for refusal in scene.planning.refusals.at(UPGRADE_S / 2).values()] == ["w1"], "`why` names it"
+    scene.reason = None
+    scene.run(2 * UPGRADE_S)
+    assert scene.managers == ["w1", "w2"]
+
+
 def test_a_node_that_is_back_before_the_word_of_its_silence_could_be_written_is_heard_of() -> None:
     ready = Node(id=NodeId("n1"), status=NodeStatus(state=NodeState.READY))
     store, state = State(), State()

@@ -29,7 +29,8 @@ from swarmbus.kit.state.transaction import TxResult
 RETRY_S = 0.05
 """A key whose writes the store refused rests this long, so that a lasting conflict does not spin."""
 UPGRADE_S = 5.0
-"""A key rests this long whose write is refused for good: an older manager would not understand it, or it is too large.
+"""A key rests this long whose write is refused for good: an older manager would not understand it, it is too large, or
+it breaks a rule of the store.
 
 What was refused only because it shared the transaction goes on without it."""
 

@@ -13,7 +13,7 @@ every change of what this state shows is told as an event, exactly once.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from typing import cast
 
@@ -42,6 +42,8 @@ _WRITES_MAX = 400
 """Writes of a transaction, unless a single step has more: every manager applies them in one go."""
 _LASTING = frozenset({ConflictReason.TOO_NEW, ConflictReason.TOO_LARGE, ConflictReason.MALFORMED})
 """Why the store refuses a write that it will go on to refuse while nothing else than the state changes."""
+_CONFLICTS_MAX = 64
+"""Conflicts that are remembered; the oldest go."""
 _GROUP_TASKS_MAX = 64
 """Most tasks that share a group though each could be written by itself."""
 
@@ -101,6 +103,7 @@ class PendingState(ChangedView):
         self._fresh: dict[int, WriteGroup] = {}
         self._under_way: dict[int, _UnderWay] = {}
         self._last_number = 0
+        self._conflicts: deque[TxConflict] = deque(maxlen=_CONFLICTS_MAX)
 
     # -- writing
 
@@ -231,7 +234,7 @@ class PendingState(ChangedView):
             return []
         transaction.decided_at, transaction.applied = result.version, result.conflict is None
         transaction.refusal = result.conflict
-        if result.conflict is not None and result.conflict.reason in _LASTING:
+        if result.conflict is not None and self._lasts(result.conflict):
             refused = self._group_of((result.conflict.table, result.conflict.id))
             transaction.stuck = () if refused is None else refused.tags
         if self.state.version >= result.version:
@@ -239,6 +242,17 @@ class PendingState(ChangedView):
         return []
 
     # -- inside
+
+    def _lasts(self, conflict: TxConflict) -> bool:
+        """Take note of a conflict, and tell whether another try would meet it again.
+
+        One that comes a second time was no race: its loop has seen what the store has, and wants the write all the
+        same. It would take all others of its transaction down with it, for ever.
+        """
+        if conflict.reason in _LASTING or conflict in self._conflicts:
+            return True
+        self._conflicts.append(conflict)
+        return False
 
     def _group_for(self, places: Sequence[Place], tag: object) -> WriteGroup:
         """Return the group for a step: a new one, or that of earlier steps that touched the same objects."""
