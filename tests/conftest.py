@@ -17,6 +17,12 @@ settings.load_profile("untimed")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_collection_finish() -> None:
+    """Spare the collector all modules and tests, which stay: it would go through them after each file."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _nothing_is_left_for_the_collector() -> Iterator[None]:
     """Collect after each file, so that an unclosed socket or loop is reported where it was made."""
