@@ -1,15 +1,20 @@
-"""Whole nodes, harmed while users read and write: kill -9 of any process, of a whole node, SIGSTOP, and cables that are pulled."""
+"""Whole nodes, harmed while users read and write: kill -9 of any process, of a whole node, SIGSTOP, cables that are pulled, a restored disk."""
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from swarmbus.client.blocking import BlockingClient
+from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from tests.chaos.story import ROUNDS, WITHIN_S, Story, halt_process, kill_node, kill_process, three_managers, wait
+from tests.support.meetings import is_missed
 from tests.support.netns import Cables, is_possible
-from tests.support.swarm import Swarm, SwarmNode
+from tests.support.swarm import READY_S, Swarm, SwarmNode, run_supervisor, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
 
@@ -45,3 +50,40 @@ def test_users_see_one_history_while_cables_are_pulled(swarm: Swarm) -> None:
         finally:
             for node in reversed(nodes):
                 node.end()
+
+
+def test_a_manager_that_was_put_back_waits_for_the_one_that_knows_what_it_forgot(swarm: Swarm, tmp_path: Path) -> None:
+    knows, restored, behind = three_managers(swarm)
+    store, snapshot = restored.state_dir / "raft", tmp_path / "snapshot"
+    restored.kill()
+    shutil.copytree(store, snapshot)
+    restored.start()
+    wait_until(lambda: is_missed(snapshot, (knows.state_dir / "raft", behind.state_dir / "raft")), "all have met since")
+    behind.kill()
+    write(knows, "acknowledged")
+    knows.kill()
+    restored.kill()
+    shutil.rmtree(store)
+    shutil.copytree(snapshot, store)
+
+    restored.start(wait=False)
+    behind.start(wait=False)
+    restored.wait_log("this manager is older than it was")
+    behind.wait_log("another manager is older than it was")
+    with pytest.raises(Unavailable):
+        write(behind, "instead", timeout_s=5.0)
+    assert (
+        "this manager is older than it was" in run_supervisor("doctor", "--state-dir", str(restored.state_dir)).stdout
+    )
+    assert "Older than it was" in behind.swarmctl("node", "ls")
+
+    knows.start()
+    for node in (knows, restored, behind):
+        node.wait_ready()
+        with BlockingClient(node.control_socket, timeout_s=READY_S) as client:
+            assert [config.spec.annotations.name for config in client.configs.list()] == ["acknowledged"]
+
+
+def write(node: SwarmNode, name: str, timeout_s: float = READY_S) -> None:
+    with BlockingClient(node.control_socket, timeout_s=timeout_s) as client:
+        client.configs.create(ConfigSpec(annotations=Annotations(name=name), data=b"x"))
