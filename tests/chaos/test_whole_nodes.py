@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from swarmbus.client.blocking import BlockingClient
+from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
+from swarmbus.kit.model.states import TaskState
 from tests.chaos.story import ROUNDS, WITHIN_S, Story, halt_process, kill_node, kill_process, three_managers, wait
 from tests.support.meetings import is_missed
 from tests.support.netns import Cables, is_possible
-from tests.support.swarm import READY_S, Swarm, SwarmNode, run_supervisor, wait_until
+from tests.support.swarm import READY_S, Swarm, SwarmNode, processes_of, run_supervisor, send, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.chaos, pytest.mark.timeout(WITHIN_S + 60.0)]
 
@@ -82,6 +85,29 @@ def test_a_manager_that_was_put_back_waits_for_the_one_that_knows_what_it_forgot
         node.wait_ready()
         with BlockingClient(node.control_socket, timeout_s=READY_S) as client:
             assert [config.spec.annotations.name for config in client.configs.list()] == ["acknowledged"]
+
+
+def test_an_only_manager_that_was_paused_gives_up_no_node_and_replaces_no_task(swarm: Swarm) -> None:
+    manager = swarm.start("n1")
+    manager.swarmctl("cluster", "update", "--dispatcher-heartbeat", "3s")
+    worker = swarm.join("n2")
+    with manager.client() as client:
+        client.services.create(service_spec("web", command=("sleep", "100000"), replicas=2))
+        client.services.wait("web", timeout_s=READY_S)
+        before = {task.id for task in client.services.tasks("web")}
+    pids = processes_of(manager.state_dir)
+    for pid in pids:
+        send(pid, signal.SIGSTOP)
+    try:
+        worker.wait_log("session lost")
+        wait(6.0)  # with the heartbeat that got no answer, longer than a node may be silent
+    finally:
+        for pid in pids:
+            send(pid, signal.SIGCONT)
+    wait_until(lambda: sum("session registered" in line for line in worker.lines) > 1, "the worker is back")
+    with BlockingClient(manager.control_socket, timeout_s=READY_S) as client:
+        assert {task.id for task in client.services.tasks("web") if task.desired_state is TaskState.RUNNING} == before
+    assert not [line for line in manager.lines if "node silent" in line]
 
 
 def write(node: SwarmNode, name: str, timeout_s: float = READY_S) -> None:

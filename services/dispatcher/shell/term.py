@@ -299,18 +299,18 @@ class Term:
                 continue
             await self._rest(self._next_wake(due, now, max(rest_s, 0.0), loop.time()))
 
-    def _next_wake(self, due: float | None, now: float, rest_s: float, loop_now: float) -> float | None:
+    def _next_wake(self, due: float | None, now: float, rest_s: float, loop_now: float) -> float:
         """Return how long to rest unless something comes in."""
-        waits: list[float] = []
+        waits = [self.sessions.rest_max_s]
         if due is not None:
             waits.append(max(due - now, rest_s))
         expiry = self.sessions.deadline()
         if expiry is not None:
             waits.append(expiry - now)
         waits += self.routing.waits(now, loop_now)
-        return max(0.0, min(waits)) if waits else None
+        return max(0.0, min(waits))
 
-    async def _rest(self, seconds: float | None) -> None:
+    async def _rest(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds):
                 await self._wake.wait()
@@ -318,6 +318,8 @@ class Term:
             pass
 
     def _expire(self, now: float) -> None:
+        if self.sessions.note_awake(now):
+            self._log.warning("this leader stood still, and waits anew for all nodes")
         for node in self.sessions.expired(now):
             self._log.warning("node silent", silent=node)
             known = self.state.nodes.get(node)

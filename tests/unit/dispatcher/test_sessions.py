@@ -118,6 +118,28 @@ def test_a_new_leader_waits_twice_as_long_and_not_for_nodes_that_were_down() -> 
     assert made.expired(6 * 5) == [N]
 
 
+def test_a_leader_that_rests_as_long_as_it_may_excuses_nobody() -> None:
+    made = sessions(5.0)
+    made.register(N, NOTHING, SessionId("a"), 0)
+    assert not any(made.note_awake(turn * made.rest_max_s) for turn in range(7))
+    assert made.expired(15) == [N]
+
+
+def test_a_leader_that_stood_still_waits_anew_but_only_once_for_one_silence() -> None:
+    made = sessions(5.0)
+    alive, restarts = NodeId("alive"), NodeId("restarts")
+    for node in (N, alive, restarts):
+        made.register(node, NOTHING, SessionId(node), 0)
+    made.end(restarts, SessionId(restarts), 300, 0)
+    assert not made.note_awake(0)
+    assert made.note_awake(20)
+    assert made.expired(20) == []
+    made.beat(alive, SessionId(alive), 21)
+    assert made.note_awake(50)
+    assert made.expired(50) == [N]
+    assert (made.expired(299), made.expired(300)) == ([alive], [restarts])
+
+
 def test_many_nodes_expire_in_their_order_and_beats_put_them_off() -> None:
     made = sessions(1.0)
     for number in range(50):

@@ -1,8 +1,9 @@
 """Sessions of agents: which is registered, which beats, which fell silent. One machine for all nodes of a term.
 
-Events: ``register``, ``beat``, ``end`` and the passing of time (``expired``, driven by ``deadline``). What must stay
-true: a node has at most one valid session; only silence decides that a node is down, never a stream that broke; one that
-said that it would be back is waited for as long as it said; of two machines with one identity only one has a session.
+Events: ``register``, ``beat``, ``end`` and the passing of time (``note_awake``, then ``expired``, driven by ``deadline``).
+What must stay true: a node has at most one valid session; only silence decides that a node is down, never a stream that
+broke nor a leader that did not listen; one that said that it would be back is waited for as long as it said; of two
+machines with one identity only one has a session.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ HEARTBEAT_FAILURE = "heartbeat failure"
 class _Agent(Struct):
     session: SessionId | None = None
     expires_at: float = float("inf")
+    is_excused: bool = False
+    """It got more time since it was heard last. Once is enough: a leader that is always late must miss the dead too."""
     queued_at: float = float("inf")
     """The time of its one entry in the queue; others are void. ``deadline`` moves it when the node was put off."""
     registrations: int = 0
@@ -61,6 +64,12 @@ class Sessions:
         self._rng = rng
         self._agents: dict[NodeId, _Agent] = {}
         self._expiries: list[tuple[float, NodeId]] = []
+        self._awake_at = float("inf")
+
+    @property
+    def rest_max_s(self) -> float:
+        """How long the leader may rest between two calls of ``note_awake``."""
+        return self.period_s / 2
 
     def await_nodes(self, nodes: Iterable[Node], now: float) -> list[NodeId]:
         """Wait for every node that was not known to be down, and return those nodes."""
@@ -143,6 +152,20 @@ class Sessions:
                 self._queue(node, agent)
         return None
 
+    def note_awake(self, now: float) -> bool:
+        """Take that the leader is at work, and tell whether it had stood still, as on a machine that was paused.
+
+        It could hear nobody meanwhile, so all have as long as with a new leader.
+        """
+        stood_still = now - self._awake_at > self.rest_max_s + self.period_s
+        self._awake_at = now
+        grace_s = self.period_s * GRACE_AFTER_LEADER_CHANGE
+        for node, agent in self._agents.items() if stood_still else ():
+            if not agent.is_excused and agent.expires_at < now + grace_s:
+                self._await(node, agent, now, grace_s)
+                agent.is_excused = True
+        return stood_still
+
     def expired(self, now: float) -> list[NodeId]:
         """Return the nodes that have been silent for too long by now; their sessions are over."""
         silent: list[NodeId] = []
@@ -156,7 +179,7 @@ class Sessions:
 
     def _await(self, node: NodeId, agent: _Agent, now: float, grace_s: float) -> None:
         """Expect a sign of life."""
-        agent.expires_at = now + grace_s
+        agent.expires_at, agent.is_excused = now + grace_s, False
         if agent.expires_at < agent.queued_at:
             self._queue(node, agent)
 
