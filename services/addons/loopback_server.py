@@ -8,7 +8,7 @@ because ``swarmctl`` defers a plain ``import`` until the module is first used.
 
 from __future__ import annotations
 
-import encodings.idna  # noqa: F401 - sockets load this lazily, possibly after privileges are dropped
+import encodings.idna  # noqa: F401 - the socket module loads this codec lazily, possibly after privileges are dropped
 import os
 import re
 import sys
@@ -63,7 +63,7 @@ class Handler(BaseHTTPRequestHandler):
     """Sends replies and streams byte ranges. A subclass implements ``do_GET``, which also serves HEAD requests."""
 
     protocol_version = "HTTP/1.1"
-    do_GET: Callable[[], None]  # noqa: N815 - named by http.server
+    do_GET: Callable[[], None]  # noqa: N815 - http.server requires this method name
 
     def do_HEAD(self) -> None:
         self.do_GET()

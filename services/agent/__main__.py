@@ -7,9 +7,8 @@ from swarmbus.agent.drivers import BUILT_IN
 from swarmbus.agent.shell.app import AgentApp
 from swarmbus.kit.lifecycle.process import run_process
 
-for (
-    driver_path
-) in BUILT_IN.values():  # Import the drivers before the fork, so that a restarted agent already has them loaded.
+# Import the drivers before the fork, so that a restarted agent already has them loaded.
+for driver_path in BUILT_IN.values():
     import_module(driver_path.partition(":")[0])
 
 if __name__ == "__main__":

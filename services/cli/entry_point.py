@@ -15,6 +15,6 @@ def swarmctl() -> NoReturn:
     # it.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    from swarmbus.cli.swarmctl import command  # noqa: PLC0415 - see above
+    from swarmbus.cli.swarmctl import command  # noqa: PLC0415 - imports are slow, so the SIGINT handler is set first
 
     command()

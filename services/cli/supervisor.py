@@ -197,7 +197,7 @@ def _add_field(parser: argparse.ArgumentParser, name: str) -> None:
 
 
 def _settings(parsed: argparse.Namespace) -> NodeSettings:
-    from swarmbus.supervisor.settings_reader import settings_from, with_secrets  # noqa: PLC0415 - it is large
+    from swarmbus.supervisor.settings_reader import settings_from, with_secrets  # noqa: PLC0415 - the settings reader is slow to import
 
     if not hasattr(os, "pidfd_open"):
         reason = "was built for kernels older than 5.3, as conda's builds are, and cannot monitor processes"
@@ -254,7 +254,8 @@ def _up(parsed: argparse.Namespace) -> tuple[int, str]:
 
         return _run_node(SettingsSubprocess(partial(_settings, parsed)).get)
     if parsed.set_unlock_key_file or os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY_FILE"):
-        # An upgrade restarts the node with its arguments and environment, and the file may be gone by then.
+        # Read the unlock key file now. An upgrade restarts the node with the same arguments and environment, and the
+        # file may no longer exist by then.
         settings = _settings(parsed)
         secrets = {name: getattr(settings, name).get_secret_value() for name in SECRETS}
         reexec_without_secrets(secrets | {f"{name}_file": "" for name in SECRETS})
@@ -402,7 +403,7 @@ def _add_raft(subcommands: Any) -> None:
 
 def _raft(parsed: argparse.Namespace) -> tuple[int, str]:
     """Run the Raft tool as a subprocess. It belongs to the Raft process's package, which the CLI must not import."""
-    from swarmbus.supervisor.settings_reader import settings_from  # noqa: PLC0415 - it is large
+    from swarmbus.supervisor.settings_reader import settings_from  # noqa: PLC0415 - the settings reader is slow to import
 
     state_dir = str(settings_from({}, None).state_dir)
     environment = {**os.environ, f"{ENVIRONMENT_PREFIX}STATE_DIR": state_dir}

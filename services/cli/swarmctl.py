@@ -72,7 +72,7 @@ def _run(argv: list[str], output: Output) -> int:
 
 def _complete(argv: list[str], output: Output) -> Outcome:
     """Print candidates for a shell completion script, ignoring usage errors."""
-    from swarmbus.cli.framework.completion import complete  # noqa: PLC0415 (loaded only where it is used)
+    from swarmbus.cli.framework.completion import complete  # noqa: PLC0415 - only shell completion needs this module
 
     with suppress(UsageError):
         complete(argv, output)
@@ -140,7 +140,7 @@ def _command(group: Group, argv: list[str], output: Output) -> tuple[Command | N
 def _execute(parser: Parser, command: Command, argv: list[str], output: Output) -> int:
     values = _read(parser, command.tail, argv)
     _reject_credentials(values)
-    from swarmbus.cli.framework.runner import run  # noqa: PLC0415 - (help and usage errors don't need it)
+    from swarmbus.cli.framework.runner import run  # noqa: PLC0415 - help and usage errors don't need it
 
     return run(parser.prog, command, values, output)
 

@@ -91,8 +91,8 @@ class Client:
     resources: Resources
     users: Users
     quotas: Quotas
-    inside: Exec  # alias of exec
-    needs: Issues  # alias of issues
+    inside: Exec  # This old name is an alias of `exec`.
+    needs: Issues  # This old name is an alias of `issues`.
 
     def __init__(
         self,
@@ -168,7 +168,7 @@ class Client:
         """Return this client's identity and permissions."""
         return await self._connection.call(control.WHOAMI, Empty())
 
-    who_am_i = whoami  # alias
+    who_am_i = whoami  # The old name remains for backward compatibility.
 
     async def why(self, ref: str, *, stale: bool = False) -> diagnosis.WhyReply:
         """Explain why a service, task, or node isn't in its desired state. If there are no findings, it has converged.
@@ -182,7 +182,7 @@ class Client:
         """Return a task's last log lines, or an empty tuple if its node doesn't respond quickly."""
         return await failure_details.last_log_lines(self._connection, task, lines)
 
-    last_words = last_log_lines  # alias
+    last_words = last_log_lines  # The old name remains for backward compatibility.
 
     @keyword_aliases(at_once="parallelism")
     async def rebalance(self, *services: str, plan: bool = True, parallelism: int = 0) -> moves.RebalanceReply:
@@ -303,12 +303,12 @@ def watcher(client: Client, *, tables: Iterable[str] = ()) -> Watcher:
 
 
 def _zmq_bus(process: str) -> Bus:
-    from swarmbus.kit.bus.zmq import ZmqBus  # noqa: PLC0415 (libzmq is loaded only where it is used)
+    from swarmbus.kit.bus.zmq import ZmqBus  # noqa: PLC0415 - delays loading libzmq until a connection needs it
 
     return ZmqBus(clock=SystemClock(), process=process)
 
 
 def _remote_api(file: str, clock: Clock) -> RemoteApi:
-    from swarmbus.client.remote_api import RemoteApi  # noqa: PLC0415 - (imports cryptography, which is slow)
+    from swarmbus.client.remote_api import RemoteApi  # noqa: PLC0415 - imports cryptography, which is slow
 
     return RemoteApi(file, clock)

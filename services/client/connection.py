@@ -65,7 +65,7 @@ class SocketUnavailable(Unavailable):
     """The control socket doesn't accept connections: no node is running, or the path is wrong."""
 
 
-NobodyListens = SocketUnavailable  # alias
+NobodyListens = SocketUnavailable  # The old name remains for backward compatibility.
 
 
 class WithoutLeader(Struct, frozen=True, kw_only=True):
@@ -279,7 +279,7 @@ class ControlConnection:
         if not lazy_event_loop.is_missing():
             return await self._shared_connection().connection()
         if self._blocking_connection is None or self._blocking_connection.is_lost():
-            from swarmbus.kit.bus.blocking import BlockingConnection  # noqa: PLC0415 - help and errors need no pyzmq
+            from swarmbus.kit.bus.blocking import BlockingConnection  # noqa: PLC0415 - help output and usage errors don't need pyzmq
 
             self._blocking_connection = BlockingConnection(
                 self.socket, clock=self.clock, timeout_s=self._dial_timeout_s

@@ -91,7 +91,7 @@ def _fields(text: str, path: str) -> tuple[dict[str, str], dict[str, dict[str, s
 
 def _parts(text: str) -> list[str]:
     """Split at unquoted commas."""
-    import csv  # noqa: PLC0415 (for mounts only)
+    import csv  # noqa: PLC0415 - only mount parsing needs the csv module
 
     return next(csv.reader([text]), [])
 

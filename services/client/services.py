@@ -88,7 +88,7 @@ class Services:
         request = control.UpdateServiceRequest(service_id=service_id, version=version, rollback=True)
         return await self._all.put(service_id, control.UPDATE_SERVICE, request)
 
-    put_back = put_rollback  # alias
+    put_back = put_rollback  # The old name remains for backward compatibility.
 
     async def pause(self, ref: str) -> Service:
         """Pause a service's update or rollback. Raises FailedPrecondition if none is in progress."""

@@ -66,7 +66,7 @@ class ExecSession:
         """Close the task's input."""
         await self._send(ended=True)
 
-    end_input = close_input  # alias
+    end_input = close_input  # The old name remains for backward compatibility.
 
     async def resize(self, rows: int, columns: int) -> None:
         """Set the size of the task's terminal."""
@@ -121,7 +121,7 @@ class Exec:
                 if output.measured is not None:
                     yield output.measured
 
-    measure = stats  # alias
+    measure = stats  # The old name remains for backward compatibility.
 
 
 async def _feed(session: ExecSession, data: bytes) -> None:

@@ -47,7 +47,7 @@ class Users:
 
         >>> credential = await client.users.create("ana", UserRole.VIEWER, ttl_s=86400.0)  # doctest: +SKIP
         """
-        from swarmbus.kit.bus.node_key import new_key  # noqa: PLC0415 (avoids loading cryptography at startup)
+        from swarmbus.kit.bus.node_key import new_key  # noqa: PLC0415 - avoids loading cryptography at startup
 
         if not is_user_name(name):
             hint = "use up to 63 lowercase letters, digits, periods, hyphens, and underscores, starting with a letter"

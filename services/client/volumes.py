@@ -81,7 +81,7 @@ class Volumes:
             return ()
         try:
             reply = await self._connection.call(volumes.VOLUME_NOTICES, volumes.VolumeNoticesRequest(specs=concerned))
-        except Unimplemented:  # older managers don't support volume pinning
+        except Unimplemented:  # Managers of older releases don't support volume pinning.
             return ()
         # Older managers use the old option name in their warnings.
         return tuple(notice.replace("volume-keep=", "volume-pin=") for notice in reply.notices)
@@ -95,7 +95,7 @@ class Volumes:
         except Unimplemented:  # Older managers don't report volume problems.
             return ()
 
-    troubles = problems  # alias
+    troubles = problems  # The old name remains for backward compatibility.
 
     async def pin(self, name: str, node: str, *, force: bool = False) -> volumes.KeepVolumeReply:
         """Pin a volume name to this node's copy. Tasks that mount the volume start on that node from now on.
@@ -108,7 +108,7 @@ class Volumes:
         # which is safe because pinning again changes nothing.
         return await self.pin(name, node, force=force) if isinstance(reply, OutcomeReply) else reply
 
-    keep = pin  # alias
+    keep = pin  # The old name remains for backward compatibility.
 
     async def remove_local(self, name: str, node: str, *, force: bool = False) -> None:
         """Remove a local volume and its data from a node. The request is rejected while a task uses it.

@@ -123,7 +123,8 @@ class Workflow(Generic[P, R]):
     def __call__(self, client: Any, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R] | R:
         if isinstance(client, Client):
             return self._run(client, *args, **kwargs)
-        with _reraise_callback_error():  # Raise in this thread, as SystemExit would stop the client's loop.
+        # Raise a callback's error in the caller's thread, because SystemExit would stop the client's event loop.
+        with _reraise_callback_error():
             result: R = client._thread.run(self._function(client._part, *args, **kwargs))
         return result
 

@@ -166,7 +166,7 @@ def _load(name: str) -> str:
     """
     try:
         import_module(f"swarmbus.{name}.__main__")
-    except Exception as error:  # noqa: BLE001 - any error triggers the fallback
+    except Exception as error:  # noqa: BLE001 - after any import error, the supervisor starts a new interpreter instead
         return f"{type(error).__name__}: {error}"
     return ""
 

@@ -17,8 +17,8 @@ import msgspec
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.lifecycle.settings import Secret, read_value
-from swarmbus.kit.model.validation import validate  # noqa: F401 - both sides of the fork need it, so load it once
-from swarmbus.supervisor import advanced_settings  # noqa: F401 - for the same reason
+from swarmbus.kit.model.validation import validate  # noqa: F401 - imported before the fork, because the parent and the child both need it
+from swarmbus.supervisor import advanced_settings  # noqa: F401 - imported before the fork, because the parent and the child both need it
 from swarmbus.supervisor.config import NodeSettings
 
 

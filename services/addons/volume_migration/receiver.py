@@ -101,7 +101,7 @@ class Receiver:
         )
         offer, proof = receive_frame(stream), compute_proof(self._secret, SENDER, greeting.salt, salt)
         if not isinstance(offer, Offer) or not hmac.compare_digest(offer.proof, proof):
-            return  # send nothing more to an unauthenticated peer
+            return  # Send nothing more to a peer that failed to authenticate.
         if offer.version != VERSION:
             _reply(stream, Refused(reason := protocol_mismatch("source", offer.version)))
             raise FailedPrecondition(reason)

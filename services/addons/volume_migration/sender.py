@@ -139,7 +139,7 @@ class Sender:
         self.is_authenticated = True
         return compute_proof(secret, SENDER, salt, frame.salt)
 
-    # -- passes
+    # -- copy passes
 
     def _rehearse(self) -> None:
         """Do a dry run in which the receiver builds the directory tree with empty files.
@@ -233,7 +233,7 @@ class Sender:
                 self._stream.write(memoryview(data)[offset : offset + length])
                 self._sent.sent_bytes += length
 
-    # -- the connection
+    # -- connection to the receiver
 
     def _send_heartbeat(self) -> None:
         """Keep the connection from timing out while unchanged data is read."""

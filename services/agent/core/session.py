@@ -1,6 +1,6 @@
 """State machine of this node's session with the leader's dispatcher: registration, heartbeats, and reconnection.
 
-This module does no I/O. It returns actions, and the agent's I/O layer (``agent/shell``) carries them out by finding
+This module does no I/O. It returns actions, and the agent's I/O layer (``agent/shell``) runs them by finding
 managers and opening and closing streams.
 
 A session consists of the registration, heartbeats, the task assignment stream, and log subscriptions. If one of them

@@ -16,7 +16,7 @@ from swarmbus.kit.model.specs import ContainerSpec
 
 PATHS_MAX: Final = 1000
 """Maximum number of referenced paths to check."""
-TEMPORARY: Final = Path("/tmp")  # noqa: S108 - the task has its own /tmp, which contains only the host's files that it references
+TEMPORARY: Final = Path("/tmp")  # noqa: S108 - the task has a private /tmp, which contains only the host files that the task references
 _NEVER: Final = frozenset(map(Path, ("/proc", "/dev", "/run", "/sys")))
 _PATH_PATTERN: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\}|(?<![\w.}]))/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*")
 _USER_DIRECTORY_REFERENCE: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\})/")

@@ -186,7 +186,7 @@ class DockerDriver:
         """
         while not _exists(context.docker_socket):  # noqa: ASYNC110 - there is no notification when a socket appears
             await asyncio.sleep(ENGINE_CHECK_INTERVAL_S)
-        from swarmbus.agent.drivers.docker import Engine  # noqa: PLC0415 - see above
+        from swarmbus.agent.drivers.docker import Engine  # noqa: PLC0415 - the docker package is large, so it is imported only after the engine's socket appears
 
         engine = Engine(context.docker_socket, context.node_id, self._changed, context.clock)
         self._images = Images(engine, context.clock)

@@ -54,8 +54,8 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolatio
     container = bundle.container
     has_explicit_identity = container.isolation != PROCESS_ISOLATION or bool(container.user or container.groups)
     if has_explicit_identity or (can_switch_users() and find_setpriv() is None):
-        # Sandbox such a task only if it has mounts, because a sandbox could hide paths that the task's own files
-        # reference. If no sandbox is available, mounts that require one have already been rejected.
+        # In this case, sandbox the task only if it has mounts, because a sandbox could hide paths that the task's own
+        # files reference. If no sandbox is available, mounts that require a sandbox have already been rejected.
         needs_sandbox = bool(container.mounts) and container.isolation not in {NONE, SANDBOX} and not no_sandbox
         return Isolation(sandboxed=True) if needs_sandbox else None
     if not can_switch_users():

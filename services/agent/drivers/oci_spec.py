@@ -249,7 +249,7 @@ def _system_mounts(task_network: TaskNetwork | None) -> Iterable[Json]:
         "options": ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
     }
     yield {
-        "destination": "/dev/shm",  # noqa: S108 - inside the container
+        "destination": "/dev/shm",  # noqa: S108 - this path is inside the container, not on the host
         "type": "tmpfs",
         "source": "shm",
         "options": [*restrictions, "mode=1777", "size=65536k"],

@@ -76,9 +76,9 @@ class ProcessDriver:
                 ports.reserve(prepared.ports)
             work_dir = each / "work"
             if work_dir.is_dir() and work_dir.stat().st_uid != os.geteuid():
-                make_traversable(
-                    work_dir, context.state_dir
-                )  # Repeat this, because a node resets its state directory's permissions at startup.
+                # Make the work directory reachable again, because a node resets its state directory's permissions at
+                # startup.
+                make_traversable(work_dir, context.state_dir)
         self._loaded = DriverState(
             directory=directory,
             state_dir=context.state_dir,

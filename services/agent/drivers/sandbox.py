@@ -38,7 +38,7 @@ It is used only if the agent isn't root.
 """
 ENTRIES_MAX: Final = 512
 """Maximum number of entries in a host directory whose entries must be mounted individually to add a mount point to it."""
-_PRIVATE_PATHS: Final = frozenset(map(Path, ("/proc", "/dev", "/tmp", "/run")))  # noqa: S108 - these are private to each sandbox
+_PRIVATE_PATHS: Final = frozenset(map(Path, ("/proc", "/dev", "/tmp", "/run")))  # noqa: S108 - each sandbox has a private copy of these paths
 _SWITCH_USER: Final = ("CAP_DAC_OVERRIDE", "CAP_NET_BIND_SERVICE", "CAP_SETGID", "CAP_SETUID")
 """The capabilities needed to enter another user's directory, switch to that user, and bind a privileged port."""
 _NAMESPACES: Final = {"mount": "mnt", "uts": "uts", "ipc": "ipc", "pid": "pid"}
@@ -136,8 +136,8 @@ def sandbox_command(
     args += ["--unshare-uts", "--hostname", container.hostname or bundle.id] if referenced is None else []
     args += _capabilities(container, user)
     args += _mirror_directory(Path("/"), expanded)
-    args += ["--proc", "/proc", *_protect_kernel_args(), "--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm"]  # noqa: S108 - a path inside the sandbox
-    args += ["--perms", "1777", "--tmpfs", "/tmp", "--tmpfs", "/run"]  # noqa: S108 - a path inside the sandbox
+    args += ["--proc", "/proc", *_protect_kernel_args(), "--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm"]  # noqa: S108 - this path is inside the sandbox, not on the host
+    args += ["--perms", "1777", "--tmpfs", "/tmp", "--tmpfs", "/run"]  # noqa: S108 - this path is inside the sandbox, not on the host
     args += _resolver()
     if referenced is not None:
         args += [*device_args(), *expose_paths_args((*referenced, work_dir), tuple(map(Path, covered)))]
@@ -156,7 +156,7 @@ def sandbox_command(
     for device in (*container.devices, *bundle.devices):
         mapping = parse_device(device)
         args += ["--dev-bind", str(mapping["PathOnHost"]), str(mapping["PathInContainer"])]
-    for path in ("/", *covered, *(["/tmp"] if container.read_only else [])):  # noqa: S108 - a path inside the sandbox
+    for path in ("/", *covered, *(["/tmp"] if container.read_only else [])):  # noqa: S108 - this path is inside the sandbox, not on the host
         args += ["--remount-ro", path]
     return (*args, "--chdir", container.dir or str(work_dir), "--")
 

@@ -40,7 +40,7 @@ from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requiremen
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
-WILDCARD_ADDRESSES = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only compared, never bound
+WILDCARD_ADDRESSES = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - these addresses are only compared, and no socket binds to them
 NANO = 1_000_000_000
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
@@ -75,20 +75,20 @@ class AgentApp(ReadyLater):
             directory=settings.state_dir / "worker" / "cluster-volumes",
             node_id=runtime.node.facts.node_id,
             used=lambda: self.tasks.used_volumes(),  # noqa: PLW0108 - self.tasks is created below
-            secrets=lambda: self.tasks.secret_data(),  # noqa: PLW0108 - as above
+            secrets=lambda: self.tasks.secret_data(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
         self._local_volumes = LocalVolumes(
             clock=runtime.clock,
             owner=self._owner,
             worker_dir=settings.state_dir / "worker",
             engines=self._drivers.with_volumes,
-            mounted=lambda: self.tasks.mounted_volumes(),  # noqa: PLW0108 - as above
+            mounted=lambda: self.tasks.mounted_volumes(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
         self._overlay = OverlayClient(
             runtime.bus,
             settings.socket("overlay"),
             start=lambda: runtime.node.start_process("overlay"),
-            join_requests=lambda: self.tasks.overlay_join_requests(),  # noqa: PLW0108 - as above
+            join_requests=lambda: self.tasks.overlay_join_requests(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
         self.tasks = Tasks(
             clock=runtime.clock,
@@ -106,8 +106,8 @@ class AgentApp(ReadyLater):
             copies=Copies(
                 settings.state_dir / "worker",
                 self._local_volumes,
-                lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - as above
-                lambda: self.tasks.retry_blocked(),  # noqa: PLW0108 - as above
+                lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
+                lambda: self.tasks.retry_blocked(),  # noqa: PLW0108 - self.tasks is created later
             ),
         )
         self._disks = Disks(lambda: (str(settings.state_dir.absolute()), *self._drivers.directories()))

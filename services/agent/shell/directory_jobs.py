@@ -113,9 +113,9 @@ def _opened(name: str, directory_fd: int | None = None) -> Iterator[int]:
         os.chmod(name, 0o700, dir_fd=directory_fd)
         descriptor = os.open(name, flags, dir_fd=directory_fd)
     try:
-        if (
-            not os.fstat(descriptor).st_mode & stat.S_IXUSR
-        ):  # Add execute permission: without it, a non-root user can list the entries but not remove them.
+        # Add execute permission to the directory. Without that permission, a non-root user can list the entries but
+        # can't remove them.
+        if not os.fstat(descriptor).st_mode & stat.S_IXUSR:
             os.fchmod(descriptor, 0o700)
         yield descriptor
     finally:

@@ -170,7 +170,7 @@ class Drivers:
             fingerprints = driver.fingerprint()
             async with asyncio.timeout(FINGERPRINT_TIMEOUT_S):
                 first = await anext(fingerprints)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - a driver that fails to load must not stop the agent
             if to_unload is not None:
                 await self._unload_driver(to_unload)
             await owner.close()
@@ -202,7 +202,7 @@ class Drivers:
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await driver.unload()
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - a driver that fails to unload must not affect other drivers
             self._log.warning("driver failed to unload", driver=driver.name, reason=str(error) or type(error).__name__)
 
     async def _watch(self, loaded: _Loaded) -> None:

@@ -124,9 +124,9 @@ class OverlayClient:
         if not self._join_requests() and not self._sent:
             return
         connection = await self._ensure_connected()
-        join_requests = (
-            self._join_requests()
-        )  # Read the requests again, so that a task that joined while connecting isn't treated as removed.
+        # Read the join requests again, so that a task that joined while the connection was being opened isn't treated
+        # as removed.
+        join_requests = self._join_requests()
         for task_id in [each for each in self._sent if each not in join_requests]:
             async with self._task_lock(task_id):
                 await connection.call(overlay.LEAVE, LeaveNetworks(task_id=task_id))

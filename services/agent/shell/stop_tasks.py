@@ -74,9 +74,9 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
                 remaining += 1
                 log.error("failed to remove task", task=task_id, driver=driver.name, cause=str(error))  # noqa: TRY400
         await drivers.unload()
-    if (
-        not remaining
-    ):  # Delete all secret files. Those of tasks that no driver knows would otherwise stay in memory until a reboot.
+    # Delete all secret files. Otherwise, the secret files of tasks that no driver reports would stay in memory until a
+    # reboot.
+    if not remaining:
         shutil.rmtree(FileStore.of(settings.state_dir).base, ignore_errors=True)
     return remaining
 

@@ -106,7 +106,7 @@ class Volumes:
                 async with asyncio.timeout(None if deadline is None else max(0.0, deadline - self._clock.monotonic())):
                     await self._wake.wait()
 
-    # -- steps
+    # -- volume setup and teardown steps
 
     async def _run_step(self, action: RunStep) -> None:
         try:

@@ -363,7 +363,7 @@ class Daemon:
                 else:
                     os.waitpid(found.si_pid, os.WNOHANG)
 
-    # -- takeover
+    # -- adopting the tasks of a previous taskd
 
     def _load(self, inherited: Json) -> None:
         for name in sorted(os.listdir(self._settings.tasks_dir)):
@@ -418,7 +418,7 @@ class Daemon:
         log("info", "reexec", main=main_file)
         # Ignore SIGTERM during the exec, so that it can't kill this process, which is the parent of all tasks.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        os.execv(  # noqa: S606 - no shell, and the arguments are trusted
+        os.execv(  # noqa: S606 - no shell is used, and the arguments are trusted
             executable,
             [executable, *PYTHON_OPTIONS, main_file, *path_args, *other_args, f"--resume-fd={handover}"],
         )

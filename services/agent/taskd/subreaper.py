@@ -31,7 +31,7 @@ def fork_keeper(tasks_dir: str) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     environment = {"PATH": os.environ.get("PATH", os.defpath), _MARK: tasks_dir}
     try:
-        os.execvpe("sleep", ("sleep", _FOREVER_S), environment)  # noqa: S606 - no shell, and the arguments are fixed
+        os.execvpe("sleep", ("sleep", _FOREVER_S), environment)  # noqa: S606 - no shell is used, and the arguments are fixed
     finally:
         os._exit(1)  # This is reached only if `sleep` can't be executed. taskd then runs without a keeper.
 

@@ -144,7 +144,8 @@ def format_http(kind: AlertFormat, message: Message, cluster_name: str, now: flo
                     "swarm": cluster_name,
                     "at": _time(now),
                     "title": notification.title,
-                    "text": _without_mentions(notification.text),  # chat servers post this field
+                    # Chat servers display the "text" field as the message.
+                    "text": _without_mentions(notification.text),
                     "begun": [_issue_fields(issue) for issue in message.firing],
                     "over": [_issue_fields(issue) for issue in message.over],
                 }
@@ -181,7 +182,7 @@ def _header(text: str) -> str:
     """Encode text as a header value (RFC 2047)."""
     if text.isascii():
         return text
-    from email.header import Header  # noqa: PLC0415 - rarely needed
+    from email.header import Header  # noqa: PLC0415 - imported on demand, because few alerts need header encoding
 
     return Header(text, "utf-8", maxlinelen=10_000).encode()
 

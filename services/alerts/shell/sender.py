@@ -161,6 +161,6 @@ class AlertSender:
             return replace(spec, payload=payload_of(updated))
 
         self._unsaved[alert.name] = alert
-        with suppress(NotFound):  # the alert was removed
+        with suppress(NotFound):  # Ignore NotFound, which means that the alert was removed.
             await self._client.resources.update(alert_resource_name(alert.name), changed)
         del self._unsaved[alert.name]

@@ -183,7 +183,7 @@ def renewal_of(pem: bytes, names: tuple[str, ...]) -> float:
     return not_after - (not_after - not_before) * RENEWAL_FRACTION
 
 
-# -- steps of one order
+# -- steps of one ACME certificate order
 
 
 class Challenge(Struct, frozen=True, kw_only=True):

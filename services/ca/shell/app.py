@@ -220,7 +220,7 @@ class CaApp:
         cluster = policy.existing_cluster(await self._store.fresh_view())
         return identity.UnlockKeyReply(unlock_key=format_unlock_key(cluster.unlock_key))
 
-    # -- steps
+    # -- certificate issuance steps
 
     @asynccontextmanager
     async def _issuance(self) -> AsyncIterator[Cluster]:

@@ -306,7 +306,7 @@ class CertificateOrderWorker:
             await self._postpone(whole)
         self._log.info("ACME certificate obtained", secret=order.secret, names=", ".join(order.names))
 
-    # -- the store
+    # -- cluster store access
 
     @property
     def _cluster(self) -> Cluster:

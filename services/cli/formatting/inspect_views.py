@@ -118,7 +118,7 @@ def _format_rotation(root: RootCa) -> str:
         return f"blocked: {root.problem}"
     if root.rotation is None:
         return ""
-    from swarmbus.kit.model.security.tokens import root_digest  # noqa: PLC0415 (it loads OpenSSL, which no other page needs)
+    from swarmbus.kit.model.security.tokens import root_digest  # noqa: PLC0415 - loads OpenSSL, which no other inspect view needs
 
     return (
         f"rotating to {root_digest(root.rotation.ca_cert)}: every node must renew its certificate, including "
@@ -133,7 +133,7 @@ def _format_token(token: str, limits: TokenLimits) -> str:
 
 
 def node_page(node: Node) -> list[str]:
-    from swarmbus.cli.formatting.spec_views import resources_fields  # noqa: PLC0415 (with the table of all settings)
+    from swarmbus.cli.formatting.spec_views import resources_fields  # noqa: PLC0415 - slow to import, because it loads the table of all service settings
 
     manager: list[Field] = []
     if node.manager_status is not None:
@@ -170,7 +170,7 @@ def node_page(node: Node) -> list[str]:
 
 
 def service_page(service: Service) -> list[str]:
-    from swarmbus.cli.formatting.spec_views import other_settings, template_fields, update_fields  # noqa: PLC0415 (as above)
+    from swarmbus.cli.formatting.spec_views import other_settings, template_fields, update_fields  # noqa: PLC0415 - slow to import, because it loads the table of all service settings
 
     spec = service.spec
     update: list[Field] = []
@@ -211,7 +211,7 @@ def _addresses(attachments: Iterable[NetworkAddresses]) -> tuple[str, ...]:
 
 
 def task_page(reply: TaskReply, *, service_name: str, nodes: Mapping[NodeId, str]) -> list[str]:
-    from swarmbus.cli.formatting.spec_views import template_fields  # noqa: PLC0415 (with the table of all settings)
+    from swarmbus.cli.formatting.spec_views import template_fields  # noqa: PLC0415 - slow to import, because it loads the table of all service settings
 
     task = reply.task
     status = task.status

@@ -31,7 +31,7 @@ def show_list(
         for item in items:
             context.output.line(item.id)
     elif flags.format:
-        from swarmbus.cli.formatting import template  # noqa: PLC0415 (for --format only)
+        from swarmbus.cli.formatting import template  # noqa: PLC0415 - imported on demand, because only --format needs it
 
         columns = [template.column_name(heading) for heading in header]
         texts = [dict(zip(columns, map(_text, row), strict=True)) for row in rows]
@@ -57,7 +57,7 @@ def show_page(context: Context, flags: argparse.Namespace, item: object, page: C
 def _print_with_template(
     context: Context, text: str, items: Iterable[tuple[dict[str, str], dict[str, object]]]
 ) -> None:
-    from swarmbus.cli.formatting import template  # noqa: PLC0415 (as above)
+    from swarmbus.cli.formatting import template  # noqa: PLC0415 - imported on demand, because only --format needs it
 
     parsed = template.Template(text)
     lines = [parsed.render(columns, item) for columns, item in items]

@@ -186,7 +186,7 @@ def _open_streams() -> None:
     codecs.register_error(ERROR_HANDLER, _replace_unencodable)
     if sys.stdin is None:
         _open_null_device(0, os.O_RDONLY)
-        sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115 - it lasts as long as the process
+        sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115 - standard input stays open until the process exits
     if sys.stdout is None:
         # Open /dev/null read-only as descriptor 1. Writes then still fail, but no other file or socket can be given
         # that descriptor number.

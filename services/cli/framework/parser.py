@@ -40,7 +40,7 @@ class Parser(argparse.ArgumentParser):
 
     def format_help(self) -> str:
         """Return the formatted help."""
-        from swarmbus.cli.framework.help_pages import format_help_page  # noqa: PLC0415 - (loaded only to show help)
+        from swarmbus.cli.framework.help_pages import format_help_page  # noqa: PLC0415 - loaded only to show help
 
         return format_help_page(self)
 

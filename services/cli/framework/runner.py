@@ -33,7 +33,7 @@ TRACE_VARIABLE = "SWARMBUS_TRACE_ENDPOINT"
 def run(name: str, command: Command, values: argparse.Namespace, output: Output) -> int:
     """Run a command with its parsed arguments. ``name`` is the full command, as users type it."""
     try:
-        # Make Ctrl+C raise KeyboardInterrupt, so that the status is printed.
+        # Make Ctrl+C raise KeyboardInterrupt, so that the command can print its status before it exits.
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         with _open_connection(command, values, output) as values.socket:
@@ -67,7 +67,7 @@ def _open_connection(
         return nullcontext(values.socket)
     if swarm.is_credential:
         return nullcontext(swarm.address)
-    from swarmbus.cli.framework.ssh_tunnel import open_tunnel  # noqa: PLC0415 - (loaded only for remote clusters)
+    from swarmbus.cli.framework.ssh_tunnel import open_tunnel  # noqa: PLC0415 - loaded only for remote clusters
 
     return open_tunnel(swarm, output.note)
 
@@ -77,7 +77,7 @@ def _traced(name: str, work: Callable[[], int]) -> int:
     endpoint = os.environ.get(TRACE_VARIABLE, "")
     if not endpoint:
         return work()
-    from swarmbus.kit.runtime.telemetry import tracing  # noqa: PLC0415 - (loaded only for tracing)
+    from swarmbus.kit.runtime.telemetry import tracing  # noqa: PLC0415 - loaded only for tracing
 
     tracing.set_up("swarmctl", endpoint)
     tracer = tracing.tracer()
@@ -91,7 +91,7 @@ def _traced(name: str, work: Callable[[], int]) -> int:
 
 async def _with_client(command: Command, values: argparse.Namespace, output: Output) -> int:
     if user := os.environ.get(IN_NAME_OF_VARIABLE, ""):
-        from swarmbus.cli.framework.sandbox import confine  # noqa: PLC0415 (for the web process only)
+        from swarmbus.cli.framework.sandbox import confine  # noqa: PLC0415 - needed only when the web process runs the command
 
         IN_NAME_OF.set(bytes.fromhex(user))
         confine()
@@ -112,7 +112,7 @@ async def _with_client(command: Command, values: argparse.Namespace, output: Out
 async def print_cluster_notice(client: Client, output: Output, socket: str | None) -> None:
     """Print which cluster is used, if it is remote or if several run on this host and none was selected."""
     if client.remote is not None:
-        from swarmbus.cli.framework.credentials import connection_notices  # noqa: PLC0415 - (loaded only for remote clusters)
+        from swarmbus.cli.framework.credentials import connection_notices  # noqa: PLC0415 - loaded only for remote clusters
 
         for line in connection_notices(client.remote, SystemClock().wall()):
             output.note(line)

@@ -60,7 +60,7 @@ def _load_contexts(path: str) -> tuple[dict[str, str], str]:
 
     Raises UsageError if the file is corrupt, so that a command never goes to the wrong cluster.
     """
-    from json import load  # noqa: PLC0415 - (only needed if there are contexts)
+    from json import load  # noqa: PLC0415 - only needed if there are contexts
 
     try:
         with open(path, encoding="utf-8-sig") as file:

@@ -20,7 +20,7 @@ from functools import cache
 from pathlib import Path
 
 from swarmbus.cli.node.progress import command_bus, node_progress
-from swarmbus.kit.bus import zmq_dialer  # noqa: F401 - both sides of the fork need it, so load it once
+from swarmbus.kit.bus import zmq_dialer  # noqa: F401 - imported before the fork, because the parent and the child both need it
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
@@ -69,7 +69,8 @@ def run_detached(read_settings: GetSettings, run_node: Callable[[GetSettings], t
         why = "already contains a node, which keeps its role and needs no token"
         print(f"hint: {settings.state_dir} {why}", file=sys.stderr)
     try:
-        with suppress(BrokenPipeError):  # The child was killed, which is reported below.
+        # A broken pipe means that the child process was killed, which is reported below.
+        with suppress(BrokenPipeError):
             send_settings(writer, settings)
         status = asyncio.run(_wait_until_settled(settings.supervisor_socket, pid))
     except TimeoutError as error:

@@ -83,8 +83,8 @@ async def show_plan(
     context: Context, flags: argparse.Namespace, file: StackFile, options: DeployOptions, *, repeats_jobs: bool = False
 ) -> Outcome:
     """Print the plan in the requested format. With ``repeats_jobs``, the plan reruns failed jobs."""
-    from swarmbus.cli.stack.dry_run import DryRun, load_visible_objects  # noqa: PLC0415 (loads the rules of the dispatcher)
-    from swarmbus.cli.stack.markdown import markdown  # noqa: PLC0415 (only plans need it)
+    from swarmbus.cli.stack.dry_run import DryRun, load_visible_objects  # noqa: PLC0415 - slow to import, because it loads the dispatcher's logic
+    from swarmbus.cli.stack.markdown import markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
     file, plan = await plan_stack(context, file, options)
     if plan.effects is None:

@@ -45,7 +45,7 @@ async def unpacking(destination: Path, name: str) -> AsyncIterator[ChunkWriter]:
             try:
                 await asyncio.to_thread(_write, writer, data)
             except BrokenPipeError:
-                await work  # Raise the error that stopped the unpacking thread.
+                await work  # Awaiting the unpacking thread raises the error that stopped it.
 
         try:
             yield write_chunk

@@ -51,7 +51,7 @@ async def _add(context: Context, flags: argparse.Namespace) -> None:
 
 def _save_credential(contexts: Contexts, name: str, source: str) -> str:
     """Copy a credential to a file that only this user can read, and return its path."""
-    from swarmbus.client.credential import read_credential, save_credential  # noqa: PLC0415 - (only needed for credentials)
+    from swarmbus.client.credential import read_credential, save_credential  # noqa: PLC0415 - only needed for credentials
 
     credential = read_credential(read_data(source, is_secret=True), "standard input" if source == "-" else source)
     file = Path(contexts.credential_file(name))
@@ -107,7 +107,7 @@ def _describe_address(address: str) -> str:
     """Format a context's address for display."""
     if not address.startswith("/"):
         return address
-    from swarmbus.cli.framework.credentials import describe_credential  # noqa: PLC0415 - (only needed for credentials)
+    from swarmbus.cli.framework.credentials import describe_credential  # noqa: PLC0415 - only needed for credentials
     from swarmbus.client.credential import read_credential  # noqa: PLC0415
     from swarmbus.kit.errors import InvalidArgument  # noqa: PLC0415
 

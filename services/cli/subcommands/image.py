@@ -19,7 +19,7 @@ def _push_arguments(parser: Parser) -> None:
 
 
 async def _push(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.images.push import push  # noqa: PLC0415 - (image store tasks don't need it)
+    from swarmbus.operations.images.push import push  # noqa: PLC0415 - image store tasks don't need it
 
     (name,), found = await push(context, flags.image)
     context.output.line(with_digest(name, found.digest))

@@ -31,7 +31,7 @@ def _arguments(parser: Parser) -> None:
 
 
 async def _run(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.provision.add import create_cluster  # noqa: PLC0415 (loaded only here)
+    from swarmbus.operations.provision.add import create_cluster  # noqa: PLC0415 - only this code path needs the provisioning module
 
     settings = settings_of(flags.dashed or [])
     machine = flags.machine.removeprefix(SSH)

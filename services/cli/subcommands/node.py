@@ -100,7 +100,7 @@ def _ps_arguments(parser: Parser) -> None:
 
 
 async def _ps(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.cli.subcommands.service import print_tasks  # noqa: PLC0415 - (no other node subcommand needs services)
+    from swarmbus.cli.subcommands.service import print_tasks  # noqa: PLC0415 - no other node subcommand needs services
 
     nodes = tuple([(await _find_node(context, ref)).id for ref in flags.nodes])
     tasks = await context.client.tasks.list(Filters(node_ids=nodes))
@@ -138,7 +138,7 @@ async def _update(context: Context, flags: argparse.Namespace) -> None:
     node = await context.client.nodes.update(flags.node, change)
     context.output.line(node.id)
     if availability is Availability.DRAIN:
-        from swarmbus.cli.subcommands.drain_wait import warn_of_backups  # noqa: PLC0415 (loaded only for a drain)
+        from swarmbus.cli.subcommands.drain_wait import warn_of_backups  # noqa: PLC0415 - loaded only for a drain
 
         await warn_of_backups(context, node)
 
@@ -163,12 +163,12 @@ def _drain_arguments(parser: Parser) -> None:
 
 
 async def _drain(context: Context, flags: argparse.Namespace) -> Outcome:
-    from swarmbus.cli.subcommands.drain_wait import wait_drained, warn_of_backups  # noqa: PLC0415 (loaded only for a drain)
+    from swarmbus.cli.subcommands.drain_wait import wait_drained, warn_of_backups  # noqa: PLC0415 - loaded only for a drain
 
     timeout_s = None if flags.timeout is None else parsing.duration_s(flags.timeout, "--timeout")
     if flags.move_volumes:
-        from swarmbus.cli.subcommands.volume import show_move  # noqa: PLC0415 - (loaded only to move volumes)
-        from swarmbus.operations.volume_migration.migrate import move_volumes_off  # noqa: PLC0415 - (loaded only to move volumes)
+        from swarmbus.cli.subcommands.volume import show_move  # noqa: PLC0415 - loaded only to move volumes
+        from swarmbus.operations.volume_migration.migrate import move_volumes_off  # noqa: PLC0415 - loaded only to move volumes
 
         await move_volumes_off(context, flags.nodes, lambda result: show_move(context, result))
     drained: list[Node] = []
@@ -220,7 +220,7 @@ def _upgrade_arguments(parser: Parser) -> None:
 
 
 async def _upgrade(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.upgrade import hosts, plan  # noqa: PLC0415 (loaded only here)
+    from swarmbus.operations.upgrade import hosts, plan  # noqa: PLC0415 - only node upgrades need these modules
 
     await lazy_event_loop.ensure_started()
     fleet = await hosts.find_fleet(context, flags.nodes, user=flags.user or "", package=flags.package or "")

@@ -34,7 +34,7 @@ def add_engine_flag(parser: Parser) -> None:
 
 
 async def _run(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.provision.add import add_node  # noqa: PLC0415 (loaded only here)
+    from swarmbus.operations.provision.add import add_node  # noqa: PLC0415 - only `node add` needs the provisioning module
 
     settings = settings_of(flags.dashed or [])
     await lazy_event_loop.ensure_started()
@@ -50,7 +50,7 @@ def settings_of(arguments: list[str]) -> dict[str, str]:
 
     try:
         parsed = command_line().parse_args(["up", *arguments])
-    except SystemExit:  # argparse already printed the error
+    except SystemExit:  # argparse has already printed the error.
         raise UsageError("invalid node options", "see `supervisor up --help`") from None
     given = {name.removeprefix("set_"): value for name, value in vars(parsed).items() if name.startswith("set_")}
     given = {name: ",".join(value) if isinstance(value, list) else value for name, value in given.items() if value}

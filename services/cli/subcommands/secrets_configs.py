@@ -79,7 +79,7 @@ class PayloadCommands:
         payload = await self._objects.show(context, flags)
         if payload is None:
             return
-        from swarmbus.dispatcher.core.specs import payloads_of  # noqa: PLC0415 - (only needed for inspect)
+        from swarmbus.dispatcher.core.specs import payloads_of  # noqa: PLC0415 - only needed for inspect
 
         all_versions = [each for each in await self._client_api(context).list() if each.name == payload.name]
         versions: dict[str, int] = {each.id: each.number for each in all_versions}
@@ -215,7 +215,7 @@ def _check(spec: SecretSpec | ConfigSpec) -> None:
 
     Raises InvalidArgument.
     """
-    from swarmbus.kit.model.validation.validate import config_problems, secret_problems  # noqa: PLC0415 - (only needed here)
+    from swarmbus.kit.model.validation.validate import config_problems, secret_problems  # noqa: PLC0415 - only this function needs the validation rules
 
     reject(secret_problems(spec) if isinstance(spec, SecretSpec) else config_problems(spec))
 

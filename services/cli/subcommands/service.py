@@ -64,7 +64,7 @@ def _create_arguments(parser: Parser) -> None:
 async def _create(context: Context, flags: argparse.Namespace) -> Outcome:
     from swarmbus.cli.subcommands.image_resolution import resolve_image_mode  # noqa: PLC0415 - slow to import
     from swarmbus.operations.images.resolution import ALWAYS, with_images  # noqa: PLC0415 - slow to import
-    from swarmbus.spec.flags.service import created_spec  # noqa: PLC0415 - (loads the spec validation rules)
+    from swarmbus.spec.flags.service import created_spec  # noqa: PLC0415 - loads the spec validation rules
     from swarmbus.spec.flags.swarm import fetch_known_ids  # noqa: PLC0415
 
     wait_options = WaitOptions(flags)
@@ -265,7 +265,7 @@ def _logs_arguments(parser: Parser) -> None:
 
 
 async def _logs(context: Context, flags: argparse.Namespace) -> Outcome:
-    from swarmbus.cli.formatting.log_view import LogView, sort_by_time  # noqa: PLC0415 - (loaded only to read logs)
+    from swarmbus.cli.formatting.log_view import LogView, sort_by_time  # noqa: PLC0415 - loaded only to read logs
 
     if not flags.refs and not flags.node:
         raise UsageError("no log source was specified", "specify a service, a task, or --node NODE")

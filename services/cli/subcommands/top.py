@@ -72,7 +72,7 @@ async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
     if not sys.stdout.isatty():
         raise UsageError("swarmctl top requires a terminal", "use --once to print the current state")
     try:
-        from swarmbus.cli.top.screen import Screen  # noqa: PLC0415 (textual may be missing)
+        from swarmbus.cli.top.screen import Screen  # noqa: PLC0415 - textual may be missing
     except ImportError:
         raise UsageError(MISSING, f"{sys.executable} -m pip install textual, or use --once") from None
     await lazy_event_loop.ensure_started()

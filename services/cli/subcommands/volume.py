@@ -232,7 +232,7 @@ def _move_arguments(parser: Parser) -> None:
 
 
 async def _move(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_migration.migrate import run_move  # noqa: PLC0415 (slow to import)
+    from swarmbus.operations.volume_migration.migrate import run_move  # noqa: PLC0415 - slow to import
 
     target = await context.client.nodes.get(flags.node)
     if result := await run_move(context, flags.volume, target, before=flags.before, force=flags.force):

@@ -65,7 +65,7 @@ def _backup_arguments(parser: Parser) -> None:
 
 
 async def _backup(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups.backup import parse_backup_options, run_backup  # noqa: PLC0415 (slow to import)
+    from swarmbus.operations.volume_backups.backup import parse_backup_options, run_backup  # noqa: PLC0415 - slow to import
 
     reading = ErrorCollector()
     options = BackupOptions(
@@ -101,7 +101,7 @@ async def _backup(context: Context, flags: argparse.Namespace) -> None:
 
 
 async def _key(context: Context, _: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups.jobs import read_key  # noqa: PLC0415 (slow to import)
+    from swarmbus.operations.volume_backups.jobs import read_key  # noqa: PLC0415 - slow to import
 
     context.output.line(await read_key(context))
 
@@ -112,7 +112,7 @@ def _backups_arguments(parser: Parser) -> None:
 
 
 async def _backups(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups.backup import backup_job, backup_problem  # noqa: PLC0415 (slow to import)
+    from swarmbus.operations.volume_backups.backup import backup_job, backup_problem  # noqa: PLC0415 - slow to import
 
     service = await backup_job(context, flags.volume)
     saved = (service.job_status or JobStatus()).saved[::-1]
@@ -158,7 +158,7 @@ def _restore_arguments(parser: Parser) -> None:
 
 
 async def _restore(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups import restore  # noqa: PLC0415 (slow to import)
+    from swarmbus.operations.volume_backups import restore  # noqa: PLC0415 - slow to import
 
     options = restore.RestoreOptions(
         flags.new, flags.at, flags.node, flags.verify, flags.place, flags.secret, flags.force
@@ -198,7 +198,7 @@ def _test_restore_arguments(parser: Parser) -> None:
 
 
 async def _test_restore(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups.restore_tests import run_restore_test  # noqa: PLC0415 (slow to import)
+    from swarmbus.operations.volume_backups.restore_tests import run_restore_test  # noqa: PLC0415 - slow to import
 
     summary = await run_restore_test(
         context,

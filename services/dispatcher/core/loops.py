@@ -35,10 +35,10 @@ def all_loops(new_id: NewId, first: tuple[Loop, ...] = ()) -> tuple[Loop, ...]:
     scheduler, pinning = Scheduler(), VolumePinning(new_id)
     return (
         *first,  # Applies status reports before other loops make decisions.
-        PredefinedNetworks(),  # Doesn't depend on the other loops.
+        PredefinedNetworks(),  # This loop doesn't depend on the other loops.
         StackExpiryLoop(),  # Runs early, so that later loops skip expired stacks.
         LostNodes(pinning),  # Orphans tasks, which later loops then treat as terminated.
-        pinning,  # Selects the node for tasks with pinned volumes.
+        pinning,  # This loop selects the node for tasks that have pinned volumes.
         Allocator(pinning),  # Runs before the orchestrators, so that the tasks they create are already allocated.
         ConstraintEnforcer(new_id),  # Evicts and replaces tasks in one step.
         Restart(new_id),  # Runs before the orchestrators, which would treat a terminated task's slot as empty.

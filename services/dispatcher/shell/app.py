@@ -303,7 +303,8 @@ class DispatcherApp:
 
     async def _run_term(self) -> None:
         self._clock.start_term()
-        # Hold the lock while loading, so that the term misses no change between loading and listening.
+        # Hold the state lock while loading, so that no store change is missed between loading the state and subscribing
+        # to changes.
         async with self._replica.state_lock:
             term = Term(
                 self._settings,

@@ -277,7 +277,7 @@ class Term:
         if cluster is not None:
             self.sessions.period_s = cluster.spec.dispatcher.heartbeat_period_s
 
-    # -- passes
+    # -- control loop passes
 
     async def _passes(self) -> None:
         """Run the control loops whenever they have work, and propose the resulting transactions."""

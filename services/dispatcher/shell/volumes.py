@@ -184,7 +184,7 @@ class VolumeWork:
             if each.secret_id in found
         }
 
-    # -- the store
+    # -- cluster store access
 
     async def _write(self, volume_id: VolumeId, change: Callable[[Volume], Volume | None]) -> None:
         def op(volume: Volume) -> Op | None:

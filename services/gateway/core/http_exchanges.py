@@ -213,7 +213,7 @@ class HttpExchanges:
         is_waiting = self.state in {DIALING, AWAITING_RESPONSE} and self.client.reader.is_complete
         return self._settings.answer_timeout_s if is_waiting else 0.0
 
-    # -- the client
+    # -- client side of the connection
 
     def wants_client_data(self) -> bool:
         """Return whether more client data can be processed now."""
@@ -319,7 +319,7 @@ class HttpExchanges:
             task.send(LAST_CHUNK)
         return True
 
-    # -- the task
+    # -- task side of the connection
 
     def task_connected(self, task: HttpPeer, target: Target) -> None:
         self.task, self.target = task, target

@@ -374,7 +374,8 @@ def _normalize_head(head: bytes) -> bytes:
 def _response_body_length(method: bytes, status: int, known: dict[bytes, bytes]) -> int:
     """Return the length of a response body (RFC 9112, section 6.3). Raises MalformedMessage if it is invalid."""
     if status < 200 or status == 204:
-        # Drop the header. Some servers send a length of 0 here, although the RFC forbids it.
+        # Drop the Content-Length header. Some servers send a length of 0 with these statuses, although the RFC forbids
+        # the header.
         known.pop(b"content-length", None)
         return 0
     coding, length = known.get(b"transfer-encoding"), known.get(b"content-length")

@@ -147,7 +147,7 @@ def check_plan(user: User, plan: CheckQuotasRequest, services: Sequence[Service]
     for spec in planned_specs(user, plan):
         old = stored.get(spec.annotations.name)
         if task_host_access(spec.task) or (old is not None and _without_size(spec) == _without_size(old)):
-            # Skip these: scaling is always allowed, and a service with host access is rejected by a separate check.
+            # Skip this service. Scaling is always allowed, and a separate check rejects a service with host access.
             continue
         if denial := service_label_denial(spec, old):
             raise _admin_required(user, f"service {spec.annotations.name}: {denial}")

@@ -130,9 +130,8 @@ def _redact(value: Any, without_values: bool) -> Any:
             redact_encoded = partial(_redact_encoded, Table(value.table), without_values=without_values)
             return msgspec.structs.replace(value, object=redact_encoded(value.object), old=redact_encoded(value.old))
         case SecretSpec() | ConfigSpec() if without_values:
-            labels = without_fingerprints(
-                value.annotations.labels
-            )  # Remove the hash of the data, because a viewer could use it to guess a weak password.
+            # Remove the hash of the data, because a viewer could use the hash to guess a weak password.
+            labels = without_fingerprints(value.annotations.labels)
             named = msgspec.structs.replace(value.annotations, labels=labels)
             return _redact_fields(msgspec.structs.replace(value, annotations=named), without_values)
         case ResourceSpec(kind=kind) if kind in {KIND, ALERT_KIND}:

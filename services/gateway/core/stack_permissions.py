@@ -325,7 +325,7 @@ RULES: dict[str, Rule | None] = {
     control.REMOVE_NODE.name: None,
     control.VERSION.name: _OPEN,
     control.WHOAMI.name: _OPEN,
-    # services and their tasks
+    # Rules for services and their tasks.
     control.LIST_SERVICES.name: Rule(),
     control.GET_SERVICE.name: Rule(check=_resolve_ref("service", "services")),
     control.CREATE_SERVICE.name: Rule(reads=EVERYTHING, check=_create_service),
@@ -340,7 +340,7 @@ RULES: dict[str, Rule | None] = {
     EXEC_INPUT.name: _OPEN,  # The dispatcher checks that this user opened the exec session.
     logs.SUBSCRIBE.name: Rule(reads=_TASKS, check=_logs, filter_reply=_filter_log_lines),
     rebalance.REBALANCE.name: Rule(reads=_TASKS, check=_rebalance, filter_reply=_filter_moves),
-    # secrets and configs
+    # Rules for secrets and configs.
     secrets_configs.LIST_SECRETS.name: Rule(),
     secrets_configs.GET_SECRET.name: Rule(reads=_WITH_SECRETS, check=_resolve_ref("secret", "secrets")),
     secrets_configs.CREATE_SECRET.name: Rule(check=_create),
@@ -353,7 +353,7 @@ RULES: dict[str, Rule | None] = {
     secrets_configs.UPDATE_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_update_payload),
     secrets_configs.REMOVE_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_remove_payload),
     secrets_configs.ROTATE_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_rotate_payload),
-    # networks and volumes
+    # Rules for networks and volumes.
     networks.LIST_NETWORKS.name: Rule(),
     networks.GET_NETWORK.name: Rule(reads=("services", "networks"), check=_resolve_ref("network", "networks")),
     networks.CREATE_NETWORK.name: Rule(check=_create),
@@ -368,17 +368,17 @@ RULES: dict[str, Rule | None] = {
     volumes.REMOVE_LOCAL_VOLUME.name: Rule(reads=EVERYTHING, check=_local_volume),
     volumes.VOLUME_NOTICES.name: Rule(reads=EVERYTHING, check=_notices, filter_reply=_MASK_NAMES),
     volumes.VOLUME_PROBLEMS.name: Rule(reads=EVERYTHING, filter_reply=_filter_issues),
-    # Events and diagnostics. ``stack_event_filter`` filters the events.
+    # Rules for events and diagnostics. ``stack_event_filter`` filters the events.
     control.WATCH.name: Rule(),
     diagnosis.HISTORY.name: Rule(),
     diagnosis.WHY.name: Rule(reads=(*EVERYTHING, "tasks"), check=_why, filter_reply=_MASK_NAMES),
     issues.NEEDS.name: Rule(reads=EVERYTHING, filter_reply=_filter_issues),
-    # quotas
+    # Rules for quotas.
     quotas.LIST_QUOTAS.name: Rule(filter_reply=_own_quotas),
     quotas.CHECK_QUOTAS.name: Rule(reads=EVERYTHING, check=_check_quotas, filter_reply=_unchanged),
     quotas.SET_QUOTA.name: None,
     quotas.REMOVE_QUOTA.name: None,
-    # other methods
+    # Rules for all other methods.
     images.RESOLVE.name: _OPEN,
     idempotency.OUTCOME.name: _OPEN,
     routes.STATUS.name: None,

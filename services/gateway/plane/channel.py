@@ -50,9 +50,8 @@ class Channel:
         if self._outbox_bytes + len(line) > OUTBOX_BYTES_MAX:
             raise ChannelLost("peer is not reading")
         self._outbox_bytes += len(line)
-        duplicate_fd = (
-            os.dup(listener.fileno()) if listener is not None else None
-        )  # Use os.dup(), because socket.dup() would put every copy of the socket in blocking mode.
+        # Use os.dup(), because socket.dup() would put every copy of the socket in blocking mode.
+        duplicate_fd = os.dup(listener.fileno()) if listener is not None else None
         self._outbox.append((line, duplicate_fd))
         self.flush()
 

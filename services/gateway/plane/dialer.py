@@ -117,7 +117,8 @@ class Dialer(ABC):
     def _may_wait(self) -> bool:
         """Queue the client if a task may be about to become available. Return whether it was queued."""
         if self._only is not None:
-            return False  # The gateway that relayed this connection does the waiting, and may select another task.
+            # Don't queue a relayed connection. The gateway that relayed it waits instead, and may select another task.
+            return False
         if self._waits_since is None:
             self._waits_since = self._connections.loop.now
         self._tried = self._slow = ()

@@ -124,7 +124,7 @@ class AccessEntry:
         if not connections.files.access_log:
             return
         if connections.access_log is None:
-            from swarmbus.gateway.plane.access_log import AccessLog  # noqa: PLC0415 - few ports have one
+            from swarmbus.gateway.plane.access_log import AccessLog  # noqa: PLC0415 - imported on demand, because few ports have an access log
 
             connections.access_log = AccessLog(connections.loop, Path(connections.files.access_log))
         connections.access_log.add(

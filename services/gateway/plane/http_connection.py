@@ -128,7 +128,8 @@ class HttpConnection(HttpPeer):
         return len(self.outbox) >= FLUSH_THRESHOLD_BYTES
 
     def close(self) -> None:
-        if self.needs_ack and isinstance(self.sock, FramedTls):  # Clear the timeout, as another client may reuse this.
+        # Clear the TCP acknowledgment timeout, because another client may reuse this connection.
+        if self.needs_ack and isinstance(self.sock, FramedTls):
             self.needs_ack = False
             with contextlib.suppress(OSError):
                 self.apply_ack_timeout()

@@ -166,7 +166,7 @@ class HttpFlow:
         self._exchanges.task_unavailable()
         self._connections.loop.call_soon(self.on_ready)
 
-    # -- moving bytes
+    # -- reading and writing data
 
     def on_ready(self) -> None:
         try:

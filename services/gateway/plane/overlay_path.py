@@ -93,7 +93,7 @@ class OverlayPaths:
         """Block new connections to nodes that were removed from the cluster, and reset the open ones."""
         self._removed = nodes
         for node in nodes & self._open.keys():
-            from swarmbus.gateway.plane.namespaces import reset  # noqa: PLC0415 - seldom needed
+            from swarmbus.gateway.plane.namespaces import reset  # noqa: PLC0415 - imported on demand, because few nodes have an overlay namespace
 
             for sock in self._open.pop(node):
                 reset(sock)
@@ -102,7 +102,7 @@ class OverlayPaths:
         """Reset the connections to these nodes that have stopped acknowledging sent data."""
         for sock in [sock for node, socks in self._open.items() if node in nodes for sock in socks]:
             if is_unacknowledged(sock):
-                from swarmbus.gateway.plane.namespaces import reset  # noqa: PLC0415 - seldom needed
+                from swarmbus.gateway.plane.namespaces import reset  # noqa: PLC0415 - imported on demand, because few nodes have an overlay namespace
 
                 reset(sock)
 

@@ -193,7 +193,7 @@ class Ports:
             handshake = TlsHandshake(connections, published, client, host, port)
             connections.start_flow(handshake, handshake.start)
         elif settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http_flow import HttpFlow  # noqa: PLC0415 - loads the parser where it is needed
+            from swarmbus.gateway.plane.http_flow import HttpFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
 
             http = HttpFlow(connections, published, client, Address(host, port), limits=settings, scheme="http")
             connections.start_flow(http, http.start)

@@ -147,7 +147,7 @@ class TlsHandshake:
         self._release()
         settings = self._service.settings
         if settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http_flow import HttpFlow  # noqa: PLC0415 - loads the parser where it is needed
+            from swarmbus.gateway.plane.http_flow import HttpFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
 
             http = HttpFlow(self._connections, self.published, tls, self._source, limits=settings, scheme="https")
             self._connections.start_flow(http, http.start)

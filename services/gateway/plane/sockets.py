@@ -39,7 +39,7 @@ def accept(listener: socket.socket, family: int) -> tuple[socket.socket, tuple[s
 
     Raises the same exceptions as ``socket.accept``.
     """
-    number, address = listener._accept()  # type: ignore[attr-defined]  # which socket.accept calls too
+    number, address = listener._accept()  # type: ignore[attr-defined]  # socket.accept calls this private method too
     client: socket.socket = BareSocket(family, socket.SOCK_STREAM, 0, number)
     client.setblocking(False)
     return client, address[:2]

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from swarmbus.gateway.core.proxy_header import Address
 
 DATAGRAM_BYTES_MAX = 65535
-_WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})  # noqa: S104 - compared, not bound
+_WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are only compared, and no socket binds to them
 _IP_PKTINFO = 8
 _V4 = struct.Struct("=i4s4s")
 """The layout of ``struct in_pktinfo``: the interface, this node's address, and the datagram's destination."""

@@ -320,7 +320,9 @@ class Worker:
         """
         if self._stop_accepting(end_listening=False):
             for flow in list(self._connections.flows):
-                if isinstance(flow, TrunkEnd):  # New UDP clients would keep arriving over this connection.
+                # Close each connection that relays UDP from another gateway, because new UDP clients would keep
+                # arriving over it.
+                if isinstance(flow, TrunkEnd):
                     self._loop.run_isolated(flow.close)
             self._end_at = self._loop.now + within_s
             self._loop.call_later(ORPHAN_CHECK_S, self._check_retired)

@@ -106,7 +106,7 @@ class GatewayApp:
         await self._open_listeners(self._runtime.node.facts.role)
         await plane
         if self._settings.listen_discovery:
-            from swarmbus.gateway.shell.discovery import DiscoveryServer  # noqa: PLC0415 - few nodes have it
+            from swarmbus.gateway.shell.discovery import DiscoveryServer  # noqa: PLC0415 - imported on demand, because few nodes run a discovery server
 
             self._discovery = DiscoveryServer(self._routes, self._ingress.status)
             await self._discovery.open(*parse_address(self._settings.listen_discovery, path="listen-discovery"))

@@ -155,7 +155,7 @@ class StackRequests:
     async def _mask_error(self, error: SwarmError, message: Value, request: Request, user: User) -> SwarmError:
         """Mask the names of hidden objects in an error."""
         if isinstance(error, Unavailable | DeadlineExceeded | Cancelled):
-            return error  # these errors reveal nothing about cluster objects
+            return error  # These errors need no masking, because they reveal nothing about cluster objects.
         annotations = getattr(getattr(message, "spec", None), "annotations", None)
         bounds = await self._load_scope(EVERYTHING, request, user, is_stale=True)
         return bounds.masked_error(error, "" if annotations is None else annotations.name)

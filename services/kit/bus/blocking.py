@@ -145,7 +145,8 @@ class BlockingConnection:
             event, descriptor = self._next_event(until)
             if event == zmq.EVENT_CONNECTED:
                 if not (is_trusted := _is_trusted(descriptor)):
-                    # This raises PermissionDenied, unless the check failed because libzmq had closed the descriptor.
+                    # The plain connect raises PermissionDenied, unless the trust check failed only because libzmq had
+                    # already closed the descriptor.
                     connect(path).close()
                 event, _ = self._next_event(until)
                 if event == zmq.EVENT_HANDSHAKE_SUCCEEDED and is_trusted:

@@ -250,7 +250,7 @@ def _read_pem(pem: bytes, description: str) -> list[x509.Certificate]:
 def _read_peer(pem: bytes) -> list[x509.Certificate]:
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("error")  # Reject certificates that only cause a warning, too.
+            warnings.simplefilter("error")  # Also reject a certificate whose parsing only causes a warning.
             certificates = x509.load_pem_x509_certificates(pem)
     except (*_PARSE_ERRORS, Warning):
         raise Unauthenticated("the certificate cannot be read") from None

@@ -255,7 +255,7 @@ class ServerConnection(Channel):
         except SwarmError as error:
             code = type(error).__name__
             self._finish_with_error(work, error)
-        except Exception as error:  # noqa: BLE001 - the boundary of every handler: log the bug, and return only its class name
+        except Exception as error:  # noqa: BLE001 - log any bug in a handler, and send the caller only the exception's class name
             code = "Internal"
             self._on_bug(entry.name, error)
             self._finish_with_error(work, Internal(type(error).__name__))
@@ -348,7 +348,7 @@ class ServerConnection(Channel):
             known[0].take(known[1], frame.body)
         except SwarmError as error:
             _log.debug("one-way message rejected", method=frame.method, peer=self.peer.node_id, reason=str(error))
-        except Exception as error:  # noqa: BLE001 - a bug in a handler is logged, and there is no reply to fail
+        except Exception as error:  # noqa: BLE001 - this message has no reply, so a bug in its handler can only be logged
             self._on_bug(frame.method, error)
 
     def _finish(self, work: _ActiveRequest, frame: frames.Frame) -> None:

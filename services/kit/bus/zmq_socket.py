@@ -180,7 +180,8 @@ def new_context() -> Context:
     require_spare_descriptors()
     context: Context = zmq.Context(io_threads=1)
     context.set(zmq.MAX_SOCKETS, MAX_SOCKETS)
-    # Start libzmq's threads now, while descriptors are available: that aborts on EMFILE.
+    # Start libzmq's threads now, while file descriptors are available. libzmq aborts the process if starting them fails
+    # with EMFILE.
     context.socket(zmq.PAIR).close(0)
     return context
 

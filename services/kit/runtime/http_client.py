@@ -42,7 +42,7 @@ async def send_request(
     more_headers: Mapping[str, str] = {},
 ) -> HttpResponse:
     """Send a request, over plain HTTP if there is no TLS context. Raises OSError or BadResponse."""
-    import h11  # noqa: PLC0415 - few clusters need it
+    import h11  # noqa: PLC0415 - imported on demand, because few clusters send HTTP requests
 
     http = h11.Connection(h11.CLIENT)
     try:

@@ -180,7 +180,7 @@ class State:
     def tasks_of_node(self, node: NodeId) -> Mapping[TaskId, Task]:
         return self.tasks.of_node(node)
 
-    # -- changing
+    # -- modifying the state
 
     def apply(self, transaction: Transaction) -> tuple[TxResult, tuple[Change, ...]]:
         """Run a transaction. A repeated transaction returns its original result and changes nothing."""
@@ -264,7 +264,7 @@ class State:
         # Don't reject the operation, because other managers might have enough memory and all must get the same result.
         except MemoryError:
             raise
-        except Exception as error:  # noqa: BLE001 - see the docstring
+        except Exception as error:  # noqa: BLE001 - an uncaught error here would crash every manager
             message = f"failed to validate {op.table} {op.id}: {type(error).__name__}: {error}"
             return TxConflict(reason=ConflictReason.MALFORMED, table=op.table, id=op.id, message=message)
 

@@ -145,7 +145,8 @@ async def _replicate(context: Context, source: Source, tasks: Sequence[Task], po
             async with asyncio.timeout(REPLICATION_TIMEOUT_S):
                 fetch = ("swarmctl", "image", "fetch", str(port), digest)
                 code, _, _ = await context.client.exec.run(task.id, fetch)
-                if code:  # In some clusters, nodes can't fetch from each other, so upload directly.
+                # The fetch failed. In some clusters, nodes can't fetch from each other, so upload the image directly.
+                if code:
                     await _upload_to_task(context, source, task, None, _ignore_notification)
         except TimeoutError:
             failed = (task, "timed out")
@@ -236,7 +237,7 @@ async def _upload_to_task(
         except UploadRejected:
             if not held:
                 raise
-            # Send all layers: one was evicted meanwhile.
+            # Upload all layers, because a layer that the node reported may have been evicted since.
             known = await _upload_via_exec(context, source, task, frozenset())
     await _verify_digest(context, source, task, known)
     return known

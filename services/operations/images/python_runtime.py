@@ -142,9 +142,8 @@ def _build_tree(
         str(tree),
         str(tree / "lib"),
     )
-    subprocess.run(
-        (str(program), *compile_args), capture_output=True, check=False
-    )  # Ignore errors, because some packages ship broken examples.
+    # Ignore compilation errors, because some packages include example files that don't compile.
+    subprocess.run((str(program), *compile_args), capture_output=True, check=False)
 
 
 def _remove_host_metadata(packages: Path) -> None:

@@ -362,7 +362,7 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
 def wait_ready(program: str, state: Path) -> str:
     """Wait until the node is ready. Return an error message on failure, or an empty string on success."""
     end = time.monotonic() + READY_TIMEOUT_S  # noqa: TID251 - the swarmbus clock isn't installed yet
-    while time.monotonic() < end:  # noqa: TID251 - as above
+    while time.monotonic() < end:  # noqa: TID251 - the swarmbus clock isn't installed yet
         if status_of(program, state).get("state") == "ready":
             return ""
         if not failure("systemctl", "is-failed", "--quiet", UNIT):
@@ -405,7 +405,7 @@ def output_of(*command: str) -> str:
 
 def last_line(text: str) -> str:
     lines = [line for line in text.splitlines() if line.strip()] or ["no error message"]
-    return lines[-1][len(ERROR_PREFIX) :] if lines[-1].startswith(ERROR_PREFIX) else lines[-1]  # noqa: FURB188 - Python 3.7
+    return lines[-1][len(ERROR_PREFIX) :] if lines[-1].startswith(ERROR_PREFIX) else lines[-1]  # noqa: FURB188 - this script must run on Python 3.7, which lacks removeprefix
 
 
 if __name__ == "__main__":

@@ -60,9 +60,8 @@ def is_different_app(stored_label: str, local: Origin) -> bool:
     if url and local.repositories:
         if url not in local.repositories:
             return True
-        return (
-            subdirectory != local.subdirectory and (_repository_root(local) / subdirectory).is_dir()
-        )  # If the stored subdirectory doesn't exist, this is the same application, moved within the repository.
+        # If the stored subdirectory doesn't exist, this is the same application, moved within the repository.
+        return subdirectory != local.subdirectory and (_repository_root(local) / subdirectory).is_dir()
     host, _, path = location.partition(":")
     if location == local.location or host != local.location.partition(":")[0] or not os.path.isdir(path):
         return False

@@ -106,7 +106,7 @@ class StartupWatch:
         )
         try:
             task = (await self._context.client.tasks.get(task_id)).task
-        except NotFound:  # the task was removed in the meantime
+        except NotFound:  # The task was removed in the meantime.
             reason = self.last.message
         else:
             nodes = await self._context.node_names()

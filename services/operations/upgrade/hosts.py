@@ -61,7 +61,8 @@ async def upgrade_fleet(context: Context, fleet: Fleet) -> None:
     left = list(fleet.nodes)
     while left:
         known = {node.id: node for node in await context.client.nodes.list()}
-        left = [known.get(node.id, node) for node in left]  # the leader may have changed
+        # Refresh the remaining nodes, because the leader may have changed.
+        left = [known.get(node.id, node) for node in left]
         left.remove(node := min(left, key=upgrade_order))
         if fleet.is_done(node):
             continue

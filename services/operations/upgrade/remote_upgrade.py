@@ -196,7 +196,7 @@ def as_owner(install_dir: Path, do: Callable[[], None]) -> None:
         finally:
             os._exit(code)
     if os.waitpid(child, 0)[1]:
-        sys.exit(1)  # the child already printed the error
+        sys.exit(1)  # The child process has already printed the error.
 
 
 # -- installation
@@ -361,7 +361,7 @@ def wait_until_ready(node: dict[str, Any], key: str, restart_error: str, has_fai
     python, state, owner = node["python"], Path(node["state_dir"]), node["owner"]
     end = time.monotonic() + READY_TIMEOUT_S  # noqa: TID251 - this script can't import the swarmbus clock
     stage = ""
-    while time.monotonic() < end and not has_failed():  # noqa: TID251 - as above
+    while time.monotonic() < end and not has_failed():  # noqa: TID251 - this script can't import the swarmbus clock
         status = status_of(python, state, owner)
         stage = status.get("state", stage)
         if status.get("pid") == node["pid"]:

@@ -64,7 +64,7 @@ async def _complete(request: Awaitable[T]) -> T:
     Otherwise, the request could create an object that the cleanup doesn't know about.
     """
     await lazy_event_loop.ensure_started()
-    task = asyncio.ensure_future(request)  # noqa: TID251 (awaited below in every case)
+    task = asyncio.ensure_future(request)  # noqa: TID251 - awaited below in every case
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:

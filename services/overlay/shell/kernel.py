@@ -297,7 +297,7 @@ class Kernel:
             inside = json.loads(await run("ip", "-j", "addr", "show", namespace=f"/proc/{request.pid}/ns/net"))
             devices = {each["ifindex"]: each for each in json.loads(await run("ip", "-j", "link", "show"))}
         except ProgramFailed:
-            return {}  # the task exited in the meantime
+            return {}  # The task exited in the meantime.
         return {
             address["local"]: port["ifname"]
             for device in inside
@@ -416,7 +416,8 @@ class Kernel:
                 f"ipv4/neigh/{port}/proxy_delay": "0",
                 f"ipv4/conf/{port}/rp_filter": "0",
                 f"ipv4/conf/{port}/send_redirects": "0",
-                f"ipv6/conf/{port}/accept_dad": "0",  # Without this, DNS can't bind to the addresses for a second.
+                # Disable duplicate address detection, which would keep DNS from binding to the addresses for a second.
+                f"ipv6/conf/{port}/accept_dad": "0",
                 f"ipv6/conf/{port}/proxy_ndp": "1",
                 f"ipv6/neigh/{port}/proxy_delay": "0",
             }

@@ -112,9 +112,8 @@ def inside(path: str, function: Callable[[], ResultT]) -> ResultT:
             os.close(descriptor)
         return function()
 
-    with ThreadPoolExecutor(
-        1, thread_name_prefix="namespace"
-    ) as pool:  # The thread exits with the pool, so no other code runs in the namespace.
+    # The thread exits with the pool, so no other code runs in the namespace.
+    with ThreadPoolExecutor(1, thread_name_prefix="namespace") as pool:
         return pool.submit(enter).result()
 
 

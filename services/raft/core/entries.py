@@ -17,7 +17,7 @@ class Entry(NamedTuple):
     """A log entry. The field order matches pysyncobj's."""
 
     command: bytes
-    index: int  # type: ignore[assignment]  # the tuple's own method of this name is not used
+    index: int  # type: ignore[assignment]  # this field shadows tuple.index, which is never called
     term: int
 
 

@@ -115,7 +115,7 @@ class Log:
         """Whether any file is encrypted with a previous data key."""
         return any(segment.data_key != self._data_key for segment in self._segments)
 
-    # -- changing
+    # -- modifying the log
 
     def use_key(self, data_key: bytes) -> None:
         """Encrypt with a new key, starting with the next sync."""

@@ -180,7 +180,7 @@ def check_library(version: str = VERSION) -> None:
         raise LibraryMismatch(f"pysyncobj is missing {', '.join(missing)}")
 
 
-class Consensus(SyncObj):  # type: ignore[misc]  # the library has no types
+class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotations
     """One member's pysyncobj instance, which runs Raft. Only the loop of the ``Member`` that owns it calls it."""
 
     _SyncObj__raftElectionDeadline: float
@@ -212,7 +212,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # the library has no types
     # -- replacements for the library's components
 
     @property
-    def _SyncObj__raftLog(self) -> _Journal:  # noqa: N802 - the library's name
+    def _SyncObj__raftLog(self) -> _Journal:  # noqa: N802 - pysyncobj requires this attribute name
         return self._journal
 
     @_SyncObj__raftLog.setter

@@ -144,7 +144,7 @@ class Driver:
             return
         try:
             step()
-        except Exception as error:  # noqa: BLE001 - see above
+        except Exception as error:  # noqa: BLE001 - every error is passed to ``run``, which reraises it
             assert self._failure is not None
             self._failure.set_exception(error)
 

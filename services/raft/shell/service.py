@@ -128,7 +128,7 @@ class StoreService:
             status = self.status()
             if status == last_sent:
                 await self._driver.status_changed.wait()
-            else:  # This also sends a status that changed while the previous one was being sent.
+            else:  # This branch also sends a status that changed while the previous status was being sent.
                 yield status
                 last_sent = status
 

@@ -130,9 +130,8 @@ def _networks(body: Body, legacy: list[Body], old: TaskSpec) -> tuple[str, tuple
         return replace(base, aliases=each.texts("Aliases"), driver_options=each.mapping("DriverOpts"))
 
     found, legacy_attachments = [*map(parse_attachment, body.children("Networks"))], [*map(parse_attachment, legacy)]
-    if (
-        found and legacy_attachments and found != legacy_attachments
-    ):  # Accept identical lists, because some dashboards write the networks in both fields.
+    # Accept identical lists, because some dashboards write the networks in both fields.
+    if found and legacy_attachments and found != legacy_attachments:
         raise body.reject("Networks", "it differs from the top-level Networks field")
     found = found or legacy_attachments
     own = [each.target for each in found if each.target in ENGINE_BUILTIN_NETWORKS]

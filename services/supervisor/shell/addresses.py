@@ -120,5 +120,5 @@ def _outward_address(destination: str) -> str:
         with socket.socket(family, kind, protocol) as probe:
             probe.connect(address)
             return str(probe.getsockname()[0])
-    except (OSError, UnicodeError):  # UnicodeError means an invalid hostname
+    except (OSError, UnicodeError):  # UnicodeError means that the hostname is invalid.
         return ""

@@ -52,7 +52,7 @@ async def _issues(client: Client, *, with_logs: bool) -> tuple[Need, ...]:
 
 async def _storage_objects(client: Client) -> StorageObjects:
     local: tuple[LocalVolumeEntry, ...] = ()
-    with suppress(Unimplemented):  # a manager of an older release doesn't track local volumes
+    with suppress(Unimplemented):  # A manager of an older release doesn't track local volumes.
         local = await client.volumes.list_local(stale=True)
     return StorageObjects(
         local=local,

@@ -58,7 +58,7 @@ class Streams:
         try:
             yield
         except ConnectionError:
-            pass  # the client disconnected
+            pass  # The client has disconnected.
         except SwarmError as error:
             if not response.prepared:
                 raise

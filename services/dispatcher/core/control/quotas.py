@@ -295,7 +295,7 @@ class _Meter:
             case Replicated(replicas=replicas):
                 tasks = replicas
             case ReplicatedJob(max_concurrent=concurrent, total_completions=completions):
-                # Count these tasks even between runs, because the job can run again at any time.
+                # Count the job's tasks even between runs, because the job can run again at any time.
                 tasks = min(concurrent, completions)
             case _:
                 tasks = self._count_nodes(spec.task.placement.constraints)

@@ -77,7 +77,7 @@ def _slots_to_check(spec: ServiceSpec) -> int:
     return min(max_concurrent_tasks(spec), SLOTS_MAX) if spec.task.placement.constraints else 0
 
 
-# -- consequences of a spec
+# -- notices about the effects of a service spec
 
 
 def _spec_notices(view: View, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
@@ -102,7 +102,8 @@ def _spec_notices(view: View, spec: ServiceSpec, service: Service | None) -> Ite
         noun = "volume" if len(auto_pinned) == 1 else "volumes"
         yield (
             f"{name} is pinned to its {noun} {listed(auto_pinned)}: if that node is unavailable, {name} waits for it. "
-            "For a cache, set volume-keep=no on the mount"  # clients of every release translate this spelling
+            # Use the old option name, which clients of every release understand.
+            "For a cache, set volume-keep=no on the mount"
         )
     yield from _unmet_constraint_notices(view, spec, service_id)
 
@@ -158,7 +159,7 @@ def _is_met(node: Node, text: str) -> bool:
         return True  # Don't warn about an invalid constraint, because validation rejects it anyway.
 
 
-# -- likely errors
+# -- warnings about likely configuration errors
 
 
 def _empty_volume_notices(view: View, spec: ServiceSpec, service: Service | None) -> Iterator[str]:

@@ -197,7 +197,7 @@ class OverlayTableBuilder:
         """Return whether the service's name or virtual IP can route to a task."""
         return bool(task.networks) and task.service_id in self._of_service and task.status.state is TaskState.RUNNING
 
-    # -- rows
+    # -- table entries
 
     def _put(self, changed: dict[str, frozenset[NetworkId]], key: str, entry: _Entry | None) -> None:
         before = self._entries.get(key)

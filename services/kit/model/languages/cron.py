@@ -167,7 +167,7 @@ def parse_cron(text: str) -> Cron:
 
 def parse_zone(name: str) -> tzinfo:
     """Return a time zone; raises ValueError for a name that is not known."""
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # noqa: PLC0415 - only schedules need it
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # noqa: PLC0415 - only cron schedules need time zones
 
     try:
         return ZoneInfo(name)

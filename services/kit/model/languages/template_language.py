@@ -246,7 +246,7 @@ def _value(expression: Expression, scope: _Scope, location: Position) -> object:
             names = _inside(scope, _value(owner, scope, location), location)
             return _resolve(field, (), names, location)
         case Call(name=("and" | "or") as name, arguments=(_, *_) as arguments):
-            found: object = None  # Both operators short-circuit.
+            found: object = None  # The template operators `and` and `or` both short-circuit.
             for argument in arguments:
                 found = _value(argument, scope, location)
                 if bool(found) is (name == "or"):

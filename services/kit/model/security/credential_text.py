@@ -15,9 +15,9 @@ _FORMS: Final = (
     ("an unlock key", r"((?i:SWMKEY)-\d-)[A-Za-z0-9+/]{8,}=?"),
     ("a user token", r"((?i:SWMUSR)-)[0-9A-Fa-f]{8,}"),
     ("a private key", r"(-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY-----)(?:[A-Za-z0-9+/=\s]|\\n){16,}"),
-    # The quotes are optional: a shell may remove them.
+    # The quotes around the key are optional, because a shell may remove them.
     (_USER_CREDENTIAL, r"""(\bkey\\?["']?: ?\\?["']?)[A-Za-z0-9+/]{43}=?"""),
-    # The base64 form, common in CI variables.
+    # This pattern matches a base64-encoded credential, which is common in CI variables.
     (_USER_CREDENTIAL, r"(eyJ0eXBlIjoic3dhcm1idXMt)(?:[A-Za-z0-9+/=\n]|\\n)+"),
 )
 """Each kind of credential with its regular expression. The first group matches the prefix that isn't secret."""

@@ -29,9 +29,8 @@ def secret_variables(task: TaskSpec) -> Mapping[str, str]:
     variables = [entry.partition("=")[::2] for entry in task.container.env]
     budget = spec_budget()
     templated = {name for name, text in variables if any(referenced_secrets(text, budget))}
-    return {
-        name: text for name, text in variables if name in templated
-    }  # If a variable is set twice, the last value wins.
+    # If a variable is set twice, the last value is used.
+    return {name: text for name, text in variables if name in templated}
 
 
 def referenced_secrets(text: str, budget: Budget | None = None) -> Iterator[tuple[str, str]]:

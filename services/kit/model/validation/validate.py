@@ -93,9 +93,10 @@ _FILE_NAME = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_.-]*[a-zA-Z0-9])?")
 _DRIVER = re.compile(r"[a-z][a-z0-9_-]*")
 _ENV = re.compile(r"[^=\s\0]+(=[^\0]*)?", re.DOTALL)
 _IMAGE = re.compile(
-    r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]*[a-zA-Z0-9])?(?::[0-9]+)?/)?"  # registry
-    r"[a-z0-9]+(?:(?:\.|_{1,2}|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_{1,2}|-+)[a-z0-9]+)*)*"  # path
-    r"(?::[\w][\w.-]{0,127})?(?:@[A-Za-z][A-Za-z0-9]*(?:[-_+.][A-Za-z][A-Za-z0-9]*)*:[0-9a-fA-F]{32,})?"  # tag, digest
+    r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]*[a-zA-Z0-9])?(?::[0-9]+)?/)?"  # registry host and port
+    r"[a-z0-9]+(?:(?:\.|_{1,2}|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_{1,2}|-+)[a-z0-9]+)*)*"  # repository path
+    # tag and digest
+    r"(?::[\w][\w.-]{0,127})?(?:@[A-Za-z][A-Za-z0-9]*(?:[-_+.][A-Za-z][A-Za-z0-9]*)*:[0-9a-fA-F]{32,})?"
 )
 _LABEL_FAMILIES = ("node.labels.", "engine.labels.")
 
@@ -276,7 +277,7 @@ def _mode(problems: Problems, path: str, mode: ServiceMode) -> None:
         case ReplicatedJob():
             _count(problems, f"{path}.max_concurrent", mode.max_concurrent)
             if mode.max_concurrent == 0 and mode.total_completions > 0:
-                # Reject this even though SwarmKit accepts it, because the job would never run a task.
+                # Reject max_concurrent=0 even though SwarmKit accepts it, because the job would never run a task.
                 problems.add(f"{path}.max_concurrent", "must be at least 1", 0, "no task would ever run")
             _count(problems, f"{path}.total_completions", mode.total_completions)
             _schedule(problems, f"{path}.schedule", mode.schedule)

@@ -50,6 +50,6 @@ def _loader(file: IO[bytes], head: bytes, order: str) -> str:
             if kind == _PT_INTERP:
                 file.seek(offset)
                 return file.read(min(length, _NAME_BYTES_MAX)).rstrip(b"\0").decode(errors="replace")
-    except (struct.error, OSError, OverflowError, ValueError):  # the file is truncated or has invalid offsets
+    except (struct.error, OSError, OverflowError, ValueError):  # The file is truncated or has invalid offsets.
         return ""
     return ""

@@ -80,7 +80,7 @@ def tracer() -> Tracer | None:
 
 def set_up(process: str, endpoint: str) -> None:
     """Enable tracing if a collector endpoint is set."""
-    global _tracer  # noqa: PLW0603 - one tracer per process, like the log
+    global _tracer  # noqa: PLW0603 - each process has one global tracer
     _tracer = Tracer(process, endpoint) if endpoint else None
 
 
