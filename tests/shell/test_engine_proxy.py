@@ -17,8 +17,11 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.state.transaction import update
 from tests.support.engine_stub import NETWORK, EngineStub, engine_stub
-from tests.support.owned import as_unprivileged_user, needs_root
-from tests.support.owned import home as seen_directory  # noqa: F401 - a fixture
+from tests.support.owned import (
+    as_unprivileged_user,
+    needs_root,
+    traversable_dir,  # noqa: F401 - a fixture
+)
 from tests.support.waiting import scaled
 from tests.support.web_harness import WebHarness
 
@@ -69,7 +72,7 @@ def test_docker_cli_sees_containers_and_services_on_one_socket(web: WebHarness) 
 
 
 def test_info_and_version_combine_engine_and_cluster(client: docker.DockerClient) -> None:
-    assert client.api.api_version == "1.41", "the engine speaks no newer one"
+    assert client.api.api_version == "1.41", "the API version must be limited to the engine's"
     info = client.info()
     assert (info["Containers"], info["Driver"], info["Swarm"]["LocalNodeState"]) == (3, "overlay2", "active")
     assert client.version()["Version"] == "20.10.24"
@@ -85,7 +88,7 @@ def test_stalled_engine_does_not_block_cluster_commands(web: WebHarness, engine:
 
 def test_network_is_local_unless_swarm_scope_is_requested(engine: EngineStub, client: docker.DockerClient) -> None:
     made = client.networks.create("back", scope="swarm", driver="bridge")
-    assert sorted(each.name for each in client.networks.list()) == ["back", "lan"], "none that is there for a task"
+    assert sorted(each.name for each in client.networks.list()) == ["back", "lan"], "task networks must not be listed"
     assert client.networks.create("lan", driver="bridge").attrs["Scope"] == "local"
     assert engine.requests.count("POST /networks/create") == 1
     for name, scope in (("back", "local"), ("lan", "swarm")):
@@ -120,11 +123,11 @@ def test_container_is_created_with_cluster_network_attachment(
     assert create_request["HostConfig"]["NetworkMode"] == f"swarmbus-{network.id}"
     assert create_request["HostConfig"]["Dns"] == ["10.0.0.254"]
     assert create_request["Labels"]["swarmbus.guest.id"] == task.id
-    assert not client.services.list(), "it is none of the user's services"
+    assert not client.services.list(), "the placeholder service must be hidden"
     engine.rejects_containers = True
     with pytest.raises(NotFound, match="No such image"):
         create("missing")
-    assert len(web.server.state.services) == 1, "what was not made has no place"
+    assert len(web.server.state.services) == 1, "a failed creation must release its attachment"
 
 
 @needs_docker
@@ -158,11 +161,11 @@ def test_service_on_engine_bridge_gets_bridge_on_each_node(web: WebHarness, engi
     assert (network.spec.annotations.name, network.spec.driver.name) == ("lan", "bridge")
     assert {each.spec.task.networks[0].target for each in web.server.state.services.values()} == {network.id}
     assert "is in use by service" in web.docker("network", "rm", "lan").stderr
-    assert not [each for each in engine.requests if each.startswith("DELETE")], "neither is gone"
+    assert not [each for each in engine.requests if each.startswith("DELETE")], "neither network may be removed"
     assert web.docker("service", "rm", "web", "more").returncode == 0
     assert web.docker("network", "rm", NETWORK["Id"]).returncode == 0
     assert f"DELETE /networks/{NETWORK['Id']}" in engine.requests
-    assert not web.server.state.networks, "both are gone"
+    assert not web.server.state.networks, "both networks must be removed"
 
 
 def test_volumes_go_to_engine_unless_they_are_cluster_volumes(engine: EngineStub, client: docker.DockerClient) -> None:
@@ -225,11 +228,11 @@ def test_connection_closes_after_each_request(web: WebHarness) -> None:
     for path in ("/containers/json", "/services"):
         with dial(web) as connected:
             connected.sendall(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: keep-alive\r\n\r\n".encode())
-            assert read_all(connected).startswith(b"HTTP/1.1 200 "), "and it ends with the answer"
+            assert read_all(connected).startswith(b"HTTP/1.1 200 "), "the connection must close after the response"
 
 
 @needs_root
-@pytest.mark.usefixtures("seen_directory")
+@pytest.mark.usefixtures("traversable_dir")
 def test_engine_is_unreachable_for_user_without_socket_permission(
     web: WebHarness, engine: EngineStub, tmp_path: Path
 ) -> None:

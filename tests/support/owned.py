@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 UNPRIVILEGED_UID = 65534
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing a file's owner requires root")
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Path:
+def traversable_dir(tmp_path: Path) -> Path:
     """A directory that other users can enter, so that permissions below it take effect."""
     for path in (tmp_path, *tmp_path.parents):
         if path.name.startswith(("pytest-", "test_", "popen-")):

@@ -9,18 +9,18 @@ import pytest
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.runtime.drivers.driver_program import find_program, program_names
 from swarmbus.kit.runtime.host.ownership import check_safe_path, ownership_problem
-from tests.support.owned import UNPRIVILEGED_UID, directory, home, needs_root
+from tests.support.owned import UNPRIVILEGED_UID, directory, needs_root, traversable_dir
 
-__all__ = ["home"]
+__all__ = ["traversable_dir"]
 
 
-def test_path_writable_only_by_owner_is_trusted_even_if_missing(home: Path) -> None:
-    assert ownership_problem(directory(home / "a", 0o755) / "new" / "state") == ""
+def test_path_writable_only_by_owner_is_trusted_even_if_missing(traversable_dir: Path) -> None:
+    assert ownership_problem(directory(traversable_dir / "a", 0o755) / "new" / "state") == ""
 
 
 @pytest.mark.parametrize("end", ["", "state", "state/key"])
-def test_world_writable_directory_makes_descendants_untrusted(home: Path, end: str) -> None:
-    open_one = directory(home / "a", 0o777)
+def test_world_writable_directory_makes_descendants_untrusted(traversable_dir: Path, end: str) -> None:
+    open_one = directory(traversable_dir / "a", 0o777)
     directory(open_one / "state", 0o755)
     assert (
         ownership_problem(open_one / end)
@@ -28,41 +28,41 @@ def test_world_writable_directory_makes_descendants_untrusted(home: Path, end: s
     )
 
 
-def test_own_directory_under_sticky_directory_is_trusted(home: Path) -> None:
-    sticky = directory(home / "tmp", 0o1777)
+def test_own_directory_under_sticky_directory_is_trusted(traversable_dir: Path) -> None:
+    sticky = directory(traversable_dir / "tmp", 0o1777)
     assert ownership_problem(directory(sticky / "ours", 0o755)) == ""
     assert "other users can write" in ownership_problem(sticky)
     assert ownership_problem(sticky, is_shared=True) == ""
 
 
 @needs_root
-def test_path_owned_by_other_user_is_untrusted(home: Path) -> None:
-    sticky = directory(home / "tmp", 0o1777)
+def test_path_owned_by_other_user_is_untrusted(traversable_dir: Path) -> None:
+    sticky = directory(traversable_dir / "tmp", 0o1777)
     theirs = directory(sticky / "theirs", 0o755, UNPRIVILEGED_UID)
-    (home / "link").symlink_to(theirs)
-    for path in (theirs, theirs / "new", home / "link" / "new"):
+    (traversable_dir / "link").symlink_to(theirs)
+    for path in (theirs, theirs / "new", traversable_dir / "link" / "new"):
         assert f"{theirs} belongs to nobody: run `chown root {theirs}`" in ownership_problem(path)
     assert ownership_problem(theirs / "new", below=theirs / "new") == ""
 
 
 @needs_root
-def test_file_owner_is_ignored_under_private_directory(home: Path) -> None:
-    closed = directory(home / "state", 0o700)
+def test_file_owner_is_ignored_under_private_directory(traversable_dir: Path) -> None:
+    closed = directory(traversable_dir / "state", 0o700)
     directory(closed / "drivers", 0o755, UNPRIVILEGED_UID)
     assert ownership_problem(closed / "drivers") == ""
-    outside = directory(home / "outside", 0o755, UNPRIVILEGED_UID)
+    outside = directory(traversable_dir / "outside", 0o755, UNPRIVILEGED_UID)
     (closed / "link").symlink_to(outside)
     assert "belongs to nobody" in ownership_problem(closed / "link")
 
 
-def test_symlink_loop_raises_error(home: Path) -> None:
-    (home / "a").symlink_to(home / "a")
+def test_symlink_loop_raises_error(traversable_dir: Path) -> None:
+    (traversable_dir / "a").symlink_to(traversable_dir / "a")
     with pytest.raises(OSError, match="symbolic links"):
-        ownership_problem(home / "a" / "b")
+        ownership_problem(traversable_dir / "a" / "b")
 
 
-def test_driver_writable_by_others_is_not_listed_or_run(home: Path) -> None:
-    drivers = directory(home / "drivers", 0o755)
+def test_driver_writable_by_others_is_not_listed_or_run(traversable_dir: Path) -> None:
+    drivers = directory(traversable_dir / "drivers", 0o755)
     for name, mode in (("good", 0o755), ("bad", 0o757)):
         (drivers / name).touch()
         (drivers / name).chmod(mode)

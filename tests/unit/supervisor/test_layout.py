@@ -17,10 +17,10 @@ from swarmbus.kit.runtime.log import Event, send_to
 from swarmbus.supervisor import settings_reader  # noqa: F401 - imported early, because the user `nobody` may be unable to read the libraries
 from swarmbus.supervisor.shell.layout import Layout
 from tests.support.netns import unavailable_reason
-from tests.support.owned import UNPRIVILEGED_UID, as_unprivileged_user, directory, home, needs_root
+from tests.support.owned import UNPRIVILEGED_UID, as_unprivileged_user, directory, needs_root, traversable_dir
 from tests.support.waiting import scaled
 
-__all__ = ["home"]
+__all__ = ["traversable_dir"]
 
 
 def claim(path: Path) -> None:
@@ -31,8 +31,8 @@ def claim(path: Path) -> None:
 
 @needs_root
 @pytest.mark.parametrize("name", ["volume-drivers", "certificates"])
-def test_nonempty_directory_of_other_user_is_rejected(home: Path, name: str) -> None:
-    state = directory(home / "n1", 0o755, UNPRIVILEGED_UID)
+def test_nonempty_directory_of_other_user_is_rejected(traversable_dir: Path, name: str) -> None:
+    state = directory(traversable_dir / "n1", 0o755, UNPRIVILEGED_UID)
     directory(state / name, 0o755, UNPRIVILEGED_UID)
     with pytest.raises(FailedPrecondition, match=f"{state} belongs to nobody: run `chown root {state}` if you trust"):
         claim(state)
@@ -40,14 +40,14 @@ def test_nonempty_directory_of_other_user_is_rejected(home: Path, name: str) -> 
 
 
 @needs_root
-def test_empty_directory_of_other_user_is_claimed(home: Path) -> None:
-    state = directory(home / "n1", 0o777, UNPRIVILEGED_UID)
+def test_empty_directory_of_other_user_is_claimed(traversable_dir: Path) -> None:
+    state = directory(traversable_dir / "n1", 0o777, UNPRIVILEGED_UID)
     claim(state)
     assert (state.stat().st_uid, state.stat().st_mode & 0o777) == (0, 0o700)
 
 
-def test_driver_symlinked_from_world_writable_directory_is_rejected(home: Path) -> None:
-    state, outside = home / "n1", directory(home / "outside", 0o777)
+def test_driver_symlinked_from_world_writable_directory_is_rejected(traversable_dir: Path) -> None:
+    state, outside = traversable_dir / "n1", directory(traversable_dir / "outside", 0o777)
     claim(state)
     (outside / "nfs").touch()
     directory(state / "volume-drivers", 0o755)
@@ -57,9 +57,9 @@ def test_driver_symlinked_from_world_writable_directory_is_rejected(home: Path) 
 
 
 def test_world_writable_parent_is_allowed_only_for_existing_node(
-    home: Path,
+    traversable_dir: Path,
 ) -> None:
-    above = directory(home / "shared", 0o777)
+    above = directory(traversable_dir / "shared", 0o777)
     with pytest.raises(FailedPrecondition, match=f"other users can write to {above}: run `chmod go-w {above}`"):
         claim(above / "n1")
     assert not (above / "n1").exists()
@@ -76,20 +76,20 @@ def test_world_writable_parent_is_allowed_only_for_existing_node(
     assert "other users can replace this node's files" in [event.message for event in events]
 
 
-def test_socket_in_world_writable_directory_is_rejected(home: Path) -> None:
-    shared = directory(home / "shared", 0o777)
+def test_socket_in_world_writable_directory_is_rejected(traversable_dir: Path) -> None:
+    shared = directory(traversable_dir / "shared", 0o777)
     with pytest.raises(FailedPrecondition, match=f"other users can write to {shared}"):
-        Layout(home / "n1").claim((str(shared / "docker.sock"),))
+        Layout(traversable_dir / "n1").claim((str(shared / "docker.sock"),))
 
 
 @needs_root
-def test_permission_error_suggests_sudo(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    state = directory(home / "n1", 0o700)
+def test_permission_error_suggests_sudo(traversable_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    state = directory(traversable_dir / "n1", 0o700)
     with (
         as_unprivileged_user(),
         pytest.raises(FailedPrecondition, match="Permission denied; start the node as root, or use a dir"),
     ):
-        claim(home / "new")
+        claim(traversable_dir / "new")
     for arguments in (("status",), ("down",), ("leave",), ("down", "--tasks")):
         with as_unprivileged_user():
             assert run((*arguments, "--state-dir", str(state))) != 0
@@ -97,20 +97,20 @@ def test_permission_error_suggests_sudo(home: Path, capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.skipif(unavailable_reason() != "" or shutil.which("unshare") is None, reason="needs namespaces")
-def test_full_disk_at_startup_is_transient_error(home: Path) -> None:
-    (home / "n1").mkdir()
+def test_full_disk_at_startup_is_transient_error(traversable_dir: Path) -> None:
+    (traversable_dir / "n1").mkdir()
     mount_script = 'mount -t tmpfs -o size=64k none n1; touch n1/.lock; cat /dev/zero > n1/logs || exec "$@"'
     node = (sys.executable, "-m", "swarmbus.cli.supervisor", "up", "--state-dir", "n1")
     command = ("unshare", "--mount", "sh", "-c", mount_script, "sh", *node)
-    done = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=scaled(30), check=False)
+    done = subprocess.run(command, cwd=traversable_dir, capture_output=True, text=True, timeout=scaled(30), check=False)
     assert done.returncode == ExitCode.DISK_FULL
     assert "cannot use the state directory" in done.stderr
     assert ": No space left on device" in done.stderr
 
 
 @pytest.mark.skipif(unavailable_reason() != "" or shutil.which("unshare") is None, reason="needs namespaces")
-def test_store_on_separate_mount_is_emptied_not_removed(home: Path) -> None:
-    (home / "n1" / "raft").mkdir(parents=True)
+def test_store_on_separate_mount_is_emptied_not_removed(traversable_dir: Path) -> None:
+    (traversable_dir / "n1" / "raft").mkdir(parents=True)
     script = """
 import os, sys
 from pathlib import Path
@@ -129,14 +129,14 @@ print(sorted(os.listdir("n1")))
 """
     mount_script = 'mount --bind n1/raft n1/raft; exec "$@"'
     command = ("unshare", "--mount", "sh", "-ec", mount_script, "sh", sys.executable, "-c", script)
-    done = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=scaled(30), check=False)
+    done = subprocess.run(command, cwd=traversable_dir, capture_output=True, text=True, timeout=scaled(30), check=False)
     assert done.stdout == "['.lock', 'raft']\n", done.stderr
 
 
 def test_python_without_pidfd_open_is_rejected(
-    home: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    traversable_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delattr(os, "pidfd_open")  # as in conda's Python builds
-    assert run(("up", "--state-dir", str(home / "n1"))) == ExitCode.USAGE
+    assert run(("up", "--state-dir", str(traversable_dir / "n1"))) == ExitCode.USAGE
     assert "install swarmbus with the system's Python" in capsys.readouterr().err
-    assert not (home / "n1").exists()
+    assert not (traversable_dir / "n1").exists()
