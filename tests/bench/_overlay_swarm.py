@@ -145,7 +145,7 @@ def _measure_updates(first: SwarmNode, updates: int) -> None:
             if transition.fault:
                 print(f"  lost: {transition.fault}")
     lost = transition.faults - 1 - before.faults
-    print(f"{updates} rolling updates: {transition.responses} connections answered, {lost} lost", flush=True)
+    print(f"{updates} rolling updates: {transition.responses} connections served, {lost} lost", flush=True)
 
 
 def _measure_first_response(first: SwarmNode, fresh: int) -> None:
@@ -185,16 +185,16 @@ def _measure_node_failures(first: SwarmNode, cables: BridgedHosts, deaths: int) 
     observed: list[Transition] = []
     with _probing(first, "twins", RESPONSE_TIMEOUT_S) as transitions, first.client() as client:
         threading.Thread(target=lambda: observed.extend(transitions), daemon=True).start()
-        wait_until(lambda: observed, "the service answers")
+        wait_until(lambda: observed, "the service responds")
         for _ in range(deaths):
             cables.disconnect(2)
             wait_until(lambda: client.nodes.get("n3").status.state is NodeState.DOWN, "n3 is down")
             down_at = client.nodes.get("n3").status.since
-            wait_until(lambda down_at=down_at: time.time() > down_at + WATCHED_S, "it was watched for long enough")
-            assert not observed[-1].fault, "the dead are asked for ever"
+            wait_until(lambda down_at=down_at: time.time() > down_at + WATCHED_S, "the observation period has elapsed")
+            assert not observed[-1].fault, "requests are still sent to the failed node"
             took.append(max(0.0, observed[-1].at - down_at))
             cables.reconnect(2)
-            wait_until(lambda: client.nodes.get("n3").status.state is NodeState.READY, "n3 is back")
+            wait_until(lambda: client.nodes.get("n3").status.state is NodeState.READY, "n3 is ready again")
             client.services.wait("twins")
     print(
         f"from a dead node's DOWN to answers from the living alone: median {median(took) * 1000:.0f} ms,"

@@ -243,7 +243,9 @@ def measure_logs() -> None:
             client.services.create(ServiceSpec(annotations=Annotations(name="chatty"), task=task))
         wait_running(node, "chatty", 1)
         wait_until(
-            lambda: "last" in node.swarmctl("service", "logs", "--tail", "1", "chatty"), "all is written", DEADLINE_S
+            lambda: "last" in node.swarmctl("service", "logs", "--tail", "1", "chatty"),
+            "the task has written its last log line",
+            DEADLINE_S,
         )
         for arguments in (("--tail", "100"), ("--tail", "100", "--follow"), ("--follow",), ()):
             show_logs(node, arguments)
@@ -273,7 +275,7 @@ def show_logs(node: SwarmNode, arguments: tuple[str, ...]) -> None:
     reader.terminate()
     reader.stdout.close()
     reader.wait()
-    print(f"service logs {' '.join(arguments):24} {seconds:6.1f} s   peak and processor: {grown}", flush=True)
+    print(f"service logs {' '.join(arguments):24} {seconds:6.1f} s   peak memory and CPU: {grown}", flush=True)
 
 
 def peak_bytes(pid: int) -> int:

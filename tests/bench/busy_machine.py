@@ -34,10 +34,10 @@ def main(minutes: float, load: int) -> None:
             other = subprocess.Popen([sys.executable, "-c", "while True: pass"])
             stack.callback(other.wait)
             stack.callback(other.kill)
-        print(f"{os.cpu_count()} processors, {load} processes that never rest, {minutes:g} minutes", flush=True)
+        print(f"{os.cpu_count()} CPUs, {load} busy-looping processes, {minutes:g} minutes", flush=True)
         threading.Event().wait(minutes * 60)
         terms = {int(found[1]) for node in nodes for line in node.lines if (found := LED.search(line))}
-        print(f"{max(terms) - min(terms)} changes of the leader; load {os.getloadavg()[0]:.0f} at the end")
+        print(f"{max(terms) - min(terms)} leader changes; final load average {os.getloadavg()[0]:.0f}")
 
 
 if __name__ == "__main__":

@@ -65,7 +65,7 @@ def print_one(
     image_store = first.state_dir / "worker" / "volumes" / "images"
     size = sum(path.stat().st_size for path in image_store.iterdir())
     print(
-        f"{label}: {took:.1f} s; {(bytes_sent(cables) - before) / 1e6:.1f} MB left the first node, which keeps {size / 1e6:.0f} MB"
+        f"{label}: {took:.1f} s; the first node sent {(bytes_sent(cables) - before) / 1e6:.1f} MB and stores {size / 1e6:.0f} MB"
     )
 
 

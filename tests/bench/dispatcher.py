@@ -135,7 +135,7 @@ class Run:
         service = Service(id=ServiceId(SystemIds().new("service")), spec=a_service_spec(replicas=tasks))
         spent = self.write_and_settle(create(service), create(template_of(service)))
         running = sum(task.status.state is TaskState.RUNNING for task in self.view.tasks.values())
-        assert running == tasks, f"{running} of {tasks} tasks run"
+        assert running == tasks, f"only {running} of {tasks} tasks are running"
         return spent
 
     def scale(self, tasks: int) -> float:
@@ -205,7 +205,7 @@ def main(tasks: int = 10_000, nodes: int = 100) -> None:
                 report(run, operation, tasks if operation == "create" else tasks // 2, seconds[operation])
             if operation == "create" and number == ROUNDS - 1:
                 print(
-                    f"a new network beside them: {1e3 * statistics.median(measure_subnet_allocation(run.view) for _ in range(ROUNDS)):.2f} ms"
+                    f"allocating one more network: {1e3 * statistics.median(measure_subnet_allocation(run.view) for _ in range(ROUNDS)):.2f} ms"
                 )
 
 
@@ -220,7 +220,9 @@ def report(run: Run, operation: str, tasks: int, seconds: list[float]) -> None:
     )
     rest = seconds[-1] - sum(run.spent.values())
     for category, spent in [*run.spent.most_common(), ("agents and the rest", rest)]:
-        print(f"  {category:32} {1e6 * float(spent) / tasks:7.1f} µs a task  {100 * float(spent) / seconds[-1]:5.1f} %")
+        print(
+            f"  {category:32} {1e6 * float(spent) / tasks:7.1f} µs per task  {100 * float(spent) / seconds[-1]:5.1f} %"
+        )
 
 
 if __name__ == "__main__":

@@ -149,7 +149,7 @@ def fetch_bulk(candidate: Candidate) -> float:
             total = 0
             while count := client.recv_into(buffer, 0, socket.MSG_TRUNC):
                 total += count
-        assert total >= BULK_BYTES, "the whole file came"
+        assert total >= BULK_BYTES, "the download is incomplete"
         took.append(time.perf_counter() - started_at)
 
     if candidate.space:

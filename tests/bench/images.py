@@ -36,14 +36,14 @@ def main(nodes: int = 6, megabytes: int = 100) -> None:
         name = push(hosts)
         pushed, before = time.monotonic(), [bytes_sent(hosts, number) for number in range(nodes)]
         manager.swarmctl("service", "create", "--name", "shop", *ONCE_ON_EACH, name)
-        wait_until(lambda: all(is_running(hosts, number) for number in range(nodes)), "every node runs it")
+        wait_until(lambda: all(is_running(hosts, number) for number in range(nodes)), "every node runs the image")
         took = time.monotonic() - pushed
         copies = [(bytes_sent(hosts, number) - was) / size for number, was in enumerate(before)]
         print(
             f"{nodes} nodes, {size / 1e6:.0f} MB: pushed in {pushed - started_at:.1f} s, running everywhere {took:.1f} s later"
         )
         print(
-            f"copies that left the first node: {copies[0]:.2f}; the others: {' '.join(f'{each:.2f}' for each in copies[1:])}"
+            f"copies sent by the first node: {copies[0]:.2f}; by the other nodes: {' '.join(f'{each:.2f}' for each in copies[1:])}"
         )
 
 

@@ -100,7 +100,7 @@ def large_swarm(tasks: int, services: int, configs: int) -> Iterator[tuple[Swarm
             client.nodes.update(own.id, lambda node: replace(node, availability=Availability.DRAIN))
             wait_until(
                 lambda: sum(node.status.state is NodeState.READY for node in client.nodes.list()) == AGENTS + 1,
-                "all are ready",
+                "all nodes are ready",
             )
             fill(client, tasks, services, configs)
             yield manager, address

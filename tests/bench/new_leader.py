@@ -99,8 +99,10 @@ class Stopwatch:
 def main() -> None:
     """Print a line for each shape."""
     collect_rarely(PLANNER)
-    print("ms of processor time, and the longest turn")
-    print(f"{'nodes':>8} {'services':>9} {'tasks':>9} {'begin':>8} {'longest':>8} {'first passes':>13} {'longest':>8}")
+    print("CPU time in ms, and the longest event loop iteration")
+    print(
+        f"{'nodes':>8} {'services':>9} {'tasks':>9} {'startup':>8} {'longest':>8} {'first passes':>13} {'longest':>8}"
+    )
     for nodes, services, replicas in SHAPES:
         swarm = Swarm(nodes, services, replicas)
         gc.collect()

@@ -160,7 +160,7 @@ def _print_shares(swarm: Swarm, label: str) -> None:
     shares = {name: (sum(map(_exact_cpu_time_s, pids[name])) - before[name]) / QUIET_S for name in pids}
     leader = swarm.leader().name
     parts = ", ".join(f"{name}{' leads' if name == leader else ''} {share:.2%}" for name, share in shares.items())
-    print(f"{'processor of an idle ' + label:<36} {parts}")
+    print(f"{'CPU use of an idle ' + label:<36} {parts}")
 
 
 def _exact_cpu_time_s(pid: int) -> float:

@@ -113,7 +113,7 @@ def wait(condition: Callable[[], bool]) -> None:
     """Poll a condition ten times per second, which adds little load compared with the measured work."""
     end = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < end, "it takes too long"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         select.select([], [], [], POLL_INTERVAL_S)
 
 
@@ -124,7 +124,7 @@ def drain_managers(client: BlockingClient, managers: int, agents: int) -> None:
             client.nodes.update(node.id, lambda spec: replace(spec, availability=Availability.DRAIN))
     wait_until(
         lambda: sum(node.status.state is NodeState.READY for node in client.nodes.list()) == agents + managers,
-        "all are ready",
+        "all nodes are ready",
     )
 
 
@@ -154,23 +154,25 @@ def grow(rounds: int = 3, agents: int = 100, killed: str = "") -> None:
                     swarm.leader().kill_process(killed)
                 rest = _wait_for_scale_up(client, service, LARGE)
                 print(f"round {number + 1}: {SMALL} to {LARGE} tasks in {half[0] + rest[0]:.1f} s,", end=" ")
-                print(f"no news for {max(half[1], rest[1]):.1f} s at most", flush=True)
+                print(f"longest gap between updates {max(half[1], rest[1]):.1f} s", flush=True)
                 if not killed:
                     show(took, clocks, LARGE - SMALL)
                 took = Clocks({} if killed else clocks)
                 client.services.remove(service)
                 seconds, silent_s = _wait_for_removal(client)
-                print(f"removed in {seconds:.1f} s, no answer to a read for {silent_s:.1f} s at most", flush=True)
+                print(f"removed in {seconds:.1f} s, longest wait for a read {silent_s:.1f} s", flush=True)
                 if not killed:
                     show(took, clocks, LARGE)
-                assert _lost(client) == ([manager.name] if killed == "node" else []), "all other nodes are ready still"
+                assert _lost(client) == ([manager.name] if killed == "node" else []), (
+                    "all other nodes must still be ready"
+                )
 
 
 def show(took: Clocks, pids: dict[str, int], tasks: int) -> None:
     """Print each process's CPU and memory use."""
     for name, spent in took.spent().items():
         memory = memory_mb(pids[name])
-        print(f"  {name:12} {spent:6.2f} CPU s  {1e6 * spent / tasks:6.0f} µs a task  {memory:5.0f} MB", flush=True)
+        print(f"  {name:12} {spent:6.2f} CPU s  {1e6 * spent / tasks:6.0f} µs per task  {memory:5.0f} MB", flush=True)
 
 
 def _wait_for_scale_up(client: BlockingClient, service: ServiceId, tasks: int) -> tuple[float, float]:
@@ -182,7 +184,7 @@ def _wait_for_scale_up(client: BlockingClient, service: ServiceId, tasks: int) -
         most, before = max(most, _poll_for_response(lambda: client.services.statuses((service,))[0].running)), most
         now = time.perf_counter()
         longest_stall_s = max(longest_stall_s, now - last)
-        assert now - last < TIMEOUT_S, f"it stands still at {most} tasks"
+        assert now - last < TIMEOUT_S, f"scaling stalled at {most} tasks"
         last = now if most > before else last
     return time.perf_counter() - started_at, longest_stall_s
 
@@ -196,7 +198,7 @@ def _wait_for_removal(client: BlockingClient) -> tuple[float, float]:
         is_over = _poll_for_response(lambda: (not client.tasks.counts(),))[0]
         now = time.perf_counter()
         silent_s, last = max(silent_s, now - last), now
-        assert now - started_at < TIMEOUT_S, "it takes too long"
+        assert now - started_at < TIMEOUT_S, "timed out waiting for the condition"
     return now - started_at, silent_s
 
 
@@ -208,8 +210,8 @@ def _poll_for_response(query: Callable[[], ResponseT]) -> ResponseT:
             if response := query():
                 return response
         except SwarmError as error:
-            print(f"no answer: {error}", flush=True)
-        assert time.monotonic() < end, "it takes too long"
+            print(f"no response: {error}", flush=True)
+        assert time.monotonic() < end, "timed out waiting for the condition"
         select.select([], [], [], POLL_INTERVAL_S)
 
 

@@ -134,7 +134,7 @@ def measure_paths(machines: Machines) -> None:
             NetworkPath(name="same node, virtual", space=web, address="10.0.1.3", workers=(local_pid,)),
         ]
         if reason := docker_engine.missing():
-            print(f"without Docker's own overlay: {reason}")
+            print(f"skipping Docker's overlay network: {reason}")
         else:
             (near, _), (far, address) = stack.enter_context(containers(machines.machines))
             docker = stack.enter_context(served(far, address))
@@ -175,7 +175,7 @@ def measure_first_response(machines: Machines) -> None:
                 each.join()
     took.sort()
     print(
-        f"a new task's first answer: median {median(took) * 1000:.1f} ms, 90th percentile {took[FRESH * 9 // 10] * 1000:.1f} ms"
+        f"a new task's first response: median {median(took) * 1000:.1f} ms, 90th percentile {took[FRESH * 9 // 10] * 1000:.1f} ms"
     )
 
 
@@ -234,7 +234,7 @@ def large_table() -> None:
             machine.take(each)
             names = machine.known.names()
             print(
-                f"{label}: {(time.monotonic() - started_at) * 1000:.0f} ms, {(spent() - own) * 1000:.0f} ms of processor time"
+                f"{label}: {(time.monotonic() - started_at) * 1000:.0f} ms, {(spent() - own) * 1000:.0f} ms of CPU time"
             )
         after = pss_bytes(os.getpid()), sum(map(pss_bytes, workers))
         grown = [(late - early) / (1 << 20) for early, late in zip(before, after, strict=True)]

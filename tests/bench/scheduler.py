@@ -339,7 +339,9 @@ def decisions(rounds: int) -> None:
         "2 constraints": {"constraints": parse_constraints(("node.labels.disk==ssd", "node.labels.dc!=dc3"))},
         "dc, rack": {"preferences": ("node.labels.dc", "node.labels.rack")},
     }
-    print("one-replica services, thousand decisions a second: median (range); SwarmKit's own, with nothing asked")
+    print(
+        "one-replica services, thousands of decisions per second: median (range); SwarmKit's result without constraints"
+    )
     print(f"{'nodes':>8} " + " ".join(f"{name:>20}" for name in requirements) + f" {'SwarmKit':>9}")
     fleets = {nodes: fleet_of(nodes) for nodes in GO_DECISIONS}
     times: dict[tuple[int, str], list[float]] = {(nodes, name): [] for nodes in fleets for name in requirements}
@@ -604,7 +606,7 @@ def memory() -> None:
     gc.collect()
     used = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
-    print(f"memory of index and reservations: {used / 20_000:.0f} bytes a task, at 20 tasks on each of 1,000 nodes")
+    print(f"memory of index and reservations: {used / 20_000:.0f} bytes per task, with 20 tasks on each of 1,000 nodes")
 
 
 def main(rounds: int = 5) -> None:

@@ -87,7 +87,7 @@ async def _many_entries(directory: Path) -> None:
         _lengthen(node.directory / "raft")
         full_s, busy_s = await _restart(cluster, node)
         print(
-            f"restart with {ENTRIES} entries of 1 KB   {full_s:6.2f} s   ({busy_s:.2f} s of processor time; empty: {empty_s:.2f} s)"
+            f"restart with {ENTRIES} entries of 1 KB   {full_s:6.2f} s   ({busy_s:.2f} s of CPU time; empty: {empty_s:.2f} s)"
         )
 
 
@@ -113,9 +113,7 @@ async def _large_state(directory: Path, objects: int) -> None:
         restart_s, busy_s = await _restart(cluster, node)
         await _until_snapshot(node, cluster.client(node))
         each = (await _settled_kb(node) - empty_kb) * 1024 / objects
-        print(
-            f"restart with {objects // 1000} MB of state          {restart_s:6.2f} s   ({busy_s:.2f} s of processor time)"
-        )
+        print(f"restart with {objects // 1000} MB of state          {restart_s:6.2f} s   ({busy_s:.2f} s of CPU time)")
         print(
             f"memory of a 1 KB object            {each:6.0f} B   (after the restart; {empty_kb // 1024} MB when empty)"
         )
@@ -160,7 +158,7 @@ async def _pauses(directory: Path, objects: int, name: str, log_bytes: int) -> N
         latencies.sort()
         p50, p99, longest = (latencies[int(len(latencies) * part)] * 1e3 for part in (0.5, 0.99, 0.99999))
         taken = _snapshots(leader) - before
-        print(f"a write {name:<20} p50 {p50:6.2f}  p99 {p99:6.2f}  longest {longest:6.1f} ms   ({taken} snapshots)")
+        print(f"write {name:<20} p50 {p50:6.2f}  p99 {p99:6.2f}  longest {longest:6.1f} ms   ({taken} snapshots)")
 
 
 def _snapshots(node: RaftNode) -> int:

@@ -60,7 +60,7 @@ def bench(tasks: int) -> float:
 def main(*sizes: int) -> None:
     """Print the figures."""
     for tasks in sizes or (1000, 3000, 10_000):
-        print(f"{tasks:7,} tasks: {bench(tasks):6.0f} µs of the loops a slot")
+        print(f"{tasks:7,} tasks: {bench(tasks):6.0f} µs in the control loops per slot")
 
 
 if __name__ == "__main__":

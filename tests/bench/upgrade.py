@@ -47,7 +47,7 @@ def main(managers: int = 3, workers: int = 2) -> int:
     print(
         f"{count} nodes upgraded in {took_s:.0f} s; {load.response_count:,} requests succeeded, {len(load.failures)} failed"
     )
-    print(f"slowest answer {load.slowest_s:.2f} s; {replaced} of {len(before)} tasks replaced")
+    print(f"slowest response {load.slowest_s:.2f} s; {replaced} of {len(before)} tasks replaced")
     for failure in load.failures[:10]:
         print(f"  {failure}")
     return len(load.failures) + replaced

@@ -56,7 +56,7 @@ class Bench:
         constraint = ("--constraint", "node.hostname==n1")
         program = ("python3", "-c", PAGES.format(megabytes=megabytes))
         self.run("service", "create", "-d", "--name", "db", *arguments, *constraint, *mount, "--", *program)
-        wait_until(lambda: len(self.times()) > 500, "the files are there", timeout_s=600)
+        wait_until(lambda: len(self.times()) > 500, "the task has written its files", timeout_s=600)
         self.run("service", "update", "--constraint-rm", "node.hostname==n1", "db")
 
     def run(self, *arguments: str) -> str:
@@ -81,7 +81,9 @@ class Bench:
         method(source, target)
         left = len(self.times())  # the number of writes before the move
         self.current_node = target
-        wait_until(lambda: len(self.times()) > left + 100, "it goes on there", timeout_s=600)
+        wait_until(
+            lambda: len(self.times()) > left + 100, "the task continues writing on the target node", timeout_s=600
+        )
         seen = self.times()
         return seen[left] - seen[left - 1]
 
@@ -120,7 +122,7 @@ class Bench:
         done = subprocess.run(
             [*arguments, f"{self.volume_path(source)}/", f"{self.volume_path(target)}/"], check=False
         ).returncode
-        assert done in {0, 24}, "24 says that files have gone meanwhile"
+        assert done in {0, 24}, "rsync failed (exit code 24, for vanished files, is allowed)"
         subprocess.run(["sync", "-f", str(self.volume_path(target))], check=True)
 
 
@@ -141,18 +143,22 @@ def main(megabytes: int = 2000, small_files: int = 20_000) -> None:
     with tempfile.TemporaryDirectory(prefix="sbv-") as directory, Swarm(Path(directory)) as swarm:
         bench = Bench(swarm, megabytes)
         full_copy = bench.pause(bench.manual_move(bench.full_copy, 0))
-        print(f"stop, copy {megabytes} MB, start: nothing written for {full_copy:.1f} s", flush=True)
+        print(f"stop, copy {megabytes} MB, start: writes paused for {full_copy:.1f} s", flush=True)
         if shutil.which("rsync"):
             pause = bench.pause(bench.manual_move(bench.with_rsync, 2))
-            print(f"rsync twice, stop, once more, start: {pause:.1f} s, {pause / full_copy:.2f} of that", flush=True)
+            print(
+                f"rsync twice, stop, rsync again, start: {pause:.1f} s, {pause / full_copy:.2f} of the full copy's pause",
+                flush=True,
+            )
             pause = bench.pause(bench.manual_move(partial(bench.with_rsync, options=("--checksum",)), 2))
             print(
-                f"the same with --checksum in the last run: {pause:.1f} s, {pause / full_copy:.2f} of that", flush=True
+                f"rsync with --checksum in the last run: {pause:.1f} s, {pause / full_copy:.2f} of the full copy's pause",
+                flush=True,
             )
         pause = bench.pause(bench.move)
-        print(f"swarmctl volume mv: {pause:.1f} s, {pause / full_copy:.2f} of that", flush=True)
+        print(f"swarmctl volume mv: {pause:.1f} s, {pause / full_copy:.2f} of the full copy's pause", flush=True)
         bench.add_small_files(small_files)
-        print(f"the same with {small_files} more files of 4 KiB: {bench.pause(bench.move):.1f} s", flush=True)
+        print(f"swarmctl volume mv with {small_files} more files of 4 KiB: {bench.pause(bench.move):.1f} s", flush=True)
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ TIMEOUT_S = 60.0
 def seconds_until(condition: Callable[[], object], started_at: float) -> float:
     """Return the seconds since ``started_at`` at which the condition holds."""
     while not condition():
-        assert time.perf_counter() - started_at < TIMEOUT_S, "it takes too long"
+        assert time.perf_counter() - started_at < TIMEOUT_S, "timed out waiting for the condition"
         select.select([], [], [], POLL_INTERVAL_S)
     return time.perf_counter() - started_at
 

@@ -100,7 +100,7 @@ def kill_leader(swarm: Swarm, visitors: HandshakeProber, site: str, moment_s: fl
             orders = client.clusters.get().certificate_orders
             return site in visitors.first or any(site in order.names for order in orders)
 
-        wait_until(has_started, f"{site} is ordered")
+        wait_until(has_started, f"the certificate for {site} is ordered")
     select.select([], [], [], moment_s)
     leader.was_killed = True
     killed = [pid for pid in processes_of(leader.state_dir) if command_of(pid).rstrip().endswith(KILLED)]
@@ -146,7 +146,9 @@ def play(work_dir: Path, cables: BridgedHosts, authority: Pebble, swarm: Swarm, 
             sys.stdout.write(f"{site}: {waits[-1]:.1f} s\n")
             sys.stdout.flush()
         with swarm.leader().client() as client:
-            wait_until(lambda: not client.clusters.get().certificate_orders, "no order is left", FIRST_WITHIN_S)
+            wait_until(
+                lambda: not client.clusters.get().certificate_orders, "no certificate order is pending", FIRST_WITHIN_S
+            )
     finally:
         visitors.is_over = True
         thread.join()

@@ -87,12 +87,16 @@ class FaultInjector:
     def lose_machine(self) -> None:
         """Permanently lose a host after all rows are replicated, and replace it with a new one."""
         streaming = "select count(*) from pg_stat_replication where state = 'streaming'"
-        wait_until(lambda: self._cluster.query(streaming).strip() == "2", "both others have every row", SETTLED_S)
+        wait_until(
+            lambda: self._cluster.query(streaming).strip() == "2", "both replicas have every database row", SETTLED_S
+        )
         number = self._rng.randrange(MANAGERS)
         self._machines.replace(number)
         self._cluster.remove_old_copies()
         self.wait_until_healthy()
-        wait_until(lambda: self._cluster.query(streaming).strip() == "2", "the new one has every row too", SETTLED_S)
+        wait_until(
+            lambda: self._cluster.query(streaming).strip() == "2", "the new replica has every database row", SETTLED_S
+        )
         self._log(f"n{number + 1} replaced by a new machine")
 
     def _pause(self, longest_s: float) -> str:
@@ -188,13 +192,13 @@ def play(directory: Path, faults: int, seed: int, *, within_s: float = float("in
         while len(injector.pauses) < faults and time.monotonic() < deadline:
             injector.inject_fault()
             lost = cluster.lost()
-            assert not lost, f"seed {seed}: lost after {len(injector.pauses)} faults: {sorted(lost)[:10]}"
+            assert not lost, f"seed {seed}: writes lost after {len(injector.pauses)} faults: {sorted(lost)[:10]}"
         injector.wait_until_healthy()
         injector.lose_machine()
         lost = cluster.lost()
-        assert not lost, f"seed {seed}: lost in the end: {sorted(lost)[:10]}"
+        assert not lost, f"seed {seed}: writes lost by the end of the run: {sorted(lost)[:10]}"
         volume_nodes = cluster.volume_nodes()
-        assert len(volume_nodes) == 6, f"seed {seed}: not every slot has one home: {volume_nodes}"
+        assert len(volume_nodes) == 6, f"seed {seed}: not every slot has exactly one pinned node: {volume_nodes}"
         pauses = injector.pauses or [0.0]
         done = f"{len(injector.pauses)} faults, {len(cluster.acknowledged()):,} rows acknowledged, none lost; clients could not write for "
         return f"{done}{statistics.median(pauses):.1f} s (median), {max(pauses):.1f} s (longest); seed {seed}"

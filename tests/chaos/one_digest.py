@@ -77,7 +77,7 @@ def main(rounds: int) -> None:
             for number in range(1, rounds + 1):
                 started_at = CLOCK.monotonic()
                 print(
-                    f"round {number}: both run {shop.play(str(number))}, {CLOCK.monotonic() - started_at:.0f} s",
+                    f"round {number}: both stacks run {shop.play(str(number))}, {CLOCK.monotonic() - started_at:.0f} s",
                     flush=True,
                 )
     finally:

@@ -175,7 +175,7 @@ def anonymous_bytes(pid: int) -> int:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) << 10
-    raise AssertionError("the kernel tells no RssAnon")
+    raise AssertionError("the kernel doesn't report RssAnon")
 
 
 def soak(nodes: list[SwarmNode], load: Load, minutes: float, pause_s: float) -> dict[str, MemorySeries]:
@@ -240,16 +240,16 @@ def main() -> None:
         restarts = sum(process.restarts for node in nodes for process in node.status().processes)
         remove_all(nodes[0])
         after = measure_idle_memory(nodes)
-    print(f"{'':<16} {'lowest MiB in the first and second half':>40} {'MiB an hour':>12}")
+    print(f"{'':<16} {'lowest MiB in the first and second half':>40} {'MiB per hour':>12}")
     for name, line in sorted(lines.items()):
         early, late = line.floors()
         print(f"{name:<16} {early / MIB:27.1f} {late / MIB:12.1f} {line.slope() / MIB:+12.2f}")
     for name in before:
-        print(f"{name}: {before[name]:.0f} MiB before the load, {after[name]:.0f} after it")
+        print(f"{name}: {before[name]:.0f} MiB before the load, {after[name]:.0f} after the load")
     total = sum(line.slope() for line in lines.values()) / MIB
     done = ", ".join(f"{count} {label}" for label, count in load.done.items())
     print(
-        f"{options.minutes:g} minutes, {done}, {restarts} restarts, {total:+.2f} MiB an hour in all, load {os.getloadavg()[0]:.1f}"
+        f"{options.minutes:g} minutes, {done}, {restarts} restarts, {total:+.2f} MiB per hour in total, load {os.getloadavg()[0]:.1f}"
     )
 
 

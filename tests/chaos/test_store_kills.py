@@ -51,7 +51,7 @@ class KillLoop:
             f"{rounds} rounds, {len(writer.acknowledged)} acknowledged writes, {self.harmed} files harmed by power cuts"
         )
         sys.stdout.write(f"{summary}\n")
-        assert self.harmed, "no power cut has taken anything: the run shows less than it says"
+        assert self.harmed, "no power failure discarded any data, so the run proves nothing"
 
     async def _round(self) -> None:
         victims = await self._victims()

@@ -42,7 +42,7 @@ def test_tasks_survive_kills_of_node_processes(swarm: Swarm, tmp_path: Path) -> 
 
     agent = node.kill_process("agent")
     flock.stop_slots(range(1, 21))
-    wait_until(lambda: node.status().pid_of("agent") not in {0, agent}, "there is another agent")
+    wait_until(lambda: node.status().pid_of("agent") not in {0, agent}, "the agent has restarted")
     flock.settle("a kill of the agent")
 
     os.kill(taskd_of(node), signal.SIGKILL)
@@ -68,7 +68,7 @@ def test_logs_and_exec_keep_working_after_process_kills(swarm: Swarm, tmp_path: 
 
     def assert_progress() -> None:
         before = len(log_path.read_text().splitlines())
-        wait_until(lambda: len(log_path.read_text().splitlines()) > before + 50, "lines go on")
+        wait_until(lambda: len(log_path.read_text().splitlines()) > before + 50, "the task writes more log lines")
 
     with open(log_path, "w") as file, subprocess.Popen(command, stdout=file, stderr=file) as follower:
         try:
@@ -100,9 +100,9 @@ def test_clock_jump_does_not_move_tasks(swarm: Swarm, tmp_path: Path) -> None:
         flock.settle(f"a jump of the clock to {ahead_s:+.0f} s")
         node.swarmctl("service", "create", "--name", f"after-{number}", "--driver", "process", "--", "sleep", "100000")
     ends = [json.loads(file.read_text())["at"] for file in node.state_dir.glob("worker/tasks/*/exit.json")]
-    assert max(ends) - min(ends) > DAY_S, "taskd saw the jumps"
+    assert max(ends) - min(ends) > DAY_S, "taskd must have observed the clock jumps"
     restarts = [process.restarts for process in node.status().processes]
-    assert not any(restarts), f"a process of the node ended for it: {restarts}"
+    assert not any(restarts), f"the clock jump restarted a node process: {restarts}"
 
 
 @pytest.mark.docker
@@ -130,7 +130,7 @@ def test_containers_survive_engine_and_agent_kills(swarm: Swarm, tmp_path: Path)
         engine.start()
         flock.settle("a kill of engine and agent")
 
-        assert len(engine.cli("ps", "-aq").split()) == CONTAINERS, "no container was made twice"
+        assert len(engine.cli("ps", "-aq").split()) == CONTAINERS, "no container may be created twice"
         with node.client() as client:
             client.services.remove("flock")
         wait_until(lambda: not engine.cli("ps", "-aq"), "all containers are gone", 60.0 + CONTAINERS)

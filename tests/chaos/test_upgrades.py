@@ -56,7 +56,7 @@ def test_rolling_upgrade_and_downgrade_lose_nothing(swarm: Swarm, tmp_path: Path
         node.stop()
         node.source = program
         node.start()
-        wait_until(lambda: running(nodes[0]) == before, "the tasks that ran go on, and are known")
+        wait_until(lambda: running(nodes[0]) == before, "the existing tasks are still running and reported")
         with nodes[0].client() as client:
             client.services.update("changing", lambda _: changing(f"{node.name} runs {program}"))
             client.services.wait("changing", timeout_s=scaled(40.0))
@@ -80,7 +80,9 @@ def test_new_feature_requires_all_managers_upgraded_and_blocks_downgrade(swarm: 
     older.stop()
     older.source = source
     older.start()
-    wait_until(lambda: use_new_feature(newer, source) == "", "it is accepted once every manager knows it")
+    wait_until(
+        lambda: use_new_feature(newer, source) == "", "the new feature is accepted once every manager supports it"
+    )
     older.stop()
     older.source = ROOT
     older.start(wait=False)

@@ -66,7 +66,7 @@ def test_stale_manager_waits_for_manager_with_missing_writes(swarm: Swarm, tmp_p
     restored.start()
     wait_until(
         lambda: is_rollback_detectable(snapshot, (up_to_date.state_dir / "raft", lagging.state_dir / "raft")),
-        "all have met since",
+        "the other managers can detect a rollback to the snapshot",
     )
     lagging.kill()
     write(up_to_date, "acknowledged")
@@ -108,7 +108,9 @@ def test_paused_single_manager_marks_no_node_down_and_replaces_no_task(swarm: Sw
     finally:
         for pid in pids:
             send(pid, signal.SIGCONT)
-    wait_until(lambda: sum("agent registered a session" in line for line in worker.lines) > 1, "the worker is back")
+    wait_until(
+        lambda: sum("agent registered a session" in line for line in worker.lines) > 1, "the worker has reconnected"
+    )
     with BlockingClient(manager.control_socket, timeout_s=READY_S) as client:
         assert {task.id for task in client.services.tasks("web") if task.desired_state is TaskState.RUNNING} == before
     assert not [line for line in manager.lines if "node heartbeat expired" in line]

@@ -103,7 +103,7 @@ def test_every_operation_is_idempotent(bench: Bench) -> None:
             assert first.status == bench.rig.stopped_status
             await controller.terminate()
             assert await controller.wait() == first
-            assert await start(controller) == handle, "starting what has ended starts nothing"
+            assert await start(controller) == handle, "starting an exited task must have no effect"
             assert await controller.wait() == first
             for _ in range(2):
                 await controller.remove()
@@ -273,7 +273,7 @@ def test_exec_has_its_own_exit_code(bench: Bench) -> None:
         async with bench.driver() as driver:
             controller = await started(driver, bench.bundle(FOREVER))
             if not isinstance(controller, SupportsExec):
-                pytest.skip("this driver runs no commands inside tasks")
+                pytest.skip("this driver doesn't support exec")
             talking = await controller.open_exec(Command(argv=("cat",), input=True))
             await talking.write(b"hello\n")
             await talking.close_input()
@@ -311,8 +311,10 @@ def test_tasks_outlive_agent_and_are_recovered(bench: Bench, crash: bool) -> Non
             assert not found[ended.id].running
             assert waiting.id not in found or not found[waiting.id].running
             with_handle = await driver.controller(running, found[running.id].handle)
-            assert await with_handle.inspect() == before, "it is the same one"
-            assert (await (await driver.controller(ended, None)).wait()).code == 9, "a handle is not needed"
+            assert await with_handle.inspect() == before, "the recovered task must be the original task"
+            assert (await (await driver.controller(ended, None)).wait()).code == 9, (
+                "recovery must work without a handle"
+            )
             await start(await prepared(driver, waiting))
             await with_handle.shutdown(GRACE_S)
             assert (await with_handle.wait()).status == bench.rig.stopped_status

@@ -55,4 +55,6 @@ def test_external_rig_replaces_builtin_rigs(tmp_path: Path) -> None:
     done = run_suite(tmp_path, unload="pass")
     assert "2 passed" in done.stdout, done.stdout + done.stderr
     done = run_suite(tmp_path, unload="[await self.discard(found) async for found in self.recover()]")
-    assert "1 failed, 1 passed" in done.stdout, "a driver that ends its tasks when it is unloaded breaks the contract"
+    assert "1 failed, 1 passed" in done.stdout, (
+        "a driver that stops its tasks on unload must fail the conformance suite"
+    )

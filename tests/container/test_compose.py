@@ -126,15 +126,19 @@ def test_compose_cluster_starts_survives_node_loss_and_scales(cluster: Cluster) 
 
     assert "manager3" in cluster.compose("exec", "-T", *listing[1:])
     cluster.compose("exec", "-T", *creation[1:])
-    wait_until(cluster.is_serving, "the published port is answered")
+    wait_until(cluster.is_serving, "the published port responds")
 
     lost = cluster.container("manager2")
     cluster.engine.cli("kill", lost)
-    wait_until(lambda: "manager2" not in cluster.ready() and bool(cluster.ready()), "the loss is noticed", JOIN_S)
-    wait_until(cluster.is_serving, "the published port is answered without it")
-    assert cluster.swarmctl("service", "scale", "--quiet", "web=6"), "two managers of three can write"
+    wait_until(
+        lambda: "manager2" not in cluster.ready() and bool(cluster.ready()),
+        "the lost manager is no longer ready",
+        JOIN_S,
+    )
+    wait_until(cluster.is_serving, "the published port responds without the lost manager")
+    assert cluster.swarmctl("service", "scale", "--quiet", "web=6"), "two of three managers must be able to write"
     cluster.engine.cli("start", lost)
-    wait_until(lambda: cluster.ready().get("manager2") == "manager", "it is back", JOIN_S)
+    wait_until(lambda: cluster.ready().get("manager2") == "manager", "the node has rejoined", JOIN_S)
 
     cluster.compose(*growth)
     wait_until(lambda: len(cluster.ready()) == 8, "eight nodes are ready", JOIN_S)

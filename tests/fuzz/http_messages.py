@@ -134,7 +134,7 @@ def parse_with_h11(data: bytes, method: bytes = b"") -> Outcome:
             elif isinstance(event, h11.Data):
                 body += bytes(event.data)
             elif isinstance(event, h11.EndOfMessage):
-                assert head is not None, "an end has a beginning"
+                assert head is not None, "the message ended without a head"
                 found.append(_theirs(head, body))
                 is_all = method or connection.their_state is h11.MUST_CLOSE or not connection.trailing_data[0]
                 if is_all:
@@ -376,7 +376,7 @@ def _is_fast_path_safe(data: bytes) -> bool:
     if not quick.simple_response():
         return True
     response = close.response(b"GET")
-    assert response is not None, "it was whole"
+    assert response is not None, "the fast path accepted an incomplete response"
     body = close.body()
     about_hop = {name: value for name, value in response.known.items() if name != b"content-length"}
     is_all = close.is_complete and not close.data and data.endswith(b"\r\n\r\n" + body)

@@ -20,4 +20,4 @@ def test_gateway_http_parser_matches_h11_except_for_known_rules() -> None:
         wrong, ours = try_one(rng)
         assert not wrong, f"seed {SEED}, number {number}: {wrong}"
         read += bool(ours.messages)
-    assert read > MESSAGES / 20, "most are odd, but not all"
+    assert read > MESSAGES / 20, "too few of the generated messages are valid"

@@ -59,7 +59,7 @@ def test_web_listener_survives_malformed_requests(tmp_path: Path) -> None:
     @given(REQUESTS | st.builds(damaged, REQUESTS, DAMAGES))
     def fuzz(request: bytes) -> None:
         status = send_raw(web, request, INCOMPLETE_TIMEOUT_S)
-        assert status != b"500", "a handler was broken"
+        assert status != b"500", "a handler raised an internal error"
 
     try:
         assert send_raw(web, b"GET /_ping HTTP/1.1\r\nHost: localhost\r\n\r\n") == b"200"

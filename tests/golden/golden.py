@@ -19,4 +19,4 @@ def check_golden(name: str, text: str) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     assert path.is_file(), f"{name} is missing: set {REWRITE}=1 to write it"
-    assert text == path.read_text(), f"{name} differs: set {REWRITE}=1 to rewrite it, then look at the difference"
+    assert text == path.read_text(), f"{name} differs: set {REWRITE}=1 to rewrite it, then review the diff"

@@ -106,7 +106,9 @@ def test_docker_api_responses_match_recorded_docker_responses(client: APIClient)
     ]
     unknown = [each for each in found if not any(re.search(pattern, each) for pattern in KNOWN)]
     assert not unknown, "\n".join(unknown)
-    assert all(any(re.search(pattern, each) for each in found) for pattern in KNOWN), "some are no more"
+    assert all(any(re.search(pattern, each) for each in found) for pattern in KNOWN), (
+        "some known differences no longer occur"
+    )
 
 
 READERS = {

@@ -16,7 +16,7 @@ def test_at_least_forty_bugs_are_planted() -> None:
 
 def test_every_planted_bug_applies() -> None:
     stale = [f"{bug.file}: {bug.description}" for bug in BUGS if not applies(bug)]
-    assert stale == [], "the code has changed there: plant others"
+    assert stale == [], "these mutations no longer match the source: update them"
 
 
 def test_every_referenced_test_exists() -> None:

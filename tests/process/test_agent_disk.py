@@ -49,7 +49,9 @@ def test_full_disk_delays_statuses_but_loses_none(disk: SmallDisk) -> None:
             dispatcher.drop_session()
             await eventually(lambda: dispatcher.beats > beats and len(dispatcher.registrations) == 2)
             reported = {update.task_id for batch in dispatcher.batches[reports:] for update in batch.updates}
-            assert dispatcher.state(task_id(1)) is TaskState.RUNNING, f"told before it was kept: {reported}"
+            assert dispatcher.state(task_id(1)) is TaskState.RUNNING, (
+                f"a status was reported before it was stored: {reported}"
+            )
             disk.spare()
             await dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
             await dispatcher.saw(task_id(3), TaskState.RUNNING)

@@ -33,7 +33,7 @@ def test_cluster_volume_create_inspect_and_remove(tmp_path: Path) -> None:
         made = node.swarmctl(
             "volume", "create", "data", "--driver", "shared", "--size", "1GiB", "-o", "root=/srv"
         ).strip()
-        wait_until(lambda: "ready" in node.swarmctl("volume", "ls"), "the volume is made")
+        wait_until(lambda: "ready" in node.swarmctl("volume", "ls"), "the volume is created")
         page = node.swarmctl("volume", "inspect", "data")
         assert made in page
         assert "1GiB" in page

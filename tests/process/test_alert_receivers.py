@@ -35,7 +35,7 @@ def test_ntfy_receives_alert_with_title_and_priority(tmp_path: Path) -> None:
     )
     options += ("--visitor-request-limit-exempt-hosts", HOST)  # this test polls frequently
     with running(tmp_path, "ntfy", "serve", "--config", "/dev/null", *options), Swarm(tmp_path) as swarm:
-        wait_until(lambda: fetch_text(f"http://{http_address}/v1/health"), "ntfy answers")
+        wait_until(lambda: fetch_text(f"http://{http_address}/v1/health"), "ntfy responds")
         node = swarm.start("n1")
         node.swarmctl("alert", "create", "phone", "--to", f"http://{http_address}/site", "--format", "ntfy", *WHEN)
         assert "delivered: 200" in node.swarmctl("alert", "test", "phone")
@@ -46,7 +46,7 @@ def test_ntfy_receives_alert_with_title_and_priority(tmp_path: Path) -> None:
                 json.loads(line) for line in (fetch_text(f"http://{http_address}/site/json?poll=1") or "").splitlines()
             ]
 
-        wait_until(lambda: len(received()) > 1, "ntfy has the trouble")
+        wait_until(lambda: len(received()) > 1, "ntfy has received the alert")
         test, alert = received()[:2]
         assert "this is a test" in test["title"] + test["message"]
         assert alert["priority"] == 4
@@ -75,7 +75,7 @@ def test_mail_server_receives_alert_from_authenticated_sender(tmp_path: Path, sc
     only = "--smtp-require-tls" if scheme == "smtps" else "--smtp-require-starttls"
     trust = {"SSL_CERT_FILE": str(certificate)}
     with running(tmp_path, "mailpit", *options, *tls, only), Swarm(tmp_path, trust) as swarm:
-        wait_until(lambda: fetch_text(f"http://{http_address}/api/v1/info"), "the mail server answers")
+        wait_until(lambda: fetch_text(f"http://{http_address}/api/v1/info"), "the mail server responds")
         node = swarm.start("n1")
         node.swarmctl("secret", "create", "smtp-password", str(tmp_path / "password"))
         server = ("--mail-server", f"{scheme}://swarm@localhost:{smtp_address.partition(':')[2]}")
@@ -87,7 +87,7 @@ def test_mail_server_receives_alert_from_authenticated_sender(tmp_path: Path, sc
         def mails() -> list[Mapping[str, Any]]:
             return json.loads(fetch_text(f"http://{http_address}/api/v1/messages") or "{}").get("messages", [])  # type: ignore[no-any-return]
 
-        wait_until(mails, "the mail is there")
+        wait_until(mails, "the email has arrived")
         (mail,) = mails()
         assert [each["Address"] for each in mail["To"]] == ["ops@example.org"]
         assert "web" in mail["Subject"]
@@ -105,7 +105,7 @@ def test_alertmanager_receives_alert_with_labels(tmp_path: Path) -> None:
     )
     command = ("prometheus-alertmanager", *options, "--cluster.listen-address=")
     with running(tmp_path, *command), Swarm(tmp_path) as swarm:
-        wait_until(lambda: fetch_text(f"http://{http_address}/-/ready"), "Alertmanager answers")
+        wait_until(lambda: fetch_text(f"http://{http_address}/-/ready"), "Alertmanager responds")
 
         def known() -> list[Mapping[str, Any]]:
             return json.loads(fetch_text(f"http://{http_address}/api/v2/alerts") or "[]")  # type: ignore[no-any-return]
@@ -113,7 +113,7 @@ def test_alertmanager_receives_alert_with_labels(tmp_path: Path) -> None:
         node = swarm.start("n1")
         node.swarmctl("alert", "create", "am", "--to", f"http://{http_address}/api/v2/alerts", *WHEN)
         node.swarmctl(*WEB, *FAILS)
-        wait_until(known, "Alertmanager has the trouble")
+        wait_until(known, "Alertmanager has received the alert")
         (alert,) = known()
         assert "web" in json.dumps(alert["labels"])
         assert "no FLAG is set" in json.dumps(alert["annotations"])

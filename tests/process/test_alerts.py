@@ -105,7 +105,7 @@ def assert_alerts_process_has_no_keys(node: SwarmNode, unrelated_secret: bytes) 
     }
     status = node.status()
     assert all(memory_contains(status.pid_of("dispatcher"), value) for value in secrets.values()), (
-        "the search finds them"
+        "the memory search must find the secrets in the dispatcher"
     )
     secrets |= {"decoded root key": root_key, "little-endian root key": root_key[::-1]}
     assert [name for name, value in secrets.items() if memory_contains(status.pid_of("alerts"), value)] == []
@@ -166,7 +166,7 @@ def test_alert_is_sent_once_when_leader_dies(tmp_path: Path) -> None:
         assert received.pop() == "this is a test: nothing is wrong"
         flags = ("--name", "web", "--driver", "process", "--restart-delay", "1s", "--detach")
         first.swarmctl("service", "create", *flags, "--", "sh", "-c", "echo no FLAG is set; exit 3")
-        wait_until(lambda: received, "the receiver hears of it")
+        wait_until(lambda: received, "the receiver gets the alert")
         assert received[0].startswith("service web runs 0 of 1 task: ")
         assert "no FLAG is set" in received[0]
         leader = swarm.leader()
@@ -178,7 +178,7 @@ def test_alert_is_sent_once_when_leader_dies(tmp_path: Path) -> None:
         leader.kill()
         other = swarm.leader()
         other.swarmctl("service", "create", *("db" if arg == "web" else arg for arg in flags), "--", "false")
-        wait_until(lambda: len(received) > 1, "the next leader tells of another one")
+        wait_until(lambda: len(received) > 1, "the next leader sends another alert")
         assert [text.split()[1] for text in received] == ["web", "db"]
         assert "T0KEN" not in other.swarmctl("alert", "ls") + other.swarmctl("alert", "inspect", "ops", "--json")
         assert "T0KEN" not in "\n".join((*leader.lines, *other.lines))

@@ -99,4 +99,4 @@ def _run(shell: Shell, guide: str) -> None:
         if command.startswith("curl"):
             wait_until(is_done, f"{command} prints {wanted}")
         else:
-            assert is_done(), f"{command} ended with {result[0][0]}: {result[0][1]}"
+            assert is_done(), f"{command} exited with code {result[0][0]}: {result[0][1]}"

@@ -33,19 +33,19 @@ def test_archived_worker_returns_with_same_identity_and_can_be_removed(tmp_path:
         with manager.client() as client:
             wait_until(lambda: runs_on(client, node_id), "the worker has its task")
             worker.stop()
-            wait_until(lambda: client.nodes.get("w1").status.archived, "it is archived")
+            wait_until(lambda: client.nodes.get("w1").status.archived, "the worker is archived")
             assert "w1" not in manager.swarmctl("node", "ls").split()
             assert "Archived" in manager.swarmctl("node", "ls", "--all")
             assert manager.swarmctl("node", "ls", "-q", "--filter", "archived=true").split() == [node_id]
             assert "is in its desired state" in manager.swarmctl("why", "everywhere")
             worker.start()
-            wait_until(lambda: "w1" in manager.swarmctl("node", "ls").split(), "it is there again")
+            wait_until(lambda: "w1" in manager.swarmctl("node", "ls").split(), "the worker is listed again")
             known = client.nodes.get("w1")
             assert (known.id, known.spec.annotations.labels) == (node_id, {"rack": "7"})
-            wait_until(lambda: runs_on(client, node_id), "it has a task again")
+            wait_until(lambda: runs_on(client, node_id), "the worker has a task again")
 
             worker.stop()
-            wait_until(lambda: client.nodes.get("w1").status.state is NodeState.DOWN, "it is known to be down")
+            wait_until(lambda: client.nodes.get("w1").status.state is NodeState.DOWN, "the worker is marked down")
             manager.swarmctl("cluster", "update", "--forget-nodes-after", "2s")
 
             def is_removed() -> bool:
@@ -55,6 +55,6 @@ def test_archived_worker_returns_with_same_identity_and_can_be_removed(tmp_path:
                     return True
                 return False
 
-            wait_until(is_removed, "it is removed")
+            wait_until(is_removed, "the worker is removed")
             worker.start(wait=False)
-            assert worker.wait_exit() != 0, "its key opens no door any more"
+            assert worker.wait_exit() != 0, "the removed node's key must be rejected"

@@ -54,16 +54,16 @@ def test_restored_backup_runs_services_in_new_cluster(tmp_path: Path) -> None:
         job = ("--name", "once", "--mode", "replicated-job", "--restart-condition", "none", "--driver", "process")
         job = (*job, "--isolation", "none")  # the job writes a marker file on the node
         swarmctl(first, "service", "create", *job, "--", *once)
-        wait_until(lambda: fetch(port) == b"hush hush", "the service answers")
+        wait_until(lambda: fetch(port) == b"hush hush", "the service responds")
         wait_until(trace.exists, "the job ran")
-        wait_until(lambda: "Complete" in swarmctl(first, "service", "ps", "once"), "the swarm knows that the job ran")
+        wait_until(lambda: "Complete" in swarmctl(first, "service", "ps", "once"), "the job is reported as complete")
         swarmctl(first, "node", "update", "--label-add", "disk=ssd", "n1")
         swarmctl(first, "backup", "create", *passphrase, str(file))
     assert "backup is valid" in run_swarmctl("backup", "verify", *passphrase, str(file)).stdout
     with Swarm(tmp_path / "b") as swarm:
         fresh = swarm.start("n1")
         assert "restored" in swarmctl(fresh, "backup", "restore", *passphrase, str(file))
-        wait_until(lambda: fetch(port) == b"hush hush", "the service answers in the fresh swarm")
+        wait_until(lambda: fetch(port) == b"hush hush", "the service responds in the new cluster")
         assert "disk=ssd" in swarmctl(fresh, "node", "inspect", "n1")
         assert "Complete" in swarmctl(fresh, "service", "ps", "once")
         assert trace.read_text() == "ran", "the job ran again"

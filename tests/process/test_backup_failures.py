@@ -62,7 +62,7 @@ def test_backup_failures_show_their_cause(node: SwarmNode, tmp_path: Path) -> No
     with (tmp_path / "stderr").open("w") as stderr, subprocess.Popen(command, stderr=stderr) as client:
         try:
             wait_until(lambda: "no such sh table" in (tmp_path / "stderr").read_text(), "the client prints the cause")
-            assert client.poll() is None, "it doesn't wait for the retries to print it"
+            assert client.poll() is None, "the client must print the cause before the retries finish"
         finally:
             client.kill()
     assert "no such sh table" in node.swarmctl("why")
@@ -72,7 +72,7 @@ def test_backup_failures_show_their_cause(node: SwarmNode, tmp_path: Path) -> No
     tasks = node.swarmctl("service", "ps", "-q", "db")
     node.swarmctl(*backup, "-d", "--before", "", "--stop")
     wait_until(lambda: "is missing from" in node.swarmctl("why"), "the missing repository is reported")
-    assert node.swarmctl("service", "ps", "-q", "db") == tasks, "the service was not stopped"
+    assert node.swarmctl("service", "ps", "-q", "db") == tasks, "the service must not be stopped"
     assert "unreachable" in node.swarmctl("volume", "ls")
     assert not node.swarmctl("volume", "backups", "-q", "data")
     wait_until(lambda: "Accepted" in node.swarmctl("service", "ps", "backup-data"), "the retry defers its check")

@@ -51,12 +51,12 @@ def log_lines(node: SwarmNode, *texts: str) -> list[str]:
 def test_certificate_renewal_keeps_sessions_and_raft_connections(swarm: Swarm) -> None:
     first = swarm.start("n1")
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3")]
-    wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "all are ready")
+    wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "all nodes are ready")
     before = [len(log_lines(node, "agent registered a session")) for node in nodes]
     initial_expiries = [expires_at(node) for node in nodes]
     wait_until(
         lambda: all(expires_at(node) > start + 2 * LIFE_S for node, start in zip(nodes, initial_expiries, strict=True)),
-        "every certificate of the beginning has run out and was replaced more than once",
+        "every initial certificate has expired and was replaced more than once",
         60,
     )
     assert all(expires_at(node) > CLOCK.wall() for node in nodes)
@@ -72,13 +72,13 @@ def test_nodes_rejoin_automatically_after_certificates_expire_offline(swarm: Swa
     ids = [node.status().node_id for node in nodes]
     for node in reversed(nodes):
         node.stop()
-    wait_until(lambda: all(expires_at(node) < CLOCK.wall() for node in nodes), "all certificates have run out", 20)
+    wait_until(lambda: all(expires_at(node) < CLOCK.wall() for node in nodes), "all certificates have expired", 20)
     for node in nodes:
         node.start(wait=False)
     for node in nodes:
         node.wait_ready(40)
     assert [node.status().node_id for node in nodes] == ids
-    wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "the whole swarm is back")
+    wait_until(lambda: ready(first) == {"n1", "n2", "n3"}, "all nodes are ready again")
     assert all(expires_at(node) > CLOCK.wall() for node in nodes)
 
 
@@ -89,11 +89,13 @@ def test_force_new_cluster_keeps_services_when_all_certificates_expired(swarm: S
     wait_until(lambda: "sleeper" in second.swarmctl("service", "ls"), "all managers know the service")
     for node in (first, third, second):
         node.kill()
-    wait_until(lambda: all(expires_at(node) < CLOCK.wall() for node in (first, second)), "all have run out", 20)
+    wait_until(
+        lambda: all(expires_at(node) < CLOCK.wall() for node in (first, second)), "all certificates have expired", 20
+    )
     second.start("--force-new-cluster", wait=False)
     second.wait_ready(40)
-    assert expires_at(second) > CLOCK.wall(), "it has renewed itself, from itself"
-    wait_until(lambda: ready(second) == {"n2"}, "it is alone", 30)
+    assert expires_at(second) > CLOCK.wall(), "the manager must have renewed its own certificate"
+    wait_until(lambda: ready(second) == {"n2"}, "the surviving manager is the only ready node", 30)
 
     def runs_on_survivor() -> bool:
         with second.client() as client:

@@ -92,7 +92,7 @@ def test_ci_credential_deploys_updates_and_removes_its_stack(node: tuple[SwarmNo
     ci("stack", "rm", "site")
     assert "site_" not in ci("service", "ls") + ci("secret", "ls") + ci("network", "ls")
     assert {"lent", "proxy"} <= set((node[0].swarmctl("secret", "ls") + node[0].swarmctl("network", "ls")).split())
-    wait_until(lambda: "within the hour" in node[0].swarmctl("user", "ls"), "it is written down that ci was there")
+    wait_until(lambda: "within the hour" in node[0].swarmctl("user", "ls"), "the activity of user ci is recorded")
 
 
 def test_stack_pattern_credential_creates_and_removes_preview_environments(
@@ -201,5 +201,5 @@ def test_quota_fails_plan_and_deploy_before_anything_changes(node: tuple[SwarmNo
     with node[0].client() as admin:
         assert admin.quotas.get("team-*").usage.objects == 0
         assert run("deploy", "web", 2, "--detach")[0] == 0
-        assert run("deploy", "renamed", 2, "--detach", "--prune")[0] == 0, "the old service is removed first"
+        assert run("deploy", "renamed", 2, "--detach", "--prune")[0] == 0, "the old service must be removed first"
         assert admin.quotas.get("team-*").usage.tasks == 2

@@ -101,7 +101,7 @@ def on_two_nodes(hosts: BridgedHosts, directory: Path, scenario: Callable[[TwoNo
         async with two_nodes(directory) as nodes:
             await scenario(nodes)
         for node in ("n1", "n2"):
-            assert _kernel("nft", "list", "tables").find(replies_table(node)) < 0, "nothing is left in the kernel"
+            assert _kernel("nft", "list", "tables").find(replies_table(node)) < 0, "no nftables rules may remain"
             assert not _kernel("ip", "rule", "list", "fwmark", hex(reply_mark(node)))
 
     in_network(hosts.wrapper(0)[3], lambda: run_async(run_in_namespace(), timeout_s=50))

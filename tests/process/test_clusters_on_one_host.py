@@ -40,23 +40,27 @@ def test_clients_of_one_cluster_never_reach_another(tmp_path_factory: pytest.Tem
         first, second = ours.start("a1"), ours.join("a2")
         other = others.start("b1")
         publish(first, port)
-        wait_until(lambda: first.swarmctl("service", "ls", "--format", "{{.Replicas}}").startswith("1/1"), "it runs")
+        wait_until(
+            lambda: first.swarmctl("service", "ls", "--format", "{{.Replicas}}").startswith("1/1"),
+            "the task is running",
+        )
         publish(other, port)
         wait_until(
-            lambda: "another program listens there: swarmbus.gateway" in why_output(other), "the other swarm is told"
+            lambda: "another program listens there: swarmbus.gateway" in why_output(other),
+            "the other cluster reports the port conflict",
         )
         assert "another program" not in why_output(first)
         assert {fetch_owner(port) for _ in range(30)} == {"a1"}
         port_errors = [
             line for node in (first, second) for line in node.lines if "failed to open published port" in line
         ]
-        assert not port_errors, "nodes of one swarm that open it at the same moment share it"
+        assert not port_errors, "nodes of one cluster that open the port concurrently must share it"
         first.kill_process("gateway")
         second.stop()
         second.start()
-        wait_until(lambda: first.swarmctl("node", "ls").count("Ready") == 2, "both are back")
+        wait_until(lambda: first.swarmctl("node", "ls").count("Ready") == 2, "both nodes are ready again")
         assert "another program" not in why_output(first)
         assert {fetch_owner(port) for _ in range(30)} == {"a1"}
         first.swarmctl("service", "rm", "web")
-        wait_until(lambda: "another program" not in why_output(other), "the other swarm has the port now")
+        wait_until(lambda: "another program" not in why_output(other), "the other cluster has opened the port")
         assert {fetch_owner(port) for _ in range(30)} == {"b1"}

@@ -48,7 +48,7 @@ def test_concurrent_deployments_leave_one_consistent_application(
             (directory / name).write_text(f"{directory.name}\n")
     cut_off = start_deploy(first, directories[0])
     images = first.state_dir / "worker" / "volumes" / "images"
-    wait_until(lambda: images.exists() and list(images.iterdir()), "its files arrive")
+    wait_until(lambda: images.exists() and list(images.iterdir()), "the application's files arrive")
     cut_off.kill()
     cut_off.communicate()
 
@@ -57,7 +57,7 @@ def test_concurrent_deployments_leave_one_consistent_application(
     assert 0 in [code for _, code in ends], ends
     for output, code in ends:
         assert code == 0 or "by another client" in output or "is a different application" in output, ends
-    wait_until(lambda: len(task_outputs(first)) == 2, "both tasks have spoken")
+    wait_until(lambda: len(task_outputs(first)) == 2, "both tasks have written output")
     assert task_outputs(first) in [[f"{directory.name} {directory.name}"] * 2 for directory in directories]
 
 

@@ -38,7 +38,7 @@ from tests.support.page_browser import (
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(240),
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no browser (Debian: chromium)"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 
 LOW_CONTRAST_SCRIPT = """() => {

@@ -42,7 +42,7 @@ from tests.support.waiting import scaled, wait_until
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no browser (Debian: chromium)"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 
 
@@ -259,7 +259,7 @@ def _is_served(address: str) -> bool:
         return False
 
 
-@pytest.mark.skipif("SWARMBUS_SCREENSHOTS" not in os.environ, reason="no screenshots are asked for")
+@pytest.mark.skipif("SWARMBUS_SCREENSHOTS" not in os.environ, reason="screenshots were not requested")
 def test_dashboard_screenshots_are_generated(browser: Browser) -> None:
     directory = Path(os.environ["SWARMBUS_SCREENSHOTS"])
     swarm = with_website_and_jobs(sample_cluster(failing=True))

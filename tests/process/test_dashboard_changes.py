@@ -35,7 +35,7 @@ from tests.support.page_browser import (
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no browser (Debian: chromium)"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 KEY = "KEY=begin\n  middle \n\nend"
 

@@ -16,7 +16,7 @@ from tests.support.swarm import Swarm
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(180),
-    pytest.mark.skipif(CHROMIUM is None, reason="there is no browser (Debian: chromium)"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
 RENDER_SCRIPT = """async ([rows, columns, text]) => {
   const { Screen } = await import("/ui/terminal_emulator.js"), said = [];

@@ -41,7 +41,7 @@ class Shop:
         self.orders.append(order_text)
         wait_until(
             lambda: order_text in self.fetch_orders(number, order_text),
-            f"n{number + 1} takes an order",
+            f"n{number + 1} accepts an order",
             RECOVERY_TIMEOUT_S,
         )
 
@@ -93,11 +93,11 @@ def test_no_order_is_lost_after_each_host_is_powered_off(tmp_path: Path) -> None
                 why_args = ("-s", hosts.nodes[other].control_socket, "why", "shop_db")
                 wait_until(
                     lambda why_args=why_args: "shop_postgres-data" in run_swarmctl(*why_args, timeout_s=120).stdout,
-                    "users are told for which data the database waits",
+                    "`why` names the volume that the database is waiting for",
                     RECOVERY_TIMEOUT_S,
                 )
             else:
                 shop.order(other)
             hosts.turn_on(number)
             shop.order(number)
-            assert {*shop.orders} <= {*shop.fetch_orders(number)}, f"after {node.name} was off"
+            assert {*shop.orders} <= {*shop.fetch_orders(number)}, f"orders were lost after {node.name} was powered off"

@@ -63,7 +63,7 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     (directory / "index.html").rename(directory / "gone.html")
     broken = deploy(first, directory, "--timeout", "20s")
     assert broken.returncode == 1, broken.stdout
-    assert running_task_ids(first) == before, "a release that fails leaves all as it was"
+    assert running_task_ids(first) == before, "a failed release command must leave the tasks unchanged"
 
     (directory / "index.html").write_text("goodbye")
     assert deploy(first, directory).returncode == 0
@@ -72,7 +72,7 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     assert fetch(first, address) == "hello"
     assert "has no version before this one" in deploy(first, directory, "--back").stderr
     before = running_task_ids(first)
-    assert len(before) == 2, "what no file says stays as it is"
+    assert len(before) == 2, "settings that no file specifies must be preserved"
 
     other = tmp_path / "other"
     other.mkdir()
@@ -111,7 +111,7 @@ def test_release_command_runs_once_per_version_and_retries_after_failure(
         failed = deploy(first, directory)
         assert failed.returncode == 1
         assert "shop_release failed, so no other services were changed" in failed.stderr
-        assert fetch(first, address) == "hello", "a stack file means the same"
+        assert fetch(first, address) == "hello", "the equivalent stack file must behave the same"
     states = first.swarmctl("service", "ps", "shop_release", "--format", "{{.CurrentState}}").splitlines()
     assert [state.split()[0] for state in states] == ["Failed", "Complete", "Failed"]
 

@@ -63,11 +63,11 @@ def test_device_requests_match_docker_cli(
     engine: ScriptedEngine, tmp_path: Path, flags: list[str], devices: list[str]
 ) -> None:
     if shutil.which("docker") is None:
-        pytest.skip("there is no docker command to compare with")
+        pytest.skip("no docker command is installed to compare with")
     command = ["docker", f"--host=unix://{engine.socket_path}", "create", *flags, "trainer:3"]
     done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=scaled(20))
     if "is not an absolute path" in done.stderr:
-        pytest.skip("the docker command here is older than CDI")
+        pytest.skip("the installed docker command is too old to support CDI")
     assert done.returncode == 0, done.stderr
     expected = requests_of(engine)
     run_async(prepare_task(engine, tmp_path, make_task(desired=TaskState.READY), *devices))

@@ -189,7 +189,7 @@ def test_tasks_get_network_addresses_and_last_task_removes_networks(engine: Dock
             )
             assert await node.output(second) == ["inet 10.213.7.21/24", "reached"]
             await second.remove()
-            assert len(await names(node)) == 2, "another task is on it"
+            assert len(await names(node)) == 2, "the network must remain while another task uses it"
             again = make_network("back", "10.213.7.0/24", "10.213.7.9")  # as when a stack is removed and deployed again
             next_one = await node.task("exec sleep 1000", networks=(again,), addresses=("10.213.7.20",))
             with pytest.raises(Temporary, match="still stopping on an earlier network"):
@@ -204,7 +204,7 @@ def test_tasks_get_network_addresses_and_last_task_removes_networks(engine: Dock
             await third.start()
             async for orphan in node.driver.recover():
                 await node.driver.discard(orphan)
-            assert await names(node) == [], "a node that leaves its swarm discards what it holds"
+            assert await names(node) == [], "a node that leaves its cluster must remove its networks"
 
     run_async(scenario(), timeout_s=60)
 
@@ -531,7 +531,7 @@ def test_tasks_survive_engine_crash(engine: DockerEngine, tmp_path: Path) -> Non
             ends = await asyncio.gather(*waits[len(running_tasks) :])
             assert [end.code for end in ends] == list(range(1, 9))
             assert not any(wait.done() for wait in waits[: len(running_tasks)])
-            assert [await each.inspect() for each in running_tasks] == before, "they are the same ones"
+            assert [await each.inspect() for each in running_tasks] == before, "the same tasks must still be running"
             await asyncio.gather(*(each.terminate() for each in running_tasks))
             assert {end.status for end in await asyncio.gather(*waits[: len(running_tasks)])} == {137}
 

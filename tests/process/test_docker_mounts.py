@@ -67,7 +67,7 @@ def test_existing_volume_with_other_options_is_reported_and_keeps_data(engine: D
             await prepare_and_start(task)
             note = (await task.inspect()).word
             assert "volume earlier was created with different settings (device, o, type)" in note
-            assert "key=x" not in note, "options may hold passwords"
+            assert "key=x" not in note, "options must not be shown, because they may contain passwords"
             await task.remove()
 
     run_async(scenario())
@@ -83,7 +83,7 @@ def test_short_bind_mount_uses_existing_source_or_creates_it(engine: DockerEngin
             )
             task = await node.task("cat /file; echo; echo done > /new/word; touch /file", ContainerSpec(mounts=mounts))
             await prepare_and_start(task)
-            assert not (await task.wait()).ok, "what is read-only stays as it is"
+            assert not (await task.wait()).ok, "a read-only mount must reject writes"
             assert (tmp_path / "new" / "folder" / "word").read_text() == "done\n"
             await task.remove()
 

@@ -64,7 +64,7 @@ def test_placeholder_task_lasts_from_before_container_creation_until_removal(
             start = asyncio.ensure_future(placeholder.start())
             await node.driver._loaded().drop_unused([ENGINE_NETWORK])
             create_container(engine, node, "box")
-            assert not start.done(), "it was not started"
+            assert not start.done(), "the task must wait until the container is created"
             engine.cli("start", "box")
             await start
             assert (await placeholder.inspect()).address == ADDRESS
@@ -72,7 +72,7 @@ def test_placeholder_task_lasts_from_before_container_creation_until_removal(
             engine.cli("kill", "box")
             await node.driver._loaded().drop_unused([ENGINE_NETWORK])
             engine.cli("start", "box")
-            assert not end.done(), "whether it runs is its user's affair"
+            assert not end.done(), "the task must continue whether or not the container is running"
             engine.cli("rm", "-f", "box")
             assert (await end).ok
             await placeholder.remove()

@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DockerMoveClus
         args = ("--driver-opt", "network=none", "--stop-grace-period", "100s")
         mount = ("--mount", "type=volume,source=data,target=/data")
         node.swarmctl("service", "create", "--name", "db", *args, *mount, IMAGE, "sh", "-c", COUNT)
-        wait_until(lambda: "yes" in node.swarmctl("volume", "ls", "--local"), "the volume is kept")
+        wait_until(lambda: "yes" in node.swarmctl("volume", "ls", "--local"), "the volume is pinned")
         yield DockerMoveCluster(swarm, engines)
 
 

@@ -121,7 +121,7 @@ class Terminal:
                     assert text in self.output, self.output
             return text in self.output
 
-        wait_until(has_output, f"the terminal says {text!r}", WAIT_S)
+        wait_until(has_output, f"the terminal shows {text!r}", WAIT_S)
         self.output = self.output.partition(text)[2]
 
     def end(self) -> int:
@@ -177,9 +177,9 @@ def test_cp_copies_files_into_and_out_of_task(node: SwarmNode, tmp_path: Path) -
     inside = tmp_path / "inside"
     inside.mkdir()
     assert swarmctl(node, "cp", str(tmp_path / "tree"), f"box:{inside}").returncode == 0
-    assert (inside / "tree" / "sub" / "data").read_bytes() == data, "into a directory that is there"
+    assert (inside / "tree" / "sub" / "data").read_bytes() == data, "copying into an existing directory must work"
     assert swarmctl(node, "cp", str(tmp_path / "tree" / "sub" / "data"), f"box:{inside}/other").returncode == 0
-    assert (inside / "other").read_bytes() == data, "under a new name"
+    assert (inside / "other").read_bytes() == data, "copying to a new name must work"
     out = tmp_path / "out"
     assert swarmctl(node, "cp", f"box:{inside}/tree", str(out)).returncode == 0
     assert (out / "sub" / "data").read_bytes() == data
@@ -188,7 +188,7 @@ def test_cp_copies_files_into_and_out_of_task(node: SwarmNode, tmp_path: Path) -
     assert (inside / "tree" / "other").read_bytes() == data
     (tmp_path / "link").symlink_to(tmp_path / "tree" / "sub" / "data")
     assert swarmctl(node, "cp", str(tmp_path / "link"), f"box:{inside}").returncode == 0
-    assert (inside / "link").read_bytes() == data, "and not a link that leads nowhere there"
+    assert (inside / "link").read_bytes() == data, "the link's target must be copied instead of a dangling link"
     closed = swarmctl(node, "cp", "/proc/sys/vm/compact_memory", f"box:{inside}")  # not even root can read this file
     assert (closed.returncode, closed.stderr.startswith(b"error: cannot read")) == (1, True)
     missing = swarmctl(node, "cp", f"box:{inside}/nothing", str(out))
@@ -276,7 +276,9 @@ def test_exec_into_stopped_task_fails(node: SwarmNode) -> None:
     with node.client() as client:
         (task,) = client.services.tasks("brief")
         client.services.remove("brief")
-        wait_until(lambda: not client.tasks.list() or task.id not in {t.id for t in client.tasks.list()}, "it is gone")
+        wait_until(
+            lambda: not client.tasks.list() or task.id not in {t.id for t in client.tasks.list()}, "the task is removed"
+        )
     assert swarmctl(node, "exec", task.id, "true").returncode == 3
 
 

@@ -73,7 +73,7 @@ def cfssl(tmp_path: Path) -> Iterator[str]:
         [CFSSL, "serve", "-address=127.0.0.1", f"-port={port}", *files], cwd=tmp_path, stderr=subprocess.PIPE, text=True
     ) as server:
         assert server.stderr is not None
-        assert any("Now listening" in line for line in server.stderr), "it ended"
+        assert any("Now listening" in line for line in server.stderr), "cfssl exited before it started listening"
         url = f"https://127.0.0.1:{port}/api/v1/cfssl/authsign"
         yield f"protocol=cfssl,url={url},cacert={tmp_path}/root.pem,authkey={tmp_path}/secret"
         server.terminate()
@@ -101,7 +101,7 @@ def test_cluster_rotates_from_external_root_and_back(tmp_path: Path, signer: str
         first = swarm.start("n1", "--external-ca", signer, "--default-addr-pool", "10.77.0.0/16")
         external_root = (tmp_path / "ca" / "root.pem").read_bytes()
         assert root_of(first).ca_cert == external_root
-        assert not list((first.state_dir / "certificates").glob("*root-ca.[kw]*")), "no key is left there"
+        assert not list((first.state_dir / "certificates").glob("*root-ca.[kw]*")), "no root key file may remain"
         output = first.swarmctl("cluster", "inspect")
         assert "/api/v1/cfssl/authsign" in output
         assert "10.77.0.0/16" in output
@@ -111,19 +111,28 @@ def test_cluster_rotates_from_external_root_and_back(tmp_path: Path, signer: str
 
         first.swarmctl("cluster", "rotate-ca")
         nodes = (first, worker)
-        wait_until(lambda: root_of(first).rotation is None and root_of(first).ca_cert != external_root, "it left", 60)
+        wait_until(
+            lambda: root_of(first).rotation is None and root_of(first).ca_cert != external_root,
+            "the cluster has rotated away from the external root",
+            60,
+        )
         own = root_of(first).ca_cert
-        wait_until(lambda: all(trusts_root(node, own) for node in nodes), "every node follows")
+        wait_until(lambda: all(trusts_root(node, own) for node in nodes), "every node trusts the new root")
 
         certificate = str(tmp_path / "ca" / "root.pem")
         unreachable_ca = "protocol=cfssl,url=https://127.0.0.1:1/"
         first.swarmctl("cluster", "rotate-ca", "--ca-cert", certificate, "--external-ca", unreachable_ca)
-        wait_until(lambda: "Connect call failed" in first.swarmctl("cluster", "inspect"), "it says what is wrong")
+        wait_until(
+            lambda: "Connect call failed" in first.swarmctl("cluster", "inspect"),
+            "`cluster inspect` reports the connection error",
+        )
         first.swarmctl("cluster", "rotate-ca", "--ca-cert", certificate, "--external-ca", signer)
         wait_until(
-            lambda: root_of(first).rotation is None and root_of(first).ca_cert == external_root, "it is back", 60
+            lambda: root_of(first).rotation is None and root_of(first).ca_cert == external_root,
+            "the node has rejoined",
+            60,
         )
-        wait_until(lambda: all(trusts_root(node, external_root) for node in nodes), "every node follows")
+        wait_until(lambda: all(trusts_root(node, external_root) for node in nodes), "every node trusts the new root")
         late = swarm.join("n3", via=first)
         assert trusts_root(late, external_root)
 

@@ -73,14 +73,14 @@ def test_forwarding_isolates_neighbors_and_covers_interfaces_added_later() -> No
     assert is_forwarding_enabled()
     assert not reaches(LEFT, RIGHT)
     connect(LATE)
-    assert reaches(LATE, RIGHT), "as the containers of an engine"
+    assert reaches(LATE, RIGHT), "a later interface must be forwarded, like an engine's containers"
     subprocess.run(["ip", "netns", "exec", HOST_NAMESPACE, "nft", "flush", "ruleset"], check=True)
-    assert reaches(LEFT, RIGHT), "the test can tell"
+    assert reaches(LEFT, RIGHT), "the probe must be able to detect connectivity"
     run_on_host(forwarding.start)
-    assert not reaches(LEFT, RIGHT), "a firewall was loaded anew"
+    assert not reaches(LEFT, RIGHT), "isolation must survive a firewall reload"
     run_on_host(Forwarding().start)
     run_on_host(Forwarding().stop)
-    assert is_forwarding_enabled(), "somebody may need it"
+    assert is_forwarding_enabled(), "forwarding must stay enabled, because other software may need it"
     assert not reaches(LEFT, RIGHT)
     ip("-n", HOST_NAMESPACE, "link", "del", "wire3")
     run_on_host(Forwarding().stop)

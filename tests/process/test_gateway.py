@@ -33,7 +33,7 @@ def test_gateway_applies_and_acknowledges_route_table_and_reports_traffic(tmp_pa
         async with gateway(tmp_path / "n1") as harness, tasks("a", "b") as (a, b):
             harness.show(full(4))
             await harness.wait_for_ack(4)
-            assert not plane_pids(harness.run_dir), "without a published port there is nothing to carry"
+            assert not plane_pids(harness.run_dir), "the data plane must not start without a published port"
             harness.show(RouteTable(epoch=5, full=False, routes=(route(port, a.backend()),)))
             await harness.wait_for_ack(5)
             assert harness.watchers[0].caller.node_id == "m1"

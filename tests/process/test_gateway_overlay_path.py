@@ -77,7 +77,7 @@ class TwoNodes:
         until = time.monotonic() + TIMEOUT_S
         while (received := self.visit()) != route_name:
             assert received in {"room", "gateway"}
-            assert time.monotonic() < until, f"nobody comes by the {route_name}"
+            assert time.monotonic() < until, f"no client arrived through the {route_name}"
 
     def close(self) -> None:
         for sock in self._open:
@@ -120,7 +120,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoNodes]:
 
 def test_first_client_uses_gateway_and_later_clients_use_overlay_path(nodes: TwoNodes) -> None:
     nodes.show()
-    assert nodes.visit() == "gateway", "before it is known whether the other room is reached"
+    assert nodes.visit() == "gateway", "the gateway must be used until the overlay path is verified"
     nodes.wait_for_route("room")
     assert [nodes.visit() for _ in range(5)] == ["room"] * 5
 

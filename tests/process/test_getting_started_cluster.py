@@ -143,7 +143,7 @@ def test_published_port_works_on_every_node_and_reaches_every_task(cluster: Shar
         served = {line.split("@")[0] for line in lines if '"GET / HTTP/1.1" 200' in line}
         return served == {"web.1", "web.2", "web.3"}
 
-    wait_until(all_have_responded, "each task has answered a request")
+    wait_until(all_have_responded, "each task has served a request")
 
 
 def test_service_ls_and_ps_show_tasks_and_nodes(cluster: SharedCluster) -> None:
@@ -163,7 +163,9 @@ def test_node_ls_shows_roles_and_leader(cluster: SharedCluster) -> None:
     assert parts[leader.name] == "Leader"
     assert sorted(parts[node.name] for node in cluster.managers) == ["Leader", "Reachable", "Reachable"]
     assert parts["n4"] not in {"Leader", "Reachable"}
-    assert [row.split()[2] for row in rows if " * " in row] == ["n2"], "the node that answers has a star"
+    assert [row.split()[2] for row in rows if " * " in row] == ["n2"], (
+        "the responding node must be marked with an asterisk"
+    )
 
 
 def test_scale_changes_task_count_and_keeps_existing_tasks(cluster: SharedCluster) -> None:
@@ -173,7 +175,7 @@ def test_scale_changes_task_count_and_keeps_existing_tasks(cluster: SharedCluste
     assert before.items() <= cluster.pids().items()
     assert "3 out of 3 tasks, converged" in swarmctl_output(cluster.node("n3"), "service", "scale", "web=3")
     gone = set(before.values()) - set(cluster.pids().values())
-    wait_until(lambda: not any(alive(pid) for pid in gone), "the tasks that were given up have ended")
+    wait_until(lambda: not any(alive(pid) for pid in gone), "the abandoned tasks have exited")
 
 
 def test_service_rm_removes_service_and_closes_port(cluster: SharedCluster) -> None:
@@ -192,10 +194,10 @@ def test_service_rm_removes_service_and_closes_port(cluster: SharedCluster) -> N
         except ConnectionResetError:  # a task is running before its server listens
             return False
 
-    wait_until(served, "its port is served")
+    wait_until(served, "the service's port responds")
     cluster.node("n2").swarmctl("service", "rm", "brief")
     assert "brief" not in first.swarmctl("service", "ls")
-    wait_until(lambda: not any(alive(pid) for pid in pids), "its tasks have ended")
+    wait_until(lambda: not any(alive(pid) for pid in pids), "the service's tasks have exited")
 
     def closed() -> bool:
         try:
@@ -206,7 +208,7 @@ def test_service_rm_removes_service_and_closes_port(cluster: SharedCluster) -> N
             return False
         return False
 
-    wait_until(closed, "its port is closed on every node")
+    wait_until(closed, "the service's port is closed on every node")
     assert "no service" in first.swarmctl("service", "ps", "brief", code=3)
 
 
@@ -253,9 +255,9 @@ def test_killed_task_is_replaced(cluster: SharedCluster) -> None:
     def replaced() -> list[Task]:
         return [task for task in cluster.web() if task.slot == victim.slot and task.id != victim.id]
 
-    wait_until(lambda: len(replaced()) == 1 and cluster.settled(), "another task is in its place")
+    wait_until(lambda: len(replaced()) == 1 and cluster.settled(), "the task is replaced")
     assert alive(replaced()[0].status.pid)
-    wait_until(lambda: get(cluster.port) == 200, "the service answers")
+    wait_until(lambda: get(cluster.port) == 200, "the service responds")
     assert "Failed" in cluster.node("n1").swarmctl("service", "ps", "web")
 
 
@@ -274,7 +276,7 @@ def test_killed_node_process_restarts_without_affecting_tasks(cluster: SharedClu
         return after.pid_of(process) not in {0, before.pid_of(process)} and set(states.values()) == {"ready"}
 
     wait_until(back, f"{process} serves again")
-    wait_until(lambda: cluster.settled() and cluster.pids() == tasks, "everything is as it was")
+    wait_until(lambda: cluster.settled() and cluster.pids() == tasks, "the cluster has settled with the same tasks")
     others = {each.process: each.pid for each in before.processes if each.process != process}
     assert {each.process: each.pid for each in node.status().processes if each.process != process} == others
     assert get(cluster.port) == 200
@@ -320,7 +322,7 @@ def test_write_succeeds_after_manager_loss_and_manager_rejoins(
     wait_until(cluster.settled, "the lost manager is back")
     after = lost.status()
     assert (after.node_id, after.cluster_id, after.role) == (before.node_id, before.cluster_id, before.role)
-    assert lost.swarmctl("node", "ls").count("Reachable") == 2, "it votes again"
+    assert lost.swarmctl("node", "ls").count("Reachable") == 2, "the manager must be a voter again"
 
 
 def test_node_keeps_identity_after_graceful_restart(cluster: SharedCluster) -> None:

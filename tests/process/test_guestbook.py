@@ -48,7 +48,7 @@ def test_guestbook_keeps_entries_across_updates_and_rollback(tmp_path: Path) -> 
         assert "It is available at http://10.77.0.1:8080" in done.stdout
         assert fetch(node, "-d", "ana") == "wrong key"
         assert fetch(node, "-H", "X-Key: sesame", "-d", "ana") == "welcome, ana"
-        wait_until(lambda: fetch(node) == "Guests\nana (greeted)", "the worker has greeted")
+        wait_until(lambda: fetch(node) == "Guests\nana (greeted)", "the worker has processed the greeting")
 
         page = directory / "web.py"
         page.write_text(page.read_text().replace('"Guests"', '"Friends"'))
@@ -59,6 +59,6 @@ def test_guestbook_keeps_entries_across_updates_and_rollback(tmp_path: Path) -> 
         assert broken.returncode == 1
         assert "rolled back: task guestbook_web.1 on n1 exited with code 1\n    broken\n" in broken.stderr
         assert "also rolling back guestbook_worker" in broken.stderr
-        wait_until(lambda: fetch(node) == "Friends\nana (greeted)", "the version before runs again")
+        wait_until(lambda: fetch(node) == "Friends\nana (greeted)", "the previous version runs again")
         assert deploy(node, directory, "--back").returncode == 0
         assert fetch(node) == "Guests\nana (greeted)"

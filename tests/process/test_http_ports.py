@@ -153,7 +153,7 @@ class Browser:
             if isinstance(event, h11.Response):
                 status = event.status_code
             else:
-                assert isinstance(event, h11.Data), f"hung up: {event!r}"
+                assert isinstance(event, h11.Data), f"connection closed: {event!r}"
                 content += bytes(event.data)
         return status, content.decode().splitlines()
 
@@ -408,14 +408,16 @@ def test_oversized_or_slow_head_is_rejected_without_affecting_other_clients(tmp_
             response = await send_raw(port, b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"y" * 100_000 + b"\r\n\r\n")
             assert response.startswith(b"HTTP/1.1 431 ") or response == b"reset"
             whole = b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"y" * HTTP.http.head_bytes_max + b"\r\n\r\n"
-            assert (await send_raw(port, whole)).startswith(b"HTTP/1.1 431 "), "also when it arrives in one piece"
+            assert (await send_raw(port, whole)).startswith(b"HTTP/1.1 431 "), (
+                "an oversized head must also be rejected when sent in one write"
+            )
             assert task.requests == 0
             browser = await Browser.open(port)
             assert (await browser.request())[0] == 200
             for visitor in slow:
                 assert (await visitor.reader.read()).startswith(b"HTTP/1.1 408 ")
                 await visitor.disconnect()
-            assert (await browser.request())[0] == 200, "a kept connection is not a slow head"
+            assert (await browser.request())[0] == 200, "an idle keep-alive connection must not count as a slow head"
             await browser.leave()
 
     run_async(scenario())
@@ -537,7 +539,7 @@ def test_stopping_node_finishes_response_and_sends_connection_close(tmp_path: Pa
             browser = await Browser.open(port)
             await browser.request()
             draining = asyncio.ensure_future(leaving.plane.drain(5.0))
-            assert await browser.visitor.reader.read() == b"", "between two requests it is closed politely"
+            assert await browser.visitor.reader.read() == b"", "an idle connection must be closed gracefully"
             await browser.leave()
             await draining
 

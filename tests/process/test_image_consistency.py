@@ -41,7 +41,7 @@ def registry(directory: Path) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
             [str(REGISTRY), "serve", str(config)], stdout=log, stderr=log, env=clean_environment()
         )
     try:
-        wait_until(lambda: _responds(address), "the registry answers")
+        wait_until(lambda: _responds(address), "the registry responds")
         yield address, process
     finally:
         process.kill()
@@ -94,7 +94,7 @@ def clean_pair(
     yield pair
     for service in manager.swarmctl("service", "ls", "-q").split():
         manager.swarmctl("service", "rm", service)
-    wait_until(lambda: not running(near) and not running(far), "no test leaves containers to the next")
+    wait_until(lambda: not running(near) and not running(far), "the test's containers are removed")
 
 
 def with_docker(manager: SwarmNode, engine: DockerEngine, *args: str) -> str:
@@ -150,7 +150,7 @@ def test_image_built_by_stack_file_runs_on_every_node(
         assert len(set(digests)) == 1
 
 
-@pytest.mark.skipif(REGISTRY is None, reason="there is no registry of images (Debian: docker-registry)")
+@pytest.mark.skipif(REGISTRY is None, reason="no image registry is installed (Debian: docker-registry)")
 def test_repushed_tag_resolves_to_same_image_on_all_nodes_after_redeploy(
     clean_pair: tuple[SwarmNode, DockerEngine, DockerEngine], tmp_path: Path
 ) -> None:
@@ -162,7 +162,7 @@ def test_repushed_tag_resolves_to_same_image_on_all_nodes_after_redeploy(
         assert running(near) == running(far) == [f"{first} one"]
 
         second = push(near, image, "two")
-        assert running(near) == running(far) == [f"{first} one"], "what is not deployed anew stays what it is"
+        assert running(near) == running(far) == [f"{first} one"], "a service that isn't redeployed must keep its image"
         manager.swarmctl("service", "update", "--image", image, "shop")
         assert running(near) == running(far) == [f"{second} two"]
 
@@ -172,6 +172,6 @@ def test_repushed_tag_resolves_to_same_image_on_all_nodes_after_redeploy(
         manager.swarmctl(
             "service", "create", "-d", "--name", "open", "--no-resolve-image", *GLOBAL_SERVICE_FLAGS, image
         )
-        wait_until(lambda: len(running(near)) == 2, "a node with a copy runs a tag that nobody can look up")
+        wait_until(lambda: len(running(near)) == 2, "the node with a cached image runs the unresolvable tag")
         assert sorted(running(near)) == sorted([f"{second} two", f"{image} two"])
-        assert running(far) == [f"{second} two"], "a registry that is gone replaces no task"
+        assert running(far) == [f"{second} two"], "an unreachable registry must not cause task replacement"

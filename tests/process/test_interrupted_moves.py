@@ -98,13 +98,13 @@ class MoveCluster:
         """Check that the database is running and has lost no data."""
         self.start_all()
         before = len(self.numbers())
-        wait_until(lambda: len(self.numbers()) > before, "the database goes on", RECOVERY_TIMEOUT_S)
+        wait_until(lambda: len(self.numbers()) > before, "the database continues writing", RECOVERY_TIMEOUT_S)
         numbers = self.numbers()
         assert numbers == list(range(1, len(numbers) + 1))
-        wait_until(lambda: not self.leftovers(), "no half of a copy is left, and no copy of before")
+        wait_until(lambda: not self.leftovers(), "no partial or old copy of the volume remains")
         wait_until(
             lambda: self.running_manager().swarmctl("service", "ls", "--format", "{{.Name}}").split() == ["db"],
-            "all else is gone",
+            "all other services are removed",
         )
 
 
@@ -138,7 +138,7 @@ def moving(cluster: MoveCluster, manager: SwarmNode, *, last: bool) -> Iterator[
         before = () if last else ("--before", HOLD)
         args = ("-s", manager.control_socket, "volume", "mv", *before, "data", cluster.target.name)
         move_result = pool.submit(run_swarmctl, *args, timeout_s=300.0)
-        wait_until((data / "held").exists, "the database is told to end, or to write everything down")
+        wait_until((data / "held").exists, "the database receives the request to stop or flush")
         held = running(cluster.target, "volume receive")
         for pid in held:
             send(pid, signal.SIGSTOP)
@@ -226,7 +226,9 @@ def test_database_keeps_data_when_move_command_is_killed(cluster: MoveCluster) -
         [command] = [pid for pid in processes_of(cluster.leader.state_dir) if "volume mv" in command_of(pid)]
         send(command, signal.SIGKILL)
     assert move_result.result().returncode == -signal.SIGKILL
-    wait_until(lambda: cluster.pinned_node_name() == cluster.target.name, "the leader goes on alone")
+    wait_until(
+        lambda: cluster.pinned_node_name() == cluster.target.name, "the leader finishes the move without the client"
+    )
     cluster.check()
 
 

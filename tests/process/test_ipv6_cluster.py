@@ -36,7 +36,7 @@ def fetch(address: str, path: str = "/") -> str:
         return ""
 
 
-@pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
+@pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6")
 def test_cluster_works_on_ipv6_only(tmp_path: Path) -> None:
     metrics, discovery, debug, dashboard, dns, published = (free_address() for _ in range(6))
     with Swarm(tmp_path) as swarm:
@@ -51,7 +51,7 @@ def test_cluster_works_on_ipv6_only(tmp_path: Path) -> None:
         task = ("python3", "-m", "http.server", "--bind", "::1", "{{.Task.Port}}")
         options = ("--replicas", "2", "--publish", f"{port}:80", "--driver", "process")
         first.swarmctl("service", "create", "--name", "web", *options, "--", *task)
-        wait_until(lambda: "Directory listing" in fetch(published), "the published port is answered")
+        wait_until(lambda: "Directory listing" in fetch(published), "the published port responds")
         assert "swarmbus_" in fetch(metrics, "/metrics")
         assert "web" in fetch(discovery, "/v1/discovery/prometheus")
         assert "raft" in fetch(debug, "/stacks")

@@ -37,7 +37,7 @@ def test_rotated_join_token_is_rejected_and_limits_are_enforced(tmp_path: Path) 
         old, manager = swarm.token("worker"), swarm.token("manager")
         once = rotate(first, "worker", "--token-uses", "1")
         assert once != old
-        assert swarm.token("manager") == manager, "the other one stays"
+        assert swarm.token("manager") == manager, "the manager token must be unchanged"
         assert "a valid join token is necessary" in join_rejected(swarm, "n2", old)
         assert f"{once} (uses left: 1)" in first.swarmctl("cluster", "inspect")
 
@@ -50,6 +50,6 @@ def test_rotated_join_token_is_rejected_and_limits_are_enforced(tmp_path: Path) 
 
         plain = rotate(first, "worker")
         join(swarm, "n6", plain)
-        wait_until(lambda: first.swarmctl("node", "ls").count("Ready") == 3, "two of them have joined")
+        wait_until(lambda: first.swarmctl("node", "ls").count("Ready") == 3, "two more nodes have joined")
         output = first.swarmctl("cluster", "update", "--token-uses", "1", "--cert-expiry", "2h", code=2)
         assert "add --rotate-join-token" in output

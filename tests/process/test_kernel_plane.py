@@ -131,7 +131,7 @@ def run_on_first_host(hosts: BridgedHosts, directory: Path, scenario: Callable[[
                 (pid,) = running.pids
                 await scenario(Node(hosts, running, one, two))
             await eventually(lambda: not Path(f"/proc/{pid}").exists())
-            assert Node(hosts, running, one, two).rules() == "", "nothing is left in the kernel"
+            assert Node(hosts, running, one, two).rules() == "", "no nftables rules may remain"
         finally:
             await one.close()
             await two.close()
@@ -199,7 +199,9 @@ def test_draining_task_gets_no_new_connections_after_table_is_confirmed(hosts: B
     async def scenario(node: Node) -> None:
         await node.running.show(route(PORT, node.one.backend(), node.two.backend(), ingress=NFT))
         await node.running.show(route(PORT, node.one.backend(draining=True), node.two.backend(), ingress=NFT))
-        assert node.running.confirmations[-1] == (2, {"one": 1}), "it may have connections that nobody counts"
+        assert node.running.confirmations[-1] == (2, {"one": 1}), (
+            "a task with possibly uncounted connections must be reported as busy"
+        )
         assert {(await node.probe())[0] for _ in range(5)} == {"two"}
         assert await node.accepted() == 0
 
@@ -250,7 +252,7 @@ def test_nft_rules_survive_gateway_crash_and_are_adopted(hosts: BridgedHosts, tm
         async with plane(tmp_path / "other", host=node.address) as successor:
             assert await node.probe() == ("one", node.client_address)
             await successor.show(route(PORT, node.two.backend(), ingress=IngressConfig()))
-            assert node.rules() == "", "it was told that nothing is asked of the kernel any more"
+            assert node.rules() == "", "the rules must be removed when no port needs them"
             assert await node.probe() == ("two", node.address)
         await wait_for_exit(pid)
 
@@ -278,7 +280,7 @@ def test_gateway_serves_port_and_reports_reason_when_nft_is_missing(
             assert kernel.failure in {"the nft program is not installed", "needs root"}
             assert kernel.ports == ()
             await running.show(route(port, task.backend(), ingress=IngressConfig(transparent=True)))
-            assert kernel.failure == "", "nothing is asked of it any more"
+            assert kernel.failure == "", "the failure must clear when no port needs nft"
             await eventually(lambda: running.plane.names.failure)
             await running.show(route(port, task.backend(), ingress=IngressConfig()))
             assert running.plane.names.failure == ""

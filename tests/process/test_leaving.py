@@ -63,17 +63,19 @@ def test_worker_leaves_after_moving_tasks_and_last_manager_requires_force(swarm:
     assert [path.name for path in second.state_dir.iterdir() if path.name != ".lock"] == ["worker"]
     assert volume_dir.exists()
     assert "nothing to leave" in leave(second, code=ExitCode.LOCKED)
-    assert second.start().status().node_id not in {"", worker}, "with its token it joins as another node"
+    assert second.start().status().node_id not in {"", worker}, "the node must rejoin with a new node ID"
     assert not second.stop()
     assert "the node is not running" in leave(second, code=ExitCode.LOCKED)
     leave(second, "--force")
-    wait_until(lambda: "n2" not in first.swarmctl("node", "ls").split(), "it said goodbye all the same")
+    wait_until(
+        lambda: "n2" not in first.swarmctl("node", "ls").split(), "the node is removed from the node list anyway"
+    )
 
     assert "this is the last manager" in leave(first, code=ExitCode.LOCKED)
     assert len(running(first)) == 4
     leave(first, "--force")
     assert first.wait_exit() == 0
-    wait_until(lambda: not processes_of(first.state_dir), "its tasks ended with it")
+    wait_until(lambda: not processes_of(first.state_dir), "the node's tasks have exited")
 
 
 def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
@@ -83,12 +85,12 @@ def test_manager_leaves_and_remaining_managers_continue(swarm: Swarm) -> None:
     first.swarmctl("service", "create", "--name", "web", "--replicas", "3", "--driver", "process", "--", "sleep", "99")
     wait_until(lambda: len(running(first)) == 3, "all tasks run")
 
-    assert "has left the cluster" in leave(first), "it led"
+    assert "has left the cluster" in leave(first), "the leader must be able to leave"
     assert first.wait_exit() == 0
     listed = others[0].swarmctl("node", "ls")
     assert "n1" not in listed.split()
     assert (listed.count("Leader"), listed.count("Reachable")) == (1, 1)
-    wait_until(lambda: len(running(others[0])) == 3, "its tasks run elsewhere")
+    wait_until(lambda: len(running(others[0])) == 3, "the node's tasks run on other nodes")
     assert gone not in {task.node_id for task in running(others[1])}
     assert "has left the cluster" in leave(others[0])
     assert "this is the last manager" in leave(others[1], code=ExitCode.LOCKED)

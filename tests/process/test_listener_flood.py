@@ -35,6 +35,6 @@ def test_node_joins_during_flood_of_junk_and_idle_connections(tmp_path: Path) ->
         token = swarm.token("worker")
         with UnknownPeers(*node_ports(node.remote_api)) as hostile_peers:
             run_async(join(node.remote_api, token))
-            assert hostile_peers.payloads_sent, "they were there"
+            assert hostile_peers.payloads_sent, "the hostile peers must have sent data"
         assert {each.restarts for each in node.status().processes} == {0}
         assert node.swarmctl("node", "ls").count("\n") == 3

@@ -42,7 +42,7 @@ def unlock(node: SwarmNode, key: str) -> tuple[int, str]:
         [*SUPERVISOR, "unlock", "--state-dir", str(node.state_dir)],
         env=clean_environment(), cwd=ROOT, input=f"{key}\n", capture_output=True, text=True, timeout=scaled(60), check=False,
     )  # fmt: skip
-    assert key not in done.stdout + done.stderr, "a key is not repeated"
+    assert key not in done.stdout + done.stderr, "the output must not contain the key"
     return done.returncode, done.stderr
 
 
@@ -77,9 +77,11 @@ def restart_locked(node: SwarmNode) -> None:
 
 def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
     first = swarm.start("n1", "--autolock")
-    wait_until(lambda: is_sealed(data_key(first)) and is_sealed(node_key(first)), "both keys are sealed")
+    wait_until(
+        lambda: is_sealed(data_key(first)) and is_sealed(node_key(first)), "the data key and the node key are encrypted"
+    )
     key = first.swarmctl("cluster", "unlock-key").strip()
-    assert not any(key in line for line in first.lines), "no log shows the key"
+    assert not any(key in line for line in first.lines), "the log must not contain the key"
 
     first.stop()
     looked = ("raft", "verify", "--state-dir", str(first.state_dir))
@@ -87,20 +89,23 @@ def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
     first.start(wait=False)
     first.wait_log("node is locked")
     assert is_locked(first)
-    assert first.status().node_id, "who it is can be told without its key"
+    assert first.status().node_id, "the node ID must be available while the node is locked"
     before = (data_key(first), node_key(first))
     code, stderr = unlock(first, WRONG_KEY)
     assert code != 0
     assert "not the manager's unlock key" in stderr
     assert unlock(first, "SWMKEY-1-short")[0] == ExitCode.USAGE
     assert is_locked(first)
-    assert (data_key(first), node_key(first)) == before, "a wrong key does no harm"
+    assert (data_key(first), node_key(first)) == before, "a wrong key must not change the key files"
     assert unlock(first, key) == (0, "")
-    assert first.swarmctl("service", "ls"), "it answers from then on"
-    assert unlock(first, key)[0] == ExitCode.LOCKED, "it is not locked any more"
+    assert first.swarmctl("service", "ls"), "the node must respond after it is unlocked"
+    assert unlock(first, key)[0] == ExitCode.LOCKED, "the node must no longer be locked"
 
     pid = first.kill_process("raft")
-    wait_until(lambda: first.status().pid_of("raft") not in {0, pid} and responds(first), "raft is back unattended")
+    wait_until(
+        lambda: first.status().pid_of("raft") not in {0, pid} and responds(first),
+        "the raft process restarts without an unlock",
+    )
 
     first.stop()
     first.start("--unlock-key", WRONG_KEY, wait=False)
@@ -123,7 +128,9 @@ def test_autolock_applies_when_first_start_was_interrupted_before_store_existed(
     save_node(certificates, key, signed.certificate)
     first.start()
     assert first.status().node_id == me["node_id"]
-    wait_until(lambda: is_sealed(data_key(first)) and is_sealed(node_key(first)), "both keys are sealed")
+    wait_until(
+        lambda: is_sealed(data_key(first)) and is_sealed(node_key(first)), "the data key and the node key are encrypted"
+    )
     assert first.swarmctl("cluster", "unlock-key").startswith("SWMKEY-1-")
 
 
@@ -135,38 +142,41 @@ def test_running_cluster_can_lock_unlock_and_rotate_unlock_key(swarm: Swarm) -> 
     plain = [data_key(node) for node in managers]
 
     first.swarmctl("cluster", "update", "--autolock", "true")
-    wait_until(lambda: all(is_sealed(data_key(node)) for node in managers), "both are locked")
-    wait_until(lambda: all(is_sealed(node_key(node)) for node in managers), "and so are their own keys")
+    wait_until(lambda: all(is_sealed(data_key(node)) for node in managers), "both managers are locked")
+    wait_until(lambda: all(is_sealed(node_key(node)) for node in managers), "the managers' node keys are encrypted")
     old = first.swarmctl("cluster", "unlock-key").strip()
     sealed = [data_key(node) for node in managers]
     new = second.swarmctl("cluster", "unlock-key", "--rotate").strip()
     assert new != old
     wait_until(
         lambda: all(data_key(node) != before for node, before in zip(managers, sealed, strict=True)),
-        "both lie under the new key",
+        "both data keys are encrypted with the new unlock key",
     )
     restart_locked(second)
-    assert unlock(second, old)[0] != 0, "the old key unlocks nothing any more"
+    assert unlock(second, old)[0] != 0, "the old unlock key must be rejected"
     assert unlock(second, new) == (0, "")
     second.wait_ready()
-    wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "it is back")
+    wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "the node has rejoined")
 
     third = swarm.join("n3", role="manager", via=first)
-    wait_until(lambda: is_sealed(data_key(third)), "a manager that joins a locked swarm is locked as well")
-    wait_until(lambda: is_sealed(node_key(third)), "and so is its own key")
+    wait_until(lambda: is_sealed(data_key(third)), "the manager that joined the locked cluster is locked")
+    wait_until(lambda: is_sealed(node_key(third)), "the new manager's node key is encrypted")
     first.swarmctl("node", "demote", "n3")
-    wait_until(lambda: not is_sealed(node_key(third)), "a worker is not locked")
+    wait_until(lambda: not is_sealed(node_key(third)), "the demoted node's key is unencrypted")
     third.stop()
     third.start()
     first.swarmctl("node", "promote", "n3")
-    wait_until(lambda: is_sealed(node_key(third)), "until it is a manager again")
+    wait_until(lambda: is_sealed(node_key(third)), "the promoted node's key is encrypted again")
 
     first.swarmctl("cluster", "update", "--autolock", "false")
-    wait_until(lambda: not any(is_sealed(data_key(node)) for node in (*managers, third)), "all are unlocked")
-    wait_until(lambda: not any(is_sealed(node_key(node)) for node in (*managers, third)), "and so are their own keys")
+    wait_until(lambda: not any(is_sealed(data_key(node)) for node in (*managers, third)), "all managers are unlocked")
+    wait_until(
+        lambda: not any(is_sealed(node_key(node)) for node in (*managers, third)),
+        "the managers' node keys are encrypted",
+    )
     for node, lay_open in zip(managers, plain, strict=True):
         wait_until(lambda node=node: len(data_key(node)) == KEY_BYTES, f"{node.name} has one data key")  # type: ignore[misc]
-        assert data_key(node) != lay_open, "what lay open once seals nothing any more"
+        assert data_key(node) != lay_open, "a data key that was stored unencrypted must be replaced"
     second.stop()
     second.start()
     assert responds(second)

@@ -136,9 +136,9 @@ async def check_rejections(authority: Authority, cluster: str, *managers: SwarmN
     try:
         for name, address, certificate in listeners.endpoints():
             for kind, identity in invalid.items():
-                assert await listeners.rejects(identity, address, certificate), f"{kind} came in at the {name}"
+                assert await listeners.rejects(identity, address, certificate), f"the {name} admitted {kind}"
             for kind, identity in small.items():
-                assert await listeners.reads_nothing(identity, address, certificate), f"{kind} read at the {name}"
+                assert await listeners.reads_nothing(identity, address, certificate), f"the {name} sent data to {kind}"
     finally:
         await listeners.close()
 
@@ -155,7 +155,7 @@ async def check_removal(removed: Identity, remove: Callable[[], object], *manage
         async with asyncio.timeout(DISCONNECT_TIMEOUT_S):
             await asyncio.gather(*(connection.wait_lost() for connection in live))
         for name, address, certificate in listeners.endpoints():
-            assert await listeners.rejects(removed, address, certificate), f"a removed node came in at the {name}"
+            assert await listeners.rejects(removed, address, certificate), f"the {name} admitted a removed node"
     finally:
         await listeners.close()
 
@@ -171,14 +171,14 @@ def test_listeners_reject_invalid_identities_and_disconnect_removed_node(swarm: 
     first = start_with(authority, swarm, "n1")
     certificates = first.state_dir / "certificates"
     assert (certificates / "swarm-root-ca.crt").read_bytes() == authority.pem
-    assert not (certificates / "swarm-root-ca.key").exists(), "the store has it now"
+    assert not (certificates / "swarm-root-ca.key").exists(), "the root key must have moved to the cluster store"
     second, gone = with_three_managers(swarm, first)
     me = load_identity(gone.state_dir / "certificates")
-    assert me.role == MANAGER, "the worst that can be removed: its certificate says manager"
+    assert me.role == MANAGER, "the test must remove a node with a manager certificate"
     run_async(check_rejections(authority, me.cluster_id, first, second), timeout_s=60)
     gone.stop()
     first.swarmctl("node", "demote", "n3")
-    wait_until(lambda: first.swarmctl("node", "ls").count("Reachable") == 1, "it has no vote any more")
+    wait_until(lambda: first.swarmctl("node", "ls").count("Reachable") == 1, "the node is no longer a Raft voter")
     run_async(check_removal(me, lambda: first.swarmctl("node", "rm", "--force", "n3"), first, second), timeout_s=60)
     assert first.swarmctl("node", "ls").count("Ready") == 2
 
@@ -189,7 +189,7 @@ def test_removed_manager_exits_with_reason_when_restarted_with_old_certificate(s
     _, gone = with_three_managers(swarm, first)
     gone.stop()
     first.swarmctl("node", "demote", "n3")
-    wait_until(lambda: first.swarmctl("node", "ls").count("Reachable") == 1, "it has no vote any more")
+    wait_until(lambda: first.swarmctl("node", "ls").count("Reachable") == 1, "the node is no longer a Raft voter")
     first.swarmctl("node", "rm", "--force", "n3")
     gone.start(wait=False)
     gone.wait_log("this node is not a member of the cluster anymore", 60)

@@ -95,7 +95,9 @@ def test_remote_task_is_reached_through_its_gateway(tmp_path: Path) -> None:
             await nodes.show(port, nodes.far_backend("a", task.port))
             assert [await request_once(port) for _ in range(5)] == ["a"] * 5
             (counts,) = await nodes.far.plane.counts()
-            assert counts.tasks[f"a@{port}/tcp"]["connections"] == 5, "the far gateway dialled it"
+            assert counts.tasks[f"a@{port}/tcp"]["connections"] == 5, (
+                "the remote gateway must have connected to the task"
+            )
 
     run_async(scenario())
 
@@ -229,8 +231,10 @@ def test_table_is_confirmed_after_pending_connections_to_draining_task_finish(tm
                 showing = asyncio.create_task(near.show(route(port, drained, new.backend())))
                 while not await near.counts("new", port):
                     pass
-                assert await request_once(port) == "new", "the table is in use"
-                assert near.confirmations[-1][0] < near.epoch, "nobody may tell the old task to stop yet"
+                assert await request_once(port) == "new", "the new table must be in use"
+                assert near.confirmations[-1][0] < near.epoch, (
+                    "the table must not be confirmed while the old task is in use"
+                )
             await showing
             assert await request == "old"
             await visitor.disconnect()
@@ -257,7 +261,7 @@ def test_gateway_of_other_cluster_or_root_is_not_used(tmp_path: Path) -> None:
                     nodes.far.plane.set_identity(false_identity)
                 await nodes.show(port, nodes.far_backend("far", far.port))
                 visitor = await PlaneClient.connect(port)
-                assert await visitor.reader.read() == b"", f"{false_identity} was believed"
+                assert await visitor.reader.read() == b"", f"{false_identity} was trusted"
                 await visitor.disconnect()
                 nodes.far.plane.set_identity(identity(tmp_path / "well", nodes.root, "n2"))
             nodes.near.plane.set_identity(identity(tmp_path / "well1", nodes.root, "n1"))
@@ -335,14 +339,14 @@ def test_gateways_disconnect_removed_node_despite_valid_certificate(tmp_path: Pa
             await visitor.disconnect()
             greeted = task.greeted
             rejected = await PlaneClient.connect(port)
-            assert await rejected.reader.read() == b"", "a removed node's gateway is called no more"
+            assert await rejected.reader.read() == b"", "a removed node's gateway must no longer be used"
             await rejected.disconnect()
             assert task.greeted == greeted
             ours = nodes.near.plane.mesh_port
             call = functools.partial(call_gateway, tmp_path / "id2", ours, f"{other_port}/tcp", "near", node="n1")
             assert await asyncio.to_thread(call) == NO_RESPONSE
             await nodes.near.show(of_both, route(other_port, mine))
-            assert await asyncio.to_thread(call) == ACCEPTED, "the certificate itself is good"
+            assert await asyncio.to_thread(call) == ACCEPTED, "the certificate must still be valid"
             await eventually(lambda: near.greeted)
 
     run_async(scenario())

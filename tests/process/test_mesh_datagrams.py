@@ -40,10 +40,12 @@ def test_datagrams_of_any_size_reach_remote_task_and_replies_return(tmp_path: Pa
                 assert set(firsts) == {"a", "b"}
                 for size in (0, 1, 1400, 60_000):
                     assert [await visitor.request(b"x" * size) for visitor in visitors] == firsts, (
-                        "each has its own task"
+                        "each client must stay with its task"
                     )
                 (counts,) = await nodes.far.plane.counts()
-                assert counts.worker["open"] == 21, "the clients, and one connection between the gateways"
+                assert counts.worker["open"] == 21, (
+                    "expected one socket per client and one connection between the gateways"
+                )
             assert len({peer for task in tasks for peer in task.peers}) == 20, "each client has its own socket"
 
     run_async(scenario())
@@ -69,7 +71,9 @@ def test_udp_clients_fail_over_when_remote_node_is_gone(tmp_path: Path) -> None:
             async with udp_visitors(port, 5) as visitors:
                 assert {await visitor.request() for visitor in visitors} == {"far"}
                 await show(nodes, port, *far_backends(nodes, far_task), backend("near", near_task.port))
-                assert {await visitor.request() for visitor in visitors} == {"far"}, "while it is there they stay"
+                assert {await visitor.request() for visitor in visitors} == {"far"}, (
+                    "clients must stay with the remote task while its node is up"
+                )
                 await nodes.far.plane.drain(0.2)
                 assert {await visitor.request() for visitor in visitors} == {"near"}
 

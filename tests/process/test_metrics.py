@@ -40,7 +40,7 @@ def test_every_process_exports_metrics(tmp_path: Path) -> None:
         )
         wait_until(
             lambda: (value(read(address), 'swarm_raft_transaction_latency_seconds_count{process="raft"}') or 0) >= 3,
-            "raft tells what it has measured",
+            "the raft process reports its metrics",
         )
         text = read(address)
         for process in ("supervisor", "raft", "ca", "dispatcher", "gateway", "agent"):

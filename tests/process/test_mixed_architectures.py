@@ -78,5 +78,6 @@ def test_each_node_runs_python_for_its_architecture(tmp_path: Path) -> None:
             }
 
         wait_until(
-            lambda: reported() == {"n1": NATIVE_ARCH, "n2": FOREIGN_ARCH}, "each has the packages for its own processor"
+            lambda: reported() == {"n1": NATIVE_ARCH, "n2": FOREIGN_ARCH},
+            "each node has the packages for its CPU architecture",
         )

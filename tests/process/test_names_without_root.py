@@ -75,7 +75,7 @@ def test_rootless_process_resolves_service_on_other_node(tmp_path: Path) -> None
     if reason := unavailable_reason() or run_async(sandbox.unavailable_reason()):
         pytest.skip(reason)
     if not interpreter_for(UNPRIVILEGED_UID):
-        pytest.skip("another user cannot run a Python here")
+        pytest.skip("other users cannot run Python on this host")
     with BridgedHosts(2) as cables, Swarm(tmp_path) as swarm:
         directory = swarm.node("python").state_dir
         os.chown(directory.parent, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
@@ -83,7 +83,7 @@ def test_rootless_process_resolves_service_on_other_node(tmp_path: Path) -> None
         if subprocess.run(
             (*AS_UNPRIVILEGED, python, "-P", "-c", "import swarmbus.cli.supervisor"), check=False
         ).returncode:
-            pytest.skip("another user cannot read the product here")
+            pytest.skip("other users cannot read the swarmbus sources on this host")
 
         def started(number: int, *options: str) -> SwarmNode:
             node = swarm.node(f"n{number + 1}", *options)
@@ -101,7 +101,8 @@ def test_rootless_process_resolves_service_on_other_node(tmp_path: Path) -> None
         file.write_text(json.dumps({"services": SERVICES}))
         first.swarmctl("stack", "deploy", "--detach", "-c", str(file), "shop")
         wait_until(
-            lambda: "the answer is data" in first.swarmctl("service", "logs", "shop_web"), "the name leads there"
+            lambda: "the answer is data" in first.swarmctl("service", "logs", "shop_web"),
+            "the name resolves to the other service",
         )
 
         def check_port_is_closed() -> None:

@@ -77,7 +77,7 @@ def test_source_directory_runs_on_every_node(pair: tuple[SwarmNode, SwarmNode], 
 
     assert "nothing to do" in first.swarmctl("stack", "plan", "-c", str(file), "s")
     first.swarmctl("stack", "deploy", "-q", "-c", str(file), "s")
-    assert image(first) == before, "the same files replace no task"
+    assert image(first) == before, "unchanged files must not replace tasks"
 
     (directory / "lib/words.sh").write_text("HELLO=goodbye")
     assert "container.image: " in first.swarmctl("stack", "plan", "-c", str(file), "s")
@@ -87,7 +87,7 @@ def test_source_directory_runs_on_every_node(pair: tuple[SwarmNode, SwarmNode], 
 
     (directory / "serve").write_text("#!/bin/sh\nexit 3\n")
     first.swarmctl("stack", "deploy", "-q", "-c", str(file), "s", code=1)
-    assert image(first) == good, "a version that does not run is taken back"
+    assert image(first) == good, "a version that fails to run must be rolled back"
     assert lines_after_greeting(first, "goodbye built") == ["written", "kept"]
     for node in pair:
         trees_dir = node.state_dir / "worker" / "programs" / "trees"
@@ -97,7 +97,7 @@ def test_source_directory_runs_on_every_node(pair: tuple[SwarmNode, SwarmNode], 
 
 def lines_after_greeting(node: SwarmNode, hello: str) -> list[str]:
     """Check that the tasks on both nodes printed the same greeting, and return the lines after it."""
-    wait_until(lambda: all(len(lines) == 3 for lines in task_outputs(node).values()), "all tasks have spoken")
+    wait_until(lambda: all(len(lines) == 3 for lines in task_outputs(node).values()), "all tasks have written output")
     outputs = task_outputs(node)
     assert outputs.keys() == {"n1", "n2"}
     assert outputs["n1"] == outputs["n2"]
@@ -130,7 +130,9 @@ def test_application_is_deployed_with_its_python(pair: tuple[SwarmNode, SwarmNod
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    wait_until(lambda: all(len(lines) == 2 for lines in task_outputs(pair[0]).values()), "all tasks have spoken")
+    wait_until(
+        lambda: all(len(lines) == 2 for lines in task_outputs(pair[0]).values()), "all tasks have written output"
+    )
     for node in pair:
         hello, prefix = task_outputs(pair[0])[node.name]
         assert hello == "hello"

@@ -86,12 +86,16 @@ def test_process_and_container_resolve_services_on_other_node(tmp_path: Path) ->
             responses += [published(cables, number) for number in range(2)]
             assert all(response.startswith("data for ") for response in responses), responses
             first.swarmctl("cluster", "update", "--overlay-encryption", "off", "--ingress-encrypted", "false")
-            wait_until(lambda: published(cables, 0).endswith(".254\n"), "the gateway goes from room to room")
-            assert ":6379 " not in run_on(cables, 1, "ss", "-Hltn"), "it listens on its own network only"
+            wait_until(
+                lambda: published(cables, 0).endswith(".254\n"), "the gateway connects through the overlay namespaces"
+            )
+            assert ":6379 " not in run_on(cables, 1, "ss", "-Hltn"), (
+                "the task must listen only in its own network namespace"
+            )
         finally:
             for name in ("db", "cache", "web", "boxed", "contained"):
                 first.swarmctl("service", "rm", name)
-            wait_until(lambda: not any(space.exists() for space in spaces), "their networks are gone")
+            wait_until(lambda: not any(space.exists() for space in spaces), "the tasks' network namespaces are removed")
             for node in (first, second):
                 containers = node.state_dir / "worker" / "oci"
                 wait_until(lambda directory=containers: not any(directory.iterdir()), "every container is removed")

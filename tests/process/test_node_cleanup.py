@@ -62,10 +62,12 @@ def test_down_with_tasks_removes_all_host_resources(tmp_path: Path, is_stopped: 
         with node.client() as client:
             tasks = {str(task.id) for task in client.tasks.list()}
         before = host_resources(node, node_id, tasks, netns)
-        assert all(before.values()), "the test looks where something is"
+        assert all(before.values()), "every kind of resource must exist before the cleanup"
         if is_stopped:
             node.stop()
-            assert host_resources(node, node_id, tasks, netns)["processes"], "its tasks and ports go on"
+            assert host_resources(node, node_id, tasks, netns)["processes"], (
+                "the node's tasks and ports must keep running"
+            )
         done = subprocess.run(
             [*node.wrapper, *SUPERVISOR, "down", "--tasks", "--state-dir", str(node.state_dir)],
             capture_output=True,
@@ -76,4 +78,7 @@ def test_down_with_tasks_removes_all_host_resources(tmp_path: Path, is_stopped: 
         assert done.returncode == 0, done.stderr
         if not is_stopped:
             assert node.wait_exit() == 0
-        wait_until(lambda: not any(host_resources(node, node_id, tasks, netns).values()), "nothing is left")
+        wait_until(
+            lambda: not any(host_resources(node, node_id, tasks, netns).values()),
+            "all of the node's host resources are removed",
+        )

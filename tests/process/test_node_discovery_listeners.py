@@ -32,4 +32,4 @@ def test_node_serves_discovery_and_dns_on_configured_addresses(tmp_path: Path) -
             resolver.sendto(struct.pack("!6H", 7, 0x0100, 1, 0, 0, 0) + question, (HOST, dns_port))
             reply = resolver.recv(600)
         assert reply[:2] == struct.pack("!H", 7)
-        assert reply[3] & 15 == 3, "there is no such name"
+        assert reply[3] & 15 == 3, "an unknown name must return NXDOMAIN"

@@ -61,7 +61,7 @@ def test_node_add_provisions_bare_host_idempotently(tmp_path: Path) -> None:
         taken = add(first.remote_api)
         assert taken.returncode == Outcome.FAILED
         assert f"ports already in use on the host: {first.remote_api.rpartition(':')[2]}" in taken.stderr
-        assert machine.run("ls /opt /var/lib") == "/opt:\n\n/var/lib:\n", "nothing was begun"
+        assert machine.run("ls /opt /var/lib") == "/opt:\n\n/var/lib:\n", "nothing may be installed"
         machine.run("ln -s /opt/gone/bin/swarmctl /usr/local/bin/swarmctl")
         address = free_remote_api()
         done = add(address)

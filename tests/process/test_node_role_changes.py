@@ -55,7 +55,7 @@ class RoleCluster:
                         found.update({node.description.hostname: node for node in client.nodes.list()})
             return found
 
-        wait_until(query, "a leader tells of the nodes")
+        wait_until(query, "a leader returns the node list")
         return found
 
     def voters(self) -> set[str]:
@@ -96,7 +96,7 @@ class RoleCluster:
         ):
             for name in names:
                 self.leader_node.swarmctl("node", subcommand, name)
-                wait_until(lambda name=name: self._has_role(name, managers), f"{name} is what it shall be")  # type: ignore[misc]
+                wait_until(lambda name=name: self._has_role(name, managers), f"{name} has its desired role")  # type: ignore[misc]
 
     def _has_role(self, name: str, managers: tuple[str, ...]) -> bool:
         return self.is_manager(name) if name in managers else self.is_worker(name)
@@ -145,10 +145,10 @@ def test_promoted_worker_votes_and_demoted_manager_becomes_worker(cluster: RoleC
     with socket.create_server((raft_address.host, raft_address.port)):
         cluster.leader_node.swarmctl("node", "promote", "n2")
         cluster.node("n2").wait_log("cannot listen")  # the node continues as a worker until it can listen
-    wait_until(lambda: cluster.is_manager("n2"), "n2 votes and answers its user")
+    wait_until(lambda: cluster.is_manager("n2"), "n2 is a voter and serves its control socket")
     assert "Reachable" in cluster.node("n2").swarmctl("node", "ls")
     cluster.leader_node.swarmctl("node", "demote", "n2")
-    wait_until(lambda: cluster.is_worker("n2"), "n2 is a worker, inside and out")
+    wait_until(lambda: cluster.is_worker("n2"), "n2 is a worker, both locally and in the cluster store")
     output = cluster.node("n2").swarmctl("node", "ls", code=1)
     assert "this node is a worker" in output
 
@@ -166,7 +166,7 @@ def test_demoted_leader_transfers_leadership(cluster: RoleCluster) -> None:
     cluster.set_managers("n1", "n2", "n3")
     leader = cluster.swarm.leader()
     leader.swarmctl("node", "demote", leader.name)
-    wait_until(lambda: cluster.is_worker(leader.name), "the leader of before is a worker")
+    wait_until(lambda: cluster.is_worker(leader.name), "the former leader is a worker")
     assert cluster.swarm.leader() is not leader
     assert len(cluster.voters()) == 2
     cluster.set_managers("n1")
@@ -184,12 +184,15 @@ def test_manager_demoted_while_down_becomes_worker_on_return(cluster: RoleCluste
     survivor = cluster.swarm.leader()
     victim = next(cluster.node(name) for name in ("n2", "n3") if name != survivor.name)
     victim.kill_process("supervisor")
-    wait_until(lambda: not any("swarmbus.raft" in line for line in victim.left_behind()), "its manager half is gone")
+    wait_until(
+        lambda: not any("swarmbus.raft" in line for line in victim.left_behind()),
+        "the demoted node's raft process has exited",
+    )
     survivor.swarmctl("node", "demote", victim.name)
-    wait_until(lambda: victim.name not in cluster.voters(), "it has no vote any more")
+    wait_until(lambda: victim.name not in cluster.voters(), "the node is no longer a Raft voter")
     victim.start()
-    wait_until(lambda: cluster.is_worker(victim.name), "it is a worker")
-    wait_until(lambda: victim.name in cluster.ready(), "it is ready")
+    wait_until(lambda: cluster.is_worker(victim.name), "the demoted node is a worker")
+    wait_until(lambda: victim.name in cluster.ready(), "the demoted node is ready")
     cluster.set_managers("n1")
 
 
@@ -197,7 +200,9 @@ def test_absent_worker_rejoins_by_address_after_all_managers_changed(cluster: Ro
     cluster.set_managers("n1")
     lost = cluster.node("n4")
     lost.kill_process("supervisor")
-    wait_until(lambda: not any("swarmbus.agent" in line for line in lost.left_behind()), "its agent is gone")
+    wait_until(
+        lambda: not any("swarmbus.agent" in line for line in lost.left_behind()), "the lost node's agent has exited"
+    )
     cluster.set_managers("n2")
     lost.start("--join-addr", cluster.node("n2").remote_api)
     cluster.set_managers("n1")
@@ -209,12 +214,12 @@ def test_demotion_that_would_lose_quorum_is_rejected(cluster: RoleCluster) -> No
     down = next(cluster.node(name) for name in ("n1", "n2", "n3") if name != leader.name)
     other = next(name for name in ("n1", "n2", "n3") if name not in {leader.name, down.name})
     down.kill_process("supervisor")
-    wait_until(lambda: "Unreachable" in leader.swarmctl("node", "ls"), "the leader knows that one does not answer")
+    wait_until(lambda: "Unreachable" in leader.swarmctl("node", "ls"), "the leader reports a manager as unreachable")
     output = leader.swarmctl("node", "demote", other, code=1)
     assert "quorum" in output
     assert other in cluster.voters()
     down.start()
-    wait_until(lambda: "Unreachable" not in leader.swarmctl("node", "ls"), "all answer again")
+    wait_until(lambda: "Unreachable" not in leader.swarmctl("node", "ls"), "all managers are reachable again")
     cluster.set_managers("n1")
 
 
@@ -229,9 +234,9 @@ def test_removed_node_n5_is_rejected_immediately_and_exits_with_reason(cluster: 
     assert "n5" not in cluster.seen()
     assert gone.wait_exit() == ExitCode.IDENTITY_LOST
     assert re.search(r"has removed this node.*`supervisor leave|is not a member of the cluster", "\n".join(gone.lines))
-    assert "tasks are still running" in gone.lines[-1], "nobody else would end them"
+    assert "tasks are still running" in gone.lines[-1], "the exit message must mention the remaining tasks"
     gone.start(wait=False)
-    assert gone.wait_exit() == ExitCode.IDENTITY_LOST, "it is refused again"
+    assert gone.wait_exit() == ExitCode.IDENTITY_LOST, "the removed node must be rejected again"
     left = run_supervisor("leave", "--force", "--state-dir", str(gone.state_dir)).stdout
     assert "has left the cluster" in left
     assert "still lists" not in left

@@ -232,7 +232,7 @@ def test_new_volume_gets_owner_of_image_path_or_container_user(
             again = await node.task("touch /data/file; stat -c%u /data", container("b", "/data", "worker"))
             await node.output(again)
             await node.output(await node.task("true", container("b", "/srv")))
-            assert (tmp_path / "worker/volumes/b").stat().st_uid == 1000, "what is in use stays as it is"
+            assert (tmp_path / "worker/volumes/b").stat().st_uid == 1000, "a volume in use must keep its owner"
 
     run_async(scenario())
 

@@ -32,7 +32,7 @@ SLOW_WRITER_SCRIPT = (
 @pytest.fixture
 def state_dir(tmp_path: Path) -> Iterator[Path]:
     if reason := run_async(sandbox.unavailable_reason()):
-        pytest.skip(f"no sandboxes here: {reason}")
+        pytest.skip(f"this host doesn't support sandboxes: {reason}")
     (tmp_path / "run").mkdir(mode=0o700)
     yield tmp_path
     stop_all(tmp_path / "worker", tmp_path / "run" / "taskd.sock")
@@ -63,7 +63,7 @@ def test_successor_writes_only_after_predecessor_exits(state_dir: Path) -> None:
                 await eventually(lambda: ONE in dispatcher.history.get(TWO, [first.status])[-1].error)
                 status = dispatcher.status(TWO)
                 assert status.error == f"blocked until task {ONE} has exited, because it still writes to volume slow"
-                assert status.state is TaskState.STARTING, "it is prepared"
+                assert status.state is TaskState.STARTING, "the successor must wait in the STARTING state"
             dispatcher.history.clear()
             async with world.agent(drivers=("process",)):
                 await eventually(lambda: ONE in dispatcher.history.get(TWO, [first.status])[-1].error)

@@ -37,7 +37,8 @@ def test_oom_scores_protect_node_processes_and_follow_task_settings(tmp_path: Pa
         node = swarm.start("n1")
         killed = node.kill_process("dispatcher")  # so that a process from the latest fork server is checked too
         wait_until(
-            lambda: all(each.pid not in {0, killed} for each in node.status().processes), "the next one is there"
+            lambda: all(each.pid not in {0, killed} for each in node.status().processes),
+            "the killed process has restarted",
         )
         (own,) = set(scores(node).values())
         assert own == (0 if missing_capabilities_of(RAISE_LIMITS) else -900)
@@ -61,7 +62,7 @@ def capped(name: str) -> Iterator[Path]:
                 break
             group.rmdir()
     else:
-        pytest.skip("this machine lets nobody cap memory")
+        pytest.skip("this host doesn't allow memory limits")
     try:
         if (group / "cgroup.subtree_control").exists():
             (group / "cgroup.subtree_control").write_text("+memory")
@@ -69,7 +70,7 @@ def capped(name: str) -> Iterator[Path]:
         yield group / "node"
     finally:
         for directory, _, _ in os.walk(group, topdown=False):
-            wait_until(partial(_removed, directory), "the group is empty")
+            wait_until(partial(_removed, directory), "the cgroup is empty")
 
 
 def _removed(directory: str) -> bool:
@@ -94,5 +95,5 @@ def test_oom_killer_kills_task_instead_of_memory_limited_node(tmp_path: Path) ->
         def killed() -> bool:
             return swarm.nodes["n1"].swarmctl("service", "ps", "greedy").count("Failed") >= 3
 
-        wait_until(killed, "the kernel has killed it again and again", 60)
-        assert worker.status() == before, "the node's own processes went on"
+        wait_until(killed, "the kernel has killed the task repeatedly", 60)
+        assert worker.status() == before, "the node's own processes must keep running"

@@ -67,7 +67,7 @@ def test_service_reports_waiting_for_job_until_it_completes(tmp_path: Path) -> N
         node = swarm.start("n1")
         with node.client() as client:
             create(node, "web", "--depends-on", "migrate:completed_successfully", script="exec sleep 1000")
-            wait_until(lambda: bool(client.why("web").findings), "it says what it waits for")
+            wait_until(lambda: bool(client.why("web").findings), "`why` reports what the service is waiting for")
             assert client.why("web").findings[0].waits_for == "service migrate to exist"
             script = f"while ! test -e {gate}; do sleep 0.05; done; echo done"
             create(node, "migrate", "--mode", "replicated-job", "--isolation", "none", script=script)
@@ -76,11 +76,12 @@ def test_service_reports_waiting_for_job_until_it_completes(tmp_path: Path) -> N
                 return client.why("web").findings
 
             wait_until(
-                lambda: [f.waits_for for f in waits()] == ["service migrate to complete"], "it waits for the job"
+                lambda: [f.waits_for for f in waits()] == ["service migrate to complete"],
+                "the service waits for the job",
             )
             assert "service migrate to complete" in node.swarmctl("why", "web")
             gate.touch()
-            wait_until(lambda: running(client, "web") == 1, "it runs once the job is complete")
+            wait_until(lambda: running(client, "web") == 1, "the service runs after the job completes")
             (status,) = client.services.statuses((client.services.get("migrate").id,))
             assert (status.completed, status.running) == (1, 0)
             assert "is in its desired state" in node.swarmctl("why", "web")

@@ -49,9 +49,9 @@ def test_service_on_other_node_is_reachable_by_name(hosts: EngineHosts) -> None:
     assert fetch(web, "db") == "one\n"
     virtual, tasks = names_in(web, "db"), names_in(web, "tasks.db")
     assert len(virtual) == len(tasks) == 1
-    assert virtual != tasks, "the name is a virtual address, the tasks have their own"
-    assert fetch(web, tasks[0]) == "one\n", "a task is reached at its own address too"
-    assert names_in(web, "db", kind=28) == [], "there is no IPv6 address, which is said at once"
+    assert virtual != tasks, "the service name must resolve to a virtual IP, not to task addresses"
+    assert fetch(web, tasks[0]) == "one\n", "a task must also be reachable at its own address"
+    assert names_in(web, "db", kind=28) == [], "an AAAA query must immediately return no records"
 
 
 def test_overlay_encryption_can_be_disabled_and_enabled(hosts: EngineHosts) -> None:
@@ -64,7 +64,7 @@ def test_overlay_encryption_can_be_disabled_and_enabled(hosts: EngineHosts) -> N
 
     for setting, device in (("off", " dev sbx"), ("on", " dev sbw")):
         manager.swarmctl("cluster", "update", "--overlay-encryption", setting)
-        wait_until(lambda device=device: device in local_route(), f"packets travel with encryption {setting}", 30)
+        wait_until(lambda device=device: device in local_route(), f"packets are routed with encryption {setting}", 30)
         assert fetch(web, "db") == "one\n"
 
 
@@ -94,8 +94,8 @@ def test_stack_without_networks_works_across_nodes(hosts: EngineHosts, tool: str
         hosts.docker("stack", "deploy", "-c", str(file), "--detach=true", stack)
     wait_until(lambda: _serves(hosts, f"{stack}_front", "cache", 6379), "the stack's services reach one another", 60)
     front = hosts.container_namespace(0, f"{stack}_front")
-    assert fetch(front, "cache", 6379) == "cached\n", "by the name in the file"
-    assert fetch(front, f"{stack}_cache", 6379) == "cached\n", "and by that of the service"
+    assert fetch(front, "cache", 6379) == "cached\n", "the name from the stack file must resolve"
+    assert fetch(front, f"{stack}_cache", 6379) == "cached\n", "the full service name must resolve"
 
 
 def test_task_without_shared_network_cannot_resolve_or_connect(hosts: EngineHosts) -> None:
@@ -143,7 +143,7 @@ def test_rolling_update_loses_no_request(hosts: EngineHosts) -> None:
     client.start()
     try:
         manager.swarmctl("service", "update", "--args", f"sh -c '{SERVE.format('new')}'", "shop")
-        wait_until(lambda: "new\n" in responses[-1:] or failures, "the new version answers", 60)
+        wait_until(lambda: "new\n" in responses[-1:] or failures, "the new version responds", 60)
     finally:
         is_over.set()
         client.join()
@@ -158,8 +158,8 @@ def test_packets_flow_while_overlay_process_is_down(hosts: EngineHosts) -> None:
     before = node.status().pid_of("overlay")
     node.kill_process("overlay", signal.SIGKILL)
     assert fetch(web, address) == "one\n"
-    wait_until(lambda: before != node.status().pid_of("overlay"), "the process is back", 30)
-    wait_until(lambda: _resolves_to(web, "db", address), "names are answered again", 30)
+    wait_until(lambda: before != node.status().pid_of("overlay"), "the overlay process has restarted", 30)
+    wait_until(lambda: _resolves_to(web, "db", address), "names resolve again", 30)
     assert fetch(web, "db") == "one\n"
 
 
@@ -179,7 +179,7 @@ def test_service_is_reachable_again_after_node_failure(hosts: EngineHosts) -> No
     assert fetch(web, "cache") == "here\n"
     manager.swarmctl("service", "update", "--detach", "--constraint-rm", "node.hostname!=n2", "cache")
     hosts.nodes[2].kill()
-    wait_until(lambda: _responds(web, "cache"), "another node's task answers", 90)
+    wait_until(lambda: _responds(web, "cache"), "the task on the other node responds", 90)
 
 
 def _serves(hosts: EngineHosts, service: str, name: str, port: int) -> bool:

@@ -154,11 +154,11 @@ def probe(namespace: str, address: str, *, port: int = 80, timeout_s: float = TI
 
 @pytest.mark.parametrize("prefix", ["10.0.1.", "fd05:1::"])
 def test_tasks_reach_each_other_and_themselves(setup: OverlaySetup, prefix: str) -> None:
-    assert probe(setup.web, f"{prefix}12") == f"{prefix}12", "on another node"
-    assert probe(setup.web, f"{prefix}11") == f"{prefix}11", "on the same node"
-    assert probe(setup.web, f"{prefix}4") == f"{prefix}12", "by a virtual address, on another node"
-    assert probe(setup.web, f"{prefix}3") == f"{prefix}11", "by a virtual address, on the same node"
-    assert probe(setup.web, f"{prefix}2") == f"{prefix}10", "oneself by a virtual address"
+    assert probe(setup.web, f"{prefix}12") == f"{prefix}12", "a task on another node must be reachable"
+    assert probe(setup.web, f"{prefix}11") == f"{prefix}11", "a task on the same node must be reachable"
+    assert probe(setup.web, f"{prefix}4") == f"{prefix}12", "a task on another node must be reachable by virtual IP"
+    assert probe(setup.web, f"{prefix}3") == f"{prefix}11", "a task on the same node must be reachable by virtual IP"
+    assert probe(setup.web, f"{prefix}2") == f"{prefix}10", "a task must reach itself by virtual IP"
 
 
 def test_encryption_follows_cluster_setting_and_connections_survive_change(setup: OverlaySetup) -> None:
@@ -203,7 +203,7 @@ def sent_bytes(machine: Machine) -> dict[str, int]:
 def test_task_without_engine_reaches_other_tasks(setup: OverlaySetup, prefix: str) -> None:
     for host in ("11", "12", "13"):
         assert probe(setup.alone, f"{prefix}{host}") == f"{prefix}{host}"
-    assert probe(setup.alone, f"{prefix}3") == f"{prefix}11", "by a virtual address"
+    assert probe(setup.alone, f"{prefix}3") == f"{prefix}11", "a task must be reachable by virtual IP"
     for namespace in (setup.web, setup.far):
         assert probe(namespace, f"{prefix}13") == f"{prefix}13"
     with pytest.raises(ConnectionRefusedError):
@@ -212,11 +212,11 @@ def test_task_without_engine_reaches_other_tasks(setup: OverlaySetup, prefix: st
 
 def test_task_without_engine_is_reachable_from_node_and_reaches_external_networks(setup: OverlaySetup) -> None:
     one, two = setup.machines.machines
-    assert probe(one.space, "10.0.1.13") == "10.0.1.13", "as its gateway does"
+    assert probe(one.space, "10.0.1.13") == "10.0.1.13", "the gateway must be able to reach the task"
     setup.serve(two.space, two.addr)
     assert probe(setup.alone, two.addr) == two.addr
     subprocess.run(["ip", "netns", "exec", one.space, "nft", "flush", "ruleset"], check=True)
-    assert not one.is_whole(), "a firewall was loaded anew"
+    assert not one.is_whole(), "isolation must survive a firewall reload"
     one.restart()
     setup.machines.publish_table()
     assert probe(setup.alone, two.addr) == two.addr
@@ -262,8 +262,8 @@ def test_address_of_exited_task_rejects_connections_until_reused(setup: OverlayS
     output = subprocess.run(
         ["ip", "-n", overlay_namespace, "-6", "neigh", "show", "proxy"], capture_output=True, text=True, check=True
     )
-    assert "fd05:1::12 " in output.stdout, "it is on another node"
-    assert "fd05:1::14 " not in output.stdout, "who is on the bridge answers for himself"
+    assert "fd05:1::12 " in output.stdout, "an address on another node must have a proxy entry"
+    assert "fd05:1::14 " not in output.stdout, "an address on the local bridge must have no proxy entry"
     subprocess.run(["ip", "-n", namespace, "link", "set", "eth0", "up"], check=True)
     subprocess.run(["ip", "-n", namespace, "addr", "replace", "fd05:1::14/64", "dev", "eth0", "nodad"], check=True)
     for address in addresses:
@@ -274,9 +274,11 @@ def test_address_of_exited_task_rejects_connections_until_reused(setup: OverlayS
 def test_gateway_reaches_only_published_ports_of_other_node(setup: OverlaySetup) -> None:
     one, two = setup.machines.machines
     assert probe(one.kernel.netns, two.row.room, port=2000) == "10.0.1.12"
-    assert probe(one.kernel.netns, two.row.room, port=2000, is_bulk=True) == "10.0.1.12", "whatever the road carries"
+    assert probe(one.kernel.netns, two.row.room, port=2000, is_bulk=True) == "10.0.1.12", (
+        "a bulk transfer must work regardless of the path MTU"
+    )
     assert probe(one.kernel.netns, two.row.room, port=2001) == "10.0.2.11", (
-        "a task without an engine, on another network"
+        "a native task on another network must be reachable"
     )
     for port in (80, 2003, 53):
         with pytest.raises(ConnectionRefusedError):
@@ -299,7 +301,7 @@ def test_only_gateways_reach_forwarded_ports(setup: OverlaySetup) -> None:
         for overlay_namespace, port in ((one.row.room, 2004), (two.row.room, 2000)):
             with pytest.raises(OSError, match=r"timed out|refused|unreachable"):
                 probe(namespace, overlay_namespace, port=port, timeout_s=BLOCKED_TIMEOUT_S)
-    assert probe(two.kernel.netns, one.row.room, port=2004) == "10.0.1.11", "the way is open"
+    assert probe(two.kernel.netns, one.row.room, port=2004) == "10.0.1.11", "the gateway must reach the forwarded port"
 
 
 def _uplink_address(machine: Machine) -> tuple[str, str]:
@@ -399,7 +401,7 @@ def test_udp_client_follows_task_replacement(setup: OverlaySetup) -> None:
                 sock.send(b"x")
                 if sock.recv(99).decode() == address:
                     return
-        pytest.fail(f"{address} does not answer")
+        pytest.fail(f"{address} does not respond")
 
     with sock:
         machines = setup.machines
@@ -435,8 +437,8 @@ def test_restarted_overlay_process_adopts_state_and_removes_stale_entries(setup:
     one = machines.machines[0]
     before, mtu = one.held, one.kernel.mtu
     one.restart()
-    assert one.kernel.mtu == mtu, "the ports of tasks are no roads"
-    assert probe(setup.web, "10.0.1.4") == "10.0.1.12", "packets flow on"
+    assert one.kernel.mtu == mtu, "task interfaces must not affect the path MTU"
+    assert probe(setup.web, "10.0.1.4") == "10.0.1.12", "traffic must continue after the restart"
     assert (one.held.routes, one.held.ends) == (before.routes, before.ends)
     assert before.allowed.items() <= one.held.allowed.items()
     assert one.held.balanced.keys() == before.balanced.keys()
@@ -452,7 +454,7 @@ def test_restarted_overlay_process_adopts_state_and_removes_stale_entries(setup:
     assert bridge not in devices(one.space)
     show = ["ip", "-n", one.kernel.netns, "route", "show", "table", "local"]
     routes = subprocess.run(show, capture_output=True, text=True, check=True).stdout
-    assert "local 10.0.2.0/24 " in routes, "the next network with these addresses keeps them"
+    assert "local 10.0.2.0/24 " in routes, "a new network with the same subnet must keep its routes"
     machines.networks = machines.networks[:1]
     machines.publish_table()
 
@@ -477,7 +479,7 @@ def test_tunnel_is_recreated_after_its_process_dies(setup: OverlaySetup) -> None
     key = one.row.public_key
     subprocess.run(["ip", "-n", one.kernel.netns, "link", "set", one.tunnel, "netns", one.space], check=True)
     one.restart()
-    assert one.row.public_key == key, "one that has yet to be moved into the room is taken"
+    assert one.row.public_key == key, "a tunnel that isn't in the overlay namespace yet must be adopted"
     subprocess.run(["ip", "-n", one.kernel.netns, "link", "del", one.tunnel], check=True)
     assert not one.is_whole()
     one.restart()
@@ -491,7 +493,7 @@ def test_leaving_cluster_removes_all_overlay_state_from_host(setup: OverlaySetup
     two = setup.machines.machines[1]
     assert "sbb" in devices(two.space)
     assert asyncio.run(task_namespaces.remove(task_id("lone"))) == ("10.0.2.11",), (
-        "the node's own way there goes as well"
+        "the node's route to the task must also be removed"
     )
     two.end()
     left = [sock.split()[1] for sock in devices(two.space).splitlines()]

@@ -245,7 +245,7 @@ def test_exiting_task_leaves_reused_address_to_new_task(node: Node) -> None:
             for each, exists in ((old, True), (new, False)):
                 await agent.call(overlay.LEAVE, LeaveNetworks(task_id=each.task_id))
                 assert bool(ip_output(node, "route", "show", "10.0.1.10")) is exists, (
-                    "the node's gateway reaches it there"
+                    "the gateway's route must exist only while a task has the address"
                 )
         await listener.close()
         await leader.bus.close()

@@ -34,7 +34,7 @@ def test_sequential_clients_share_peer_connection(tmp_path: Path) -> None:
             nodes.near.plane.set_identity(identity(tmp_path / "fresh", nodes.root, "n1"))
             assert await request_once(port) == "a"
             (later,) = await nodes.near.plane.counts()
-            assert later.worker["calls"] > counts.worker["calls"], "a new certificate is shown"
+            assert later.worker["calls"] > counts.worker["calls"], "a new certificate must cause a new connection"
 
     run_async(scenario())
 

@@ -90,7 +90,9 @@ def test_unresponsive_task_causes_no_client_error(tmp_path: Path) -> None:
                 for _ in range(40):
                     await request_once(port)
                 tried = (await running.counts("silent", port))["failures"] - before
-                assert tried <= 1 + (loop.time() - started_at) / PROBE_S, "an ejected task is tried now and then"
+                assert tried <= 1 + (loop.time() - started_at) / PROBE_S, (
+                    "an ejected task must be probed only periodically"
+                )
         finally:
             hole.close()
             for filler in fillers:
@@ -275,7 +277,7 @@ def test_stalled_client_uses_no_memory_and_blocks_no_others(tmp_path: Path) -> N
             lazy = socket.create_connection((HOST, port))
             await eventually(lambda: sent > 0)
             assert {await request_once(other_port) for _ in range(50)} == {"a"}
-            assert sent < size, "the task is held back by its slow reader"
+            assert sent < size, "a slow reader must apply backpressure to the task"
             assert _resident_bytes(running.pids[0]) - before < 4 << 20
             lazy.close()
 
@@ -308,10 +310,10 @@ def test_gateway_crash_drops_no_connections_and_successor_adopts_plane(tmp_path:
             assert await visitor.send_line() == "a"
             await crashed.plane.detach()
             assert await visitor.send_line() == "a"
-            assert await request_once(port) == "a", "the plane goes on without a gateway"
+            assert await request_once(port) == "a", "the data plane must keep serving without a gateway"
             async with plane(tmp_path) as successor:
-                assert successor.pids == [pid], "the living worker is adopted"
-                assert await request_once(port) == "a", "what the plane knows is kept until there is a table"
+                assert successor.pids == [pid], "the running worker must be adopted"
+                assert await request_once(port) == "a", "the data plane must keep its routes until a new table arrives"
                 await successor.show(route(port, b.backend()))
                 assert await request_once(port) == "b"
                 assert await visitor.send_line() == "a"
@@ -369,9 +371,9 @@ def test_drain_rejects_new_clients_finishes_open_connections_and_exits(tmp_path:
                 assert await busy.send_line() == "a"
                 with pytest.raises(TimeoutError):
                     await asyncio.wait_for(asyncio.Event().wait(), 0.05)
-            assert await idle.reader.read() == b"", "a connection between two requests is closed politely"
+            assert await idle.reader.read() == b"", "an idle connection must be closed gracefully"
             may_respond.set()
-            assert await waiting == "slow", "a connection whose client waits for an answer is not"
+            assert await waiting == "slow", "a connection with a request in flight must stay open"
             with pytest.raises(ConnectionRefusedError):
                 await PlaneClient.connect(port)
             assert await busy.send_line() == "a"
@@ -500,7 +502,7 @@ def test_worker_of_other_version_hands_over_listeners_and_exits(tmp_path: Path) 
             control_socket.close()
             await starting
             await running.show(route(port, task.backend()))
-            assert list(await early) == ["a"], "who knocked at the old worker is served by the new one"
+            assert list(await early) == ["a"], "the new worker must serve a client that the old worker left queued"
             pid = running.pids[0]
             await running.plane.drain(0.2)
             await wait_for_exit(pid)
@@ -521,7 +523,7 @@ def _receive_messages(channel: Channel, received: list[Message]) -> bool:
     try:
         received += [message for message, _ in channel.receive()]
     except ChannelLost:
-        assert received, "left without a word"
+        assert received, "the worker closed the channel without a message"
     return bool(received)
 
 

@@ -240,7 +240,7 @@ def test_port_listens_only_on_configured_addresses(tmp_path: Path) -> None:
                 await visitor.disconnect()
             with pytest.raises(ConnectionRefusedError):
                 await PlaneClient.connect(port)
-            assert not running.plane.closed_ports, "an address of another node is no fault of this one"
+            assert not running.plane.closed_ports, "another node's address must not be reported as a failure"
             await running.show(route(port, task.backend()))
             assert await request_once(port) == "a"
             with pytest.raises(ConnectionRefusedError):
@@ -280,7 +280,7 @@ def test_published_ports_leave_file_descriptors_for_node_callers(tmp_path: Path)
         async with plane(tmp_path) as running, tasks("a") as (task,):
             running.plane.listeners_max = 1 + len(running.plane._listeners)
             await running.show(route(first, task.backend()), route(second, task.backend()))
-            assert await request_once(first) == "a", "who was there first stays"
+            assert await request_once(first) == "a", "the port that was published first must stay open"
             assert running.plane.closed_ports == {f"{second}/tcp": TOO_MANY_PORTS}
             await running.show(route(second, task.backend()))
             assert await request_once(second) == "a"
@@ -390,7 +390,7 @@ class UdpVisitor:
             name, _, echoed = response.partition(b":")
             assert echoed == data
             return name.decode()
-        raise AssertionError("no answer")
+        raise AssertionError("no response")
 
 
 @asynccontextmanager

@@ -77,7 +77,7 @@ class FakeGateway:
     def call(self) -> None:
         """Connect as a new gateway."""
         sock = plane_process.connect(self.path)
-        assert sock is not None, "nobody is there"
+        assert sock is not None, "the worker is not listening"
         if self._channel is not None:
             self._channel.close()
         self._channel = Channel(sock)

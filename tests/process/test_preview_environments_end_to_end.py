@@ -39,16 +39,20 @@ def test_preview_environment_expires_with_volume_and_original_stays(node: SwarmN
     deploy = ("stack", "deploy", "-q", "-c", str(file))
     node.swarmctl(*deploy, "site")
     node.swarmctl(*deploy, "--lives", "3d", "--name", "site-pr-7")
-    wait_until(lambda: volumes(node) == {"site_data", "site-pr-7_data"}, "the node has told of both volumes")
+    wait_until(lambda: volumes(node) == {"site_data", "site-pr-7_data"}, "the node has reported both volumes")
     node.swarmctl(*deploy, "--detach", "--lives", "5s", "--name", "site-pr-7")
-    wait_until(lambda: volumes(node) == {"site_data"}, "the copy's volume is gone", 60.0)
+    wait_until(lambda: volumes(node) == {"site_data"}, "the preview environment's volume is removed", 60.0)
     left = node.swarmctl("service", "ls") + node.swarmctl("secret", "ls") + node.swarmctl("network", "ls")
     assert "site-pr-7" not in left
     assert {"site_web", "site_db", "site_key"} <= set(left.split())
     assert "stack's end" in node.swarmctl("history", "site-pr-7_web")
     node.swarmctl(*deploy, "--lives", "3d", "--name", "site-pr-8")
     node.swarmctl("stack", "rm", "site-pr-8")
-    wait_until(lambda: not node.swarmctl("config", "ls", "-q"), "what was removed before its time is forgotten", 90.0)
+    wait_until(
+        lambda: not node.swarmctl("config", "ls", "-q"),
+        "the expiry record of the stack that was removed early is deleted",
+        90.0,
+    )
     assert volumes(node) == {"site_data"}
 
 

@@ -100,7 +100,9 @@ class MixedCluster:
         (self._directory / "stack.yaml").write_text(STACK)
         self.swarm.swarmctl("stack", "deploy", "-q", "-c", str(self._directory / "stack.yaml"), "app", source=source)
         logs = ("service", "logs", "--raw", "app_main")
-        wait_until(lambda: self.swarm.swarmctl(*logs).split().count(version) == len(self.swarm.names), "it runs")
+        wait_until(
+            lambda: self.swarm.swarmctl(*logs).split().count(version) == len(self.swarm.names), "the task is running"
+        )
 
     def back_up(self, content: str, source: Path, *flags: str) -> None:
         (self._volumes / "data" / "file").write_text(content)

@@ -212,7 +212,7 @@ def test_secret_and_config_files_are_private_and_removed_with_task() -> None:
         assert top.name == "t1"
         (shop.state_dir / "worker/process/t1/work/seen").touch()
         await controller.wait()
-        assert not top.exists(), "what has ended needs no secrets"
+        assert not top.exists(), "an exited task's secrets must be deleted"
         await controller.remove()
         assert not top.parent.exists()
 
@@ -355,7 +355,7 @@ def test_oom_kill_is_distinguished_from_other_kill() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         async for fingerprint in shop.driver.fingerprint():
             if "memory" in fingerprint.unenforced:
-                pytest.skip("no memory controller here")
+                pytest.skip("this host has no memory cgroup controller")
             break
         spec = TaskSpec(resources=ResourceRequirements(limits=Resources(memory_bytes=32 << 20)))
         greedy = ContainerSpec(command=(sys.executable, "-c", "x = b'x' * (256 << 20)"))

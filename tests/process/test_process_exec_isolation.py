@@ -80,7 +80,7 @@ async def exercise_exec_features(dispatcher: ScriptedDispatcher, task: TaskId, i
     command = dispatcher.open_exec(task, RunCommand(argv=("sh", "-c", script)))
     assert (await dispatcher.ended(command)).exit_code == 9, isolation
     assert dispatcher.exec_output(command) == b"", (
-        f"isolation {isolation}: a command has the rights of its task, and no more"
+        f"isolation {isolation}: a command must have exactly its task's privileges"
     )
 
     terminal = dispatcher.open_exec(task, RunCommand(argv=("sh",), terminal=True, input=True))
@@ -110,7 +110,7 @@ async def exercise_exec_features(dispatcher: ScriptedDispatcher, task: TaskId, i
     measuring = dispatcher.open_exec(task, Measure())
     measured = (await dispatcher.ended(measuring)) and dispatcher.exec_outputs[measuring][0].measured
     assert measured.memory_bytes > 1 << 20, isolation
-    assert measured.cpu_s >= 0, "a program that did little has used no tick of the clock"
+    assert measured.cpu_s >= 0, "CPU time must not be negative (it is 0 below one clock tick)"
 
 
 async def check_disconnect_stops_command(dispatcher: ScriptedDispatcher, task: TaskId, act: RunCommand) -> None:
@@ -130,11 +130,11 @@ def running(argv: tuple[str, ...]) -> list[Path]:
     return found
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user, which only root can")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 def test_exec_features_work_on_rootless_node() -> None:
     python = interpreter_for(UNPRIVILEGED_UID)
     if not python or subprocess.run((python, "-c", ""), cwd=ROOT, user=UNPRIVILEGED_UID, check=False).returncode:
-        pytest.skip("another user cannot run a Python here, or cannot read the sources")
+        pytest.skip("other users cannot run Python or read the sources on this host")
     with tempfile.TemporaryDirectory(prefix="ordinary-") as name:
         os.chown(name, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
         same = f"{__file__}::{test_exec_features_work_in_every_isolation_mode.__name__}"

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.process
 LOOKUP_COMMAND = "getent ahostsv4 redis | head -n1"
 
 
-@pytest.mark.skipif(bool(run_async(sandbox.unavailable_reason())), reason="no sandboxes here")
+@pytest.mark.skipif(bool(run_async(sandbox.unavailable_reason())), reason="this host doesn't support sandboxes")
 @pytest.mark.parametrize("isolation", [PROCESS_ISOLATION, "sandbox"])
 def test_task_and_exec_commands_resolve_configured_hosts(isolation: str) -> None:
     async def work(shop: ProcessDriverHarness) -> None:

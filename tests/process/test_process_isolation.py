@@ -29,7 +29,9 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 NO_SANDBOX = run_async(sandbox.unavailable_reason())
 SANDBOX_MODES = [
     pytest.param(
-        True, marks=pytest.mark.skipif(bool(NO_SANDBOX), reason=f"no sandboxes here: {NO_SANDBOX}"), id="sandbox"
+        True,
+        marks=pytest.mark.skipif(bool(NO_SANDBOX), reason=f"this host doesn't support sandboxes: {NO_SANDBOX}"),
+        id="sandbox",
     ),
     pytest.param(False, marks=needs_root, id="user"),
 ]
@@ -98,7 +100,7 @@ def test_each_task_has_own_user_and_reads_only_own_secrets(is_sandboxed: bool) -
         own, user = inside.output.decode().splitlines()
         assert own == "open sesame"
         other = await run_task(shop, "t2", script("cat /dev/shm/swarmbus-*/t1/secrets/key 2>/dev/null; id -u"))
-        assert len({user, *other, "0"}) == 3, "three users, and no secret among them"
+        assert len({user, *other, "0"}) == 3, "expected three distinct users and no leaked secret"
         await first.remove()
 
     run_with_sandbox_mode(is_sandboxed, work)
@@ -145,6 +147,8 @@ def test_explicit_user_or_isolation_none_overrides_default_isolation() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         assert await run_task(shop, "t1", script("id -u", user="root")) == ["0"]
         assert await run_task(shop, "t2", ContainerSpec(command=("id", "-u"), isolation="none")) == ["0"]
-        assert await run_task(shop, "t3", ContainerSpec(command=("id", "-u"))) == ["0"], "a service from before"
+        assert await run_task(shop, "t3", ContainerSpec(command=("id", "-u"))) == ["0"], (
+            "a service from an earlier release must still run as root"
+        )
 
     run(work)

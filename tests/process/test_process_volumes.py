@@ -25,7 +25,7 @@ from tests.support.running import run_async
 pytestmark = pytest.mark.process
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 NO_SANDBOX = run_async(sandbox.unavailable_reason())
-needs_sandbox = pytest.mark.skipif(bool(NO_SANDBOX), reason=f"no sandboxes here: {NO_SANDBOX}")
+needs_sandbox = pytest.mark.skipif(bool(NO_SANDBOX), reason=f"this host doesn't support sandboxes: {NO_SANDBOX}")
 SANDBOX_MODES = [pytest.param(True, marks=needs_sandbox, id="sandbox"), pytest.param(False, id="without")]
 DATA = Mount(type=MountType.VOLUME, source="notes-{{.Task.Slot}}", target="/data")
 
@@ -61,7 +61,7 @@ def test_replacement_task_keeps_data_and_user(is_sandboxed: bool) -> None:
         lines = [await run_task(shop, f"t{number}", script(text, DATA)) for number in range(3)]
         assert [line[0] for line in lines] == ["1", "2", "3"]
         assert len({line[1] for line in lines}) == 1
-        assert lines[0][1] != "0", "it is not root"
+        assert lines[0][1] != "0", "the task must not run as root"
         list_file = shop.state_dir / "worker" / "volumes" / "notes-1" / "list"
         assert list_file.read_text() == "x\n" * 3
         others = f"cat {list_file} 2>/dev/null || echo closed"
@@ -114,7 +114,9 @@ def test_inaccessible_ancestor_directory_needs_sandbox_or_is_reported(tmp_path: 
 def test_explicit_user_with_mounts_gets_sandbox_when_available() -> None:
     bundle = bundle_of("t1", script(". $SWARMBUS_CONFIGS_DIR/start.sh", DATA, user="daemon"))
     assert choose_isolation(bundle, "", "/bin") == Isolation(sandboxed=True)
-    assert choose_isolation(bundle, "no bwrap", "/bin") is None, "it is told by a variable"
+    assert choose_isolation(bundle, "no bwrap", "/bin") is None, (
+        "without a sandbox, the task must get the path from a variable"
+    )
 
 
 @pytest.mark.parametrize(

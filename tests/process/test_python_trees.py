@@ -63,7 +63,7 @@ def test_python_tree_is_relocatable_and_cached(workspace: Path) -> None:
     assert output.stdout == "hello\n", output.stderr
     compiled = list(carried.rglob("greet*.pyc"))
     assert compiled
-    assert compiled[0].read_bytes()[4:8] == b"\x01\x00\x00\x00", "it is good whatever the files' times are"
+    assert compiled[0].read_bytes()[4:8] == b"\x01\x00\x00\x00", "bytecode must not depend on file timestamps"
 
     old = workspace / "trees/old"
     old.mkdir()
@@ -129,10 +129,10 @@ def test_each_node_architecture_gets_own_tree(workspace: Path) -> None:
     trees = build_trees_for_both_architectures(workspace)
     output = {architecture: next(tree.rglob("greet.py")).read_text() for architecture, tree in trees.items()}
     assert "hello" in output[NATIVE_ARCH]
-    assert "goodbye" in output[FOREIGN_ARCH], "what is made for its processor"
+    assert "goodbye" in output[FOREIGN_ARCH], "each node must get the build for its architecture"
     names = {architecture: read_compiled(tree / "bin/python") for architecture, tree in trees.items()}
     assert names[NATIVE_ARCH] != names[FOREIGN_ARCH]
-    assert list(trees[FOREIGN_ARCH].rglob("greet*.pyc")), "compiled by the interpreter that runs here"
+    assert list(trees[FOREIGN_ARCH].rglob("greet*.pyc")), "the local interpreter must have compiled the bytecode"
     assert build_tree(workspace) == trees[NATIVE_ARCH]
 
 
@@ -224,9 +224,11 @@ def test_workspace_member_includes_members_it_depends_on(workspace: Path) -> Non
     assert run_greeting(member) == "one\nhello\n"
     assert not [path for path in member.rglob("RECORD") if "uv_cache" in path.read_text()]
     assert build_tree(workspace, "app/packages/web") == member
-    assert str(workspace) not in (member / "requirements.txt").read_text(), "the same program wherever it is deployed"
+    assert str(workspace) not in (member / "requirements.txt").read_text(), (
+        "the application must not depend on its directory's path"
+    )
     assert run_greeting(build_tree(workspace)) == "one\nhello\n", (
-        "a workspace that is no package itself has those of all members"
+        "a workspace that isn't a package must include all members' dependencies"
     )
     (library / "src/greet/__init__.py").write_text("WORDS = 'two'")
     assert run_greeting(build_tree(workspace, "app/packages/web")) == "two\nhello\n"

@@ -41,4 +41,4 @@ def test_rebalance_moves_tasks_to_new_node(tmp_path: Path) -> None:
             output = manager.swarmctl("rebalance", "--at-once", "1")
             assert output.count("moves from m1 to w1") == 2
             assert "2 moved" in output
-            wait_until(lambda: tasks_per_node() == {"m1": 2, "w1": 2}, "both nodes have as many")
+            wait_until(lambda: tasks_per_node() == {"m1": 2, "w1": 2}, "both nodes have the same number of tasks")

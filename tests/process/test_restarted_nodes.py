@@ -52,7 +52,7 @@ def running_pids(node: SwarmNode) -> dict[TaskId, int]:
 def wait_for_responses(load: HttpLoad, count: int = 50) -> None:
     """Wait for ``count`` more responses."""
     goal = load.response_count + count
-    wait_until(lambda: load.response_count >= goal or load.failures, f"{count} more requests are answered")
+    wait_until(lambda: load.response_count >= goal or load.failures, f"{count} more requests are served")
 
 
 def test_rolling_node_restart_loses_no_request_or_task(swarm: Swarm) -> None:

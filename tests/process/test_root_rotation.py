@@ -90,7 +90,7 @@ def test_rotation_to_generated_and_supplied_roots_loses_no_session(swarm: Swarm,
     first = swarm.start("n1")
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3")]
     names = {node.name for node in nodes}
-    wait_until(lambda: ready(first) == names, "all are ready")
+    wait_until(lambda: ready(first) == names, "all nodes are ready")
     wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "two managers vote")
     before, tokens = sessions(nodes), root_of(first).join_tokens
     losses = lost_connection_lines(nodes)
@@ -114,7 +114,7 @@ def test_rotation_to_generated_and_supplied_roots_loses_no_session(swarm: Swarm,
         node.stop()
     for node in (*nodes, late):
         node.start(wait=False)
-    wait_until(lambda: ready(first) == {*names, "n4"}, "all come back after a restart of everything", 40)
+    wait_until(lambda: ready(first) == {*names, "n4"}, "all nodes are ready after a full restart", 40)
 
 
 def test_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(swarm: Swarm) -> None:
@@ -122,38 +122,38 @@ def test_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(swarm: S
     nodes = [first, swarm.join("n2", role="manager"), swarm.join("n3"), swarm.join("n4")]
     _, second, third, offline = nodes
     names = {node.name for node in nodes}
-    wait_until(lambda: ready(first) == names, "all are ready")
+    wait_until(lambda: ready(first) == names, "all nodes are ready")
     offline.stop()
     old = root_of(first).ca_cert
     leaf = load_identity(third.state_dir / "certificates").issuer
     first.swarmctl("cluster", "rotate-ca")
-    wait_until(lambda: root_of(first).rotation is not None, "it has begun")
+    wait_until(lambda: root_of(first).rotation is not None, "the rotation has started")
     assert "rotating to" in first.swarmctl("cluster", "inspect")
     wait_until(
         lambda: (
             len({load_identity(node.state_dir / "certificates").issuer for node in (first, second, third)}) == 1
             and load_identity(third.state_dir / "certificates").issuer != leaf
         ),
-        "those who run have renewed",
+        "the running nodes have renewed their certificates",
         30,
     )
-    assert root_of(first).ca_cert == old, "one is missing"
+    assert root_of(first).ca_cert == old, "the rotation must wait for the down node"
 
     first.swarmctl("cluster", "rotate-ca", "--abort")
-    wait_until(lambda: root_of(first).rotation is None, "it is aborted")
+    wait_until(lambda: root_of(first).rotation is None, "the rotation is aborted")
     assert root_of(first).ca_cert == old
     first.swarmctl("cluster", "rotate-ca")
-    wait_until(lambda: root_of(first).rotation is not None, "another one has begun")
+    wait_until(lambda: root_of(first).rotation is not None, "a second rotation has started")
     rotation = root_of(first).rotation
     first.swarmctl("cluster", "rotate-ca")
-    wait_until(lambda: root_of(first).rotation not in {None, rotation}, "a third one takes its place")
+    wait_until(lambda: root_of(first).rotation not in {None, rotation}, "a third rotation replaces the second")
     leader = swarm.leader()
     leader.swarmctl("node", "demote", leader.name)
     other = second if leader is first else first
     wait_until(lambda: swarm.leader() is other, "another manager leads")
 
     offline.start()
-    wait_until(lambda: is_rotated(other, old), "it ends when the last node is back", ROTATION_TIMEOUT_S)
+    wait_until(lambda: is_rotated(other, old), "the rotation completes after the last node returns", ROTATION_TIMEOUT_S)
     root = root_of(other).ca_cert
     wait_until(lambda: all_trust(nodes, root), "every node trusts the new root", 20)
     assert ready(other) == names
@@ -162,15 +162,15 @@ def test_rotation_waits_for_down_nodes_and_can_be_aborted_and_restarted(swarm: S
 def test_node_offline_during_rotation_adopts_new_root_on_return(swarm: Swarm) -> None:
     first = swarm.start("n1")
     offline = swarm.join("n2")
-    wait_until(lambda: ready(first) == {"n1", "n2"}, "both are ready")
+    wait_until(lambda: ready(first) == {"n1", "n2"}, "both nodes are ready")
     old_roots = roots_on_disk(offline)
     first.swarmctl("cluster", "rotate-ca")
     old = old_roots
     wait_until(lambda: is_rotated(first, old), "the root is rotated", ROTATION_TIMEOUT_S)
-    wait_until(lambda: all_trust([first, offline], root_of(first).ca_cert), "both trust it", 20)
+    wait_until(lambda: all_trust([first, offline], root_of(first).ca_cert), "both nodes trust the new root", 20)
     offline.stop()
     # Simulate a node that was disconnected between its confirmation and the end of the rotation.
     (offline.state_dir / "certificates" / "swarm-root-ca.crt").write_bytes(old_roots)
     offline.start()
-    wait_until(lambda: ready(first) == {"n1", "n2"}, "it is back")
-    wait_until(lambda: roots_on_disk(offline) == root_of(first).ca_cert, "it trusts the new root")
+    wait_until(lambda: ready(first) == {"n1", "n2"}, "the node has rejoined")
+    wait_until(lambda: roots_on_disk(offline) == root_of(first).ca_cert, "the offline node trusts the new root")

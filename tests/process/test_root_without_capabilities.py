@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 pytestmark = [
     pytest.mark.process,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give its rights away"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root to drop privileges"),
 ]
 DROP_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
 
@@ -26,8 +26,13 @@ def test_native_processes_run_as_node_user_without_capabilities(tmp_path: Path) 
         script = 'id -u; echo kept >"$SWARMBUS_VOLUME_DATA/file" && cat "$SWARMBUS_VOLUME_DATA/file"; exec sleep 1000'
         create = ("service", "create", "--name", "web", "--driver", "process", "--health-cmd", "true")
         node.swarmctl(*create, "--mount", "type=volume,source=data,target=/data", "--", "sh", "-c", script)
-        wait_until(lambda: node.swarmctl("service", "logs", "--raw", "web").split() == ["0", "kept"], "it runs")
+        wait_until(
+            lambda: node.swarmctl("service", "logs", "--raw", "web").split() == ["0", "kept"], "the task is running"
+        )
         node.swarmctl(
             "service", "create", "-d", "--name", "other", "--driver", "process", "--user", "65534", "--", "id"
         )
-        wait_until(lambda: "lacks some root privileges" in node.swarmctl("why", "other"), "the reason is told")
+        wait_until(
+            lambda: "lacks some root privileges" in node.swarmctl("why", "other"),
+            "`why` reports the missing privileges",
+        )

@@ -25,7 +25,9 @@ def test_interrupted_run_removes_daemons_and_temporary_files(tmp_path: Path, num
         try:
             wait_until(report.is_symlink, "the test has started its daemon")
             directory = report.readlink()
-            wait_until(lambda: any("sleep 1000" in command_of(pid) for pid in processes_of(directory)), "it runs")
+            wait_until(
+                lambda: any("sleep 1000" in command_of(pid) for pid in processes_of(directory)), "the task is running"
+            )
         finally:
             os.killpg(run.pid, number)  # as a terminal does
         assert run.wait(scaled(30)) != 0

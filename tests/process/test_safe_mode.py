@@ -169,7 +169,7 @@ def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: 
                 count_lines(node, "dispatcher started acting as leader") > seen
                 or count_lines(node, "safe mode started")
             ),  # type: ignore[misc]
-            "the dispatcher is back",
+            "the dispatcher has restarted",
         )
     node.wait_log("dispatcher left safe mode")
     assert node.swarmctl("exec", "web.1", "echo", "running") == "running\n"

@@ -48,7 +48,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.fixture(autouse=True)
 def _require_sandbox() -> None:
     if reason := run_async(sandbox.unavailable_reason()):
-        pytest.skip(f"no sandboxes here: {reason}")
+        pytest.skip(f"this host doesn't support sandboxes: {reason}")
 
 
 def sandboxed(script: str, **fields: object) -> ContainerSpec:
@@ -71,9 +71,9 @@ def test_sandbox_has_own_processes_host_name_and_temporary_files(tmp_path: Path)
         )
         lines = await run_task(shop, "t1", sandboxed(script, hostname="box-{{.Task.Slot}}"))
         assert lines[0] == "box-1"
-        assert len(lines[1].split()) <= 4, "its init, its shell, and what that runs"
+        assert len(lines[1].split()) <= 4, "only the sandbox's init, shell, and commands may be visible"
         assert lines[-1] == "here"
-        assert "No such file" in lines[-2], "the node's /tmp is not there"
+        assert "No such file" in lines[-2], "the node's /tmp must not be visible"
         lines = await run_task(shop, "t2", sandboxed("hostname; pwd"))
         assert lines == ["t2", str(shop.state_dir / "worker/process/t2/work")]
 
@@ -115,7 +115,9 @@ def test_root_in_sandbox_has_only_default_container_capabilities() -> None:
 
         controller = await shop.running(bundle_of("t4", sandboxed("echo up; sleep 1000", capability_drop=("ALL",))))
         result = await run_command(as_exec_controller(controller), ("grep", "CapEff", "/proc/self/status"), 10.0)
-        assert result.output == b"CapEff:\t0000000000000000\n", "a command has no more than its task"
+        assert result.output == b"CapEff:\t0000000000000000\n", (
+            "a command must not have more capabilities than its task"
+        )
 
     run(work)
 
@@ -157,10 +159,10 @@ def test_sandbox_mounts_appear_at_their_targets(tmp_path: Path) -> None:
         expected = ["from the node", "read-only", "from the node", "more", "700", "1024", "/srv/deeply", "/usr/bin"]
         assert await run_task(shop, "t1", sandboxed(script, mounts=mounts)) == expected
         assert (tmp_path / "data" / "file").read_text() == "new\n"
-        assert not Path("/srv/deeply").exists(), "nothing is made on the node"
-        assert (tmp_path / "made" / "here").is_dir(), "but for what a mount wants made"
+        assert not Path("/srv/deeply").exists(), "mount targets must not be created on the node"
+        assert (tmp_path / "made" / "here").is_dir(), "a mount that requests its source directory must create it"
         again = sandboxed("cat /opt/kept/list", mounts=mounts[2:3])
-        assert await run_task(shop, "t2", again) == ["more"], "a named volume comes back"
+        assert await run_task(shop, "t2", again) == ["more"], "a named volume must keep its data"
 
     run(work)
 
@@ -235,7 +237,7 @@ def test_oom_kill_is_reported_in_sandbox() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         async for fingerprint in shop.driver.fingerprint():
             if "memory" in fingerprint.unenforced:
-                pytest.skip("no memory controller here")
+                pytest.skip("this host has no memory cgroup controller")
             break
         spec = TaskSpec(resources=ResourceRequirements(limits=Resources(memory_bytes=32 << 20)))
         controller = await shop.running(bundle_of("t1", sandboxed("head -c 200m /dev/zero | tail"), spec=spec))

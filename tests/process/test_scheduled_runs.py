@@ -58,13 +58,13 @@ def test_each_due_run_executes_once_despite_two_leader_failures(tmp_path: Path) 
                 leaders[0].start()  # two managers must be alive to elect the third leader
             leaders.append(swarm.leader())
             known = iteration(swarm)
-            wait_until(lambda known=known: iteration(swarm) > known, "a run begins")  # type: ignore[misc]
+            wait_until(lambda known=known: iteration(swarm) > known, "a run starts")  # type: ignore[misc]
 
         leaders[-1].swarmctl("service", "update", "--detach", "--schedule", "@yearly", "tick")
         started_runs = iteration(swarm)
-        wait_until(lambda: len(runs_file.read_text().splitlines()) >= started_runs, "all runs are carried out")
+        wait_until(lambda: len(runs_file.read_text().splitlines()) >= started_runs, "all runs have executed")
         assert list(Counter(runs_file.read_text().split()).values()) == [1] * started_runs
         steps = json.loads(leaders[-1].swarmctl("history", "--json", "tick"))
         due = [step["events"][0]["new"]["job_status"]["last_execution"] for step in steps if "cron" in step["cause"]]
-        assert len(due) == len(set(due)) == started_runs, "no due time has two runs"
+        assert len(due) == len(set(due)) == started_runs, "each due time must have exactly one run"
         assert all(time % PERIOD_S == 0 for time in due)

@@ -53,7 +53,9 @@ def test_secret_variable_reaches_task_and_exec_without_touching_disk(isolation: 
         await controller.prepare()
         store = FileStore.of(shop.state_dir)
         assert store.environment("t1").stat().st_mode & 0o777 == 0o600
-        assert store.environment("t1").stat().st_uid == os.geteuid(), "no task may say what taskd reads"
+        assert store.environment("t1").stat().st_uid == os.geteuid(), (
+            "a task must not own the environment file that taskd reads"
+        )
         store.remove("t1")  # as a host reboot does
         await controller.start()
         await logged(controller, expected)
@@ -121,7 +123,7 @@ def test_secret_variable_survives_restarts_and_rotations(tmp_path: Path) -> None
         node.kill_process("agent")
         (beat,) = (node.state_dir / "worker" / "process").glob("*/work/beat")
         last = beat.read_text()
-        wait_until(lambda: beat.read_text() not in {"", last}, "the next agent asks how it is")
+        wait_until(lambda: beat.read_text() not in {"", last}, "the restarted agent runs the health check")
         assert hash_of("hunter2-old") in node.swarmctl("exec", "web.1", "sh", "-c", HASH)
 
         node.swarmctl("secret", "rotate", "pw", str(tmp_path / "new"))

@@ -88,7 +88,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNode, 
             ended = {TaskState.REJECTED, TaskState.FAILED, TaskState.RUNNING}
             wait_until(
                 lambda: len([task for task in client.tasks.list() if task.status.state in ended]) >= len(INVALID_TASKS),
-                "every task has come as far as it can",
+                "every task has reached its final state",
             )
         yield node, address
 

@@ -113,14 +113,14 @@ def test_services_share_tls_port_and_certificates_rotate_without_new_tasks(tmp_p
             for address in ADDRESSES:
                 for name in ("a", "b"):
                     responds = partial(responds_with, address, port, f"{name}.example", name)
-                    wait_until(responds, f"{address} answers for {name}")
+                    wait_until(responds, f"{address} responds for {name}")
                     assert served_certificate_names(address, port, f"{name}.example") == [f"{name}.example"]
 
             before = tasks_of(client, "a")
             client.secrets.rotate("a.example", web_certificate("a.example", "new.example"))
             for address in ADDRESSES:
                 renewed = partial(is_new, address, port)
-                wait_until(renewed, f"{address} shows the new certificate")
+                wait_until(renewed, f"{address} serves the new certificate")
             assert tasks_of(client, "a") == before
 
             with pytest.raises(SwarmError, match="already published by service 'a'"):

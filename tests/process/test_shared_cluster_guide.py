@@ -86,7 +86,7 @@ def _follow_guide(directory: Path, local_address: str, acme_server: Pebble, serv
     shell.close()
     assert code == 0, output
     for server in servers:
-        wait_until(lambda server=server: not server.run("docker ps -aq"), "its containers are gone")
+        wait_until(lambda server=server: not server.run("docker ps -aq"), "the host's containers are removed")
 
 
 def _server(directory: Path, cables: BridgedHosts, number: int, acme_server: Pebble) -> SshMachine:

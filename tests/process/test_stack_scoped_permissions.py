@@ -169,7 +169,7 @@ def build(admin: BlockingClient) -> Outside:
     (node,) = admin.nodes.list()
     admin.nodes.update(node.id, lambda spec: replace(spec, annotations=Annotations(labels={"place": MARK})))
     task = next(each for each in admin.tasks.list() if each.service_id == service.id)
-    wait_until(admin.volumes.list_local, "the node has told of the volume")
+    wait_until(admin.volumes.list_local, "the node has reported the volume")
     local = next(each.volume for each in admin.volumes.list_local() if MARK in each.volume.name)
     return Outside(
         objects={**found, "task": task, "node": node, "extension": extension, "resource": resource, "volume": local}
@@ -386,7 +386,9 @@ TABLES = ("node", "service", "task", "cluster", "secret", "config", "network", "
 
 
 def test_every_method_has_test_requests() -> None:
-    assert set(REQUESTS) == set(MINIMUM_ROLE), "say here what a user would ask of it about things outside his stacks"
+    assert set(REQUESTS) == set(MINIMUM_ROLE), (
+        "add requests for each new method that target objects outside the user's stacks"
+    )
 
 
 @pytest.mark.parametrize("role", [UserRole.OPERATOR, UserRole.VIEWER])

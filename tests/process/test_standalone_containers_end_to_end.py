@@ -72,7 +72,7 @@ def test_standalone_container_resolves_services_and_is_reachable(hosts: EngineHo
     (address,) = names_in(namespace, "db", server=server)
     assert fetch(namespace, address) == "data\n"
     db = hosts.container_namespace(WORKER, "db")
-    wait_until(lambda: resolves(db, name, server), "others find the container by its name")
+    wait_until(lambda: resolves(db, name, server), "other tasks resolve the container's name")
     (own,) = names_in(db, name, server=server)
     assert fetch(db, own) == f"{name}\n"
     (inspected,) = json.loads(hosts.docker("network", "inspect", "shop"))
@@ -85,7 +85,9 @@ def test_standalone_container_resolves_services_and_is_reachable(hosts: EngineHo
     )
     assert name.encode() in rejected.stderr
     hosts.docker("rm", "-f", name, host=host)
-    wait_until(lambda: name not in hosts.nodes[0].swarmctl("service", "ls"), "its place is given back")
+    wait_until(
+        lambda: name not in hosts.nodes[0].swarmctl("service", "ls"), "the container's network attachment is released"
+    )
 
 
 def test_short_lived_standalone_container_leaves_nothing_behind(hosts: EngineHosts) -> None:
@@ -112,13 +114,15 @@ def test_standalone_container_keeps_attachment_after_host_reboot(hosts: EngineHo
     hosts.docker("run", "-d", "--name", "kept", "--restart", "always", "--network", "shop", IMAGE, host=WORKER)
     hosts.turn_off(WORKER)
     hosts.turn_on(WORKER)
-    wait_until(lambda: "kept" in hosts.engines[WORKER].cli("ps"), "its engine starts it")
+    wait_until(lambda: "kept" in hosts.engines[WORKER].cli("ps"), "the engine starts the container")
     namespace, server = namespace_of(hosts, WORKER, "kept"), dns_server_of(hosts, WORKER, "kept")
-    wait_until(lambda: responds(namespace, "db", server), "services answer again")
+    wait_until(lambda: responds(namespace, "db", server), "services respond again")
     hosts.nodes[WORKER].kill()
     hosts.engines[WORKER].cli("rm", "-f", "kept")
     hosts.nodes[WORKER].start(wait=False).wait_ready(120)
-    wait_until(lambda: "kept" not in hosts.nodes[0].swarmctl("service", "ls"), "its place is given back")
+    wait_until(
+        lambda: "kept" not in hosts.nodes[0].swarmctl("service", "ls"), "the container's network attachment is released"
+    )
 
 
 def test_drained_node_keeps_standalone_containers_and_rejects_new_ones(hosts: EngineHosts) -> None:

@@ -68,7 +68,7 @@ def test_partly_written_identity_is_completed_or_rejected_but_never_replaced(swa
     certificates = node.state_dir / "certificates"
     (certificates / "swarm-node.crt").rename(certificates / ".swarm-node.crt")
     node.start()
-    assert node.status().node_id == node_id, "the swap that was cut short was finished"
+    assert node.status().node_id == node_id, "the interrupted identity swap must be completed"
     assert (certificates / "swarm-node.crt").exists()
     node.stop()
 
@@ -124,7 +124,7 @@ def test_force_new_cluster_keeps_services_and_tasks(swarm: Swarm) -> None:
             tasks = client.tasks.list(Filters(service_ids=(service.id,)))
             return any(task.status.state is TaskState.RUNNING for task in tasks)
 
-    wait_until(lambda: ready(second) == {"n2"}, "it is alone", 30)
+    wait_until(lambda: ready(second) == {"n2"}, "the surviving manager is the only ready node", 30)
     wait_until(is_running_locally, "the task runs on the node that is left", 40)
     second.stop()
     second.start()
@@ -161,7 +161,9 @@ def test_node_exits_with_error_when_state_directory_is_removed(swarm: Swarm, rol
     node.state_dir.rename(node.state_dir.with_name("elsewhere"))
     assert node.wait_exit() == ExitCode.STORE_DAMAGED
     assert "is gone: it was removed or unmounted while the node was running" in "".join(node.lines)
-    wait_until(lambda: (ready_nodes := ready(first)) and "n2" not in ready_nodes, "the others know that it is away")
+    wait_until(
+        lambda: (ready_nodes := ready(first)) and "n2" not in ready_nodes, "the other nodes no longer list n2 as ready"
+    )
     node.state_dir.with_name("elsewhere").rename(node.state_dir)
     node.start()
-    wait_until(lambda: "n2" in ready(first), "with its files it is back")
+    wait_until(lambda: "n2" in ready(first), "n2 is ready again with its restored files")

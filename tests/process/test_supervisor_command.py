@@ -225,7 +225,7 @@ def test_detached_node_is_ready_when_command_returns(state_dir: Path) -> None:
     try:
         assert done.returncode == 0, done.stderr
         assert "is ready; its log is" in done.stdout
-        assert web.is_socket(), "it can be asked in HTTP as well"
+        assert web.is_socket(), "the HTTP socket must be ready too"
         assert '"ready"' in run_supervisor("status", "--json", "--state-dir", str(state_dir)).stdout
         again = run_supervisor(*args, "--join-addr", "127.0.0.1:1", "--join-token", TOKEN)
         assert again.returncode == ExitCode.LOCKED
@@ -237,11 +237,11 @@ def test_detached_node_is_ready_when_command_returns(state_dir: Path) -> None:
         ends = f"supervisor down --tasks --state-dir {state_dir}"
         assert "\n  1 task: nap.1\n" in stopped.stdout
         assert stopped.stdout.endswith(f"run `{ends}`\n")
-        assert stopped.stderr == "", "progress is for terminals"
+        assert stopped.stderr == "", "progress must be printed only to terminals"
     finally:
         ended = run_supervisor("down", "--tasks", "--state-dir", str(state_dir), timeout_s=60.0)
     assert (ended.returncode, ended.stdout) == (0, "stopped 1 task: nap.1\n")
-    wait_until(lambda: not processes_of(state_dir), "its task has ended")
+    wait_until(lambda: not processes_of(state_dir), "the node's task has exited")
 
 
 def test_detached_node_reports_startup_failure(state_dir: Path) -> None:
@@ -293,11 +293,11 @@ def test_detached_node_keeps_no_descriptor_of_caller_and_no_key_file_argument(st
         assert run_supervisor("down", *directory).returncode == 0
         assert detach("--unlock-key-file", "-", stdin=f"{key}\n").returncode == 0
         os.close(writer)
-        assert os.read(reader, 1) == b"", "no process of the node has the pipe open"
+        assert os.read(reader, 1) == b"", "no node process may keep the pipe open"
         (pid,) = (pid for pid in processes_of(state_dir) if " up " in command_of(pid))
         assert os.getsid(pid) == pid
         assert os.readlink(f"/proc/{pid}/fd/0") == os.devnull
-        assert "unlock-key" not in command_of(pid), "an upgrade repeats these arguments"
+        assert "unlock-key" not in command_of(pid), "the flag must be removed, because an upgrade reuses the arguments"
     finally:
         os.close(reader)
         run_supervisor("down", "--tasks", *directory)

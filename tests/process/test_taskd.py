@@ -129,7 +129,9 @@ def test_stop_signal_reaches_child_processes() -> None:
         info = await harness.client.stop("script", 60.0)
         assert info.exit is not None
         assert info.exit.signal == signal.SIGTERM
-        assert harness.log("script").replace("Terminated\n", "") == "armed\nclosed", "the shell may say who ended"
+        assert harness.log("script").replace("Terminated\n", "") == "armed\nclosed", (
+            "unexpected output, ignoring the shell's Terminated notice"
+        )
         await harness.client.start(harness.shell("deaf", f"sh -c \"trap '' TERM; echo armed; {FOREVER}\"; echo never"))
         await eventually(lambda: "armed" in harness.log("deaf"))
         await harness.client.stop("deaf", 0.3)
@@ -251,7 +253,7 @@ def test_invalid_spec_is_rejected_with_reason() -> None:
 def test_oom_kill_is_distinguished_from_other_kills() -> None:
     async def work(harness: TaskdHarness) -> None:
         if "memory" in (await harness.client.connect()).unenforced:
-            pytest.skip("no memory controller here")
+            pytest.skip("this host has no memory cgroup controller")
         spec = harness.spec("greedy", sys.executable, "-c", "x = b'x' * (256 << 20)")._replace(memory_bytes=32 << 20)
         info = await ended(harness, spec)
         assert info.exit is not None
@@ -264,7 +266,7 @@ def test_oom_kill_is_distinguished_from_other_kills() -> None:
 def test_pids_limit_is_enforced() -> None:
     async def work(harness: TaskdHarness) -> None:
         if "pids" in (await harness.client.connect()).unenforced:
-            pytest.skip("no pids controller here")
+            pytest.skip("this host has no pids cgroup controller")
         await ended(
             harness, harness.shell("forks", "for i in 1 2 3 4 5 6; do sleep 100 & done; echo all")._replace(pids=4)
         )
@@ -277,7 +279,7 @@ def test_pids_limit_is_enforced() -> None:
 def test_cpu_limit_is_enforced() -> None:
     async def work(harness: TaskdHarness) -> None:
         if "cpu" in (await harness.client.connect()).unenforced:
-            pytest.skip("no cpu controller here")
+            pytest.skip("this host has no cpu cgroup controller")
         script = (
             "import time; end = time.monotonic() + 1.0\nwhile time.monotonic() < end: pass\nprint(time.process_time())"
         )
@@ -306,7 +308,7 @@ def test_oom_killer_prefers_task_over_taskd() -> None:
         await ended(harness, harness.shell("score", "cat /proc/self/oom_score_adj")._replace(oom_score_adj=500))
         await ended(harness, harness.shell("default", "cat /proc/self/oom_score_adj"))
         assert harness.log("score") == "500"
-        assert 0 < int(harness.log("default")) < 500, "it counts as larger than it is"
+        assert 0 < int(harness.log("default")) < 500, "the task must have a raised OOM score"
         assert oom_score(version.pid) < 0 or not may_lower_oom_score()
 
     run(work)
@@ -338,12 +340,12 @@ def test_full_disk_loses_output_but_not_exit_code() -> None:
             prepared.mkdir()
             with pytest.raises(ResourceExhausted, match="No space left"):
                 await harness.client.start(harness.spec("another", "true")._replace(scratch=(str(prepared),)))
-            assert prepared.exists(), "it may be started when there is room again"
+            assert prepared.exists(), "the task must remain startable once disk space is available"
             assert [found.id for found in await harness.client.list_tasks()] == ["full"]
             await harness.client._request("reexec", executable=sys.executable, main=str(MAIN_FILE))
             retained = (await harness.client.inspect("full")).exit
             assert retained is not None
-            assert retained.code == 11, "a successor is told what could not be written"
+            assert retained.code == 11, "the next taskd must receive the exit status that wasn't written"
             await harness.client.remove("full")
             assert (await ended(harness, harness.shell("later", "exit 12"))).exit is not None
             await harness.client.stop_all(0.0)
@@ -436,13 +438,13 @@ def test_log_marks_output_lost_to_full_disk() -> None:
         retained = [line for line in lines if "missing here" not in line]
         assert sum(reported_missing) == info.dropped_bytes > 0
         cuts = sum(map(len, retained)) + len(retained) + info.dropped_bytes - 3 * part * 8
-        assert 0 <= cuts <= len(reported_missing), "whatever is not there was told, and a line that was cut got an end"
+        assert 0 <= cuts <= len(reported_missing), "every gap must be reported, and every truncated line terminated"
         before = "0000000"
         for line in lines:
             if "missing here" in line:
                 before = ""
             elif len(line) == 7:
-                assert not before or int(line) == int(before) + 1, f"nothing is missing between {before} and {line}"
+                assert not before or int(line) == int(before) + 1, f"lines are missing between {before} and {line}"
                 before = line
 
     run(work)
@@ -458,7 +460,7 @@ def test_disconnected_readers_of_idle_log_are_released() -> None:
                 gone = owner.spawn("gone", harness.client.await_log("silent", 1, 0))
                 await asyncio.sleep(0)
                 gone.cancel()
-            assert not await first, "it is to ask again, and that is all that a living one notices"
+            assert not await first, "a released reader must get an empty response, so that it retries"
 
     run(work)
 
@@ -541,7 +543,7 @@ def test_taskd_exits_when_idle() -> None:
         await eventually(lambda: not is_alive(version.pid))
         info = await harness.client.inspect("short")
         assert info.exit is not None
-        assert info.exit.code == 5, "the record outlives taskd"
+        assert info.exit.code == 5, "the exit record must outlive taskd"
 
     run(work)
 

@@ -164,7 +164,7 @@ def test_taskd_upgrades_in_place_while_tasks_write() -> None:
             assert (await harness.client.inspect("t1")).pid > 0
         await assert_codes_and_logs_preserved(harness)
         descriptors = len(os.listdir(f"/proc/{version.pid}/fd"))
-        assert descriptors < 15, "no descriptor of an ended task is left"
+        assert descriptors < 15, "descriptors of exited tasks must be closed"
 
     run(work)
 

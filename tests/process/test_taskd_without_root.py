@@ -22,9 +22,9 @@ INTERPRETER = interpreter_for(UNPRIVILEGED_UID) if os.geteuid() == 0 else ""
 readable_by_all = all(parent.stat().st_mode & 0o005 == 0o005 for parent in Path(__file__).resolve().parents)
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user, which only root can"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root"),
     pytest.mark.skipif(not readable_by_all, reason="another user cannot read the sources here"),
-    pytest.mark.skipif(not INTERPRETER, reason="another user cannot run a Python here"),
+    pytest.mark.skipif(not INTERPRETER, reason="other users cannot run Python on this host"),
 ]
 
 

@@ -85,7 +85,7 @@ def test_cluster_volume_data_follows_moved_task(tmp_path: Path) -> None:
                 file = store / "data" / "lives"
                 return len(file.read_text().splitlines()) if file.exists() else 0
 
-            wait_until(lambda: "volume" in manager.swarmctl("why", "db"), "it says that there is no such volume")
+            wait_until(lambda: "volume" in manager.swarmctl("why", "db"), "`why` reports the missing volume")
             manager.swarmctl("volume", "create", "data", "--driver", "shared")
             wait_until(lambda: running() and lives() == 1, "the task runs with its volume")
             first = running()
@@ -98,12 +98,12 @@ def test_cluster_volume_data_follows_moved_task(tmp_path: Path) -> None:
                 return task is not None and task.node_id != first.node_id and lives() == 2
 
             wait_until(moved, "the next task has its data")
-            assert not (store / "complaints").exists(), "the volume came to a node before the last one let go of it"
+            assert not (store / "complaints").exists(), "the volume was attached before the previous node released it"
             setup_steps, teardown_steps = ("attach", "stage", "publish"), ("unpublish", "unstage", "detach")
             assert steps(store) == ["create", *setup_steps, *teardown_steps, *setup_steps]
             assert "used by task" in manager.swarmctl("volume", "rm", "data", code=1)
             manager.swarmctl("service", "rm", "db")
-            wait_until(lambda: not (store / "holder").exists(), "the last node has let go of it")
+            wait_until(lambda: not (store / "holder").exists(), "the last node has released the volume")
             manager.swarmctl("volume", "rm", "data")
             wait_until(lambda: "data" not in manager.swarmctl("volume", "ls"), "the volume is gone")
             roots = [node.state_dir / "worker" / "oci" for node in swarm.nodes.values()]

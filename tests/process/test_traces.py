@@ -77,7 +77,8 @@ def test_command_produces_one_trace_from_swarmctl_to_store(tmp_path: Path, colle
             return {process: name for process, name, trace in collector.spans if trace == whole}
 
         wait_until(
-            lambda: {"swarmctl", "gateway", "dispatcher", "raft"} <= parts().keys(), "every process told its part"
+            lambda: {"swarmctl", "gateway", "dispatcher", "raft"} <= parts().keys(),
+            "every process has reported its spans",
         )
         assert parts()["gateway"] == parts()["dispatcher"] == "control.create_service"
         assert not [name for _, name, _ in collector.spans if "heartbeat" in name]

@@ -57,11 +57,11 @@ def test_traefik_discovers_services_from_node_config_endpoint(tmp_path: Path) ->
         node.swarmctl("service", "create", "--name", "shop", *arguments, *command)
         options = (f"--providers.http.endpoint=http://{page}/v1/discovery/traefik", "--providers.http.pollinterval=1s")
         with traefik(tmp_path, *options) as proxy:
-            wait_until(lambda: visit(proxy, "shop.test").status == 200, "Traefik leads to the shop")
+            wait_until(lambda: visit(proxy, "shop.test").status == 200, "Traefik routes to the shop service")
             assert visit(proxy, "shop.test").headers["X-Greeting"] == "hello"
             assert visit(proxy, "other.test").status == 404
             node.swarmctl("service", "rm", "shop")
-            wait_until(lambda: visit(proxy, "shop.test").status == 404, "Traefik has forgotten the shop")
+            wait_until(lambda: visit(proxy, "shop.test").status == 404, "Traefik has removed the shop route")
 
 
 SHOP = "import http.server as h, os; h.test(h.SimpleHTTPRequestHandler, port=int(os.environ['PORT']))"
@@ -111,9 +111,9 @@ def test_traefik_in_cluster_discovers_services_with_docker_api(tmp_path: Path) -
             )
             return subprocess.run((*node.wrapper, *request_command), capture_output=True, text=True, check=False).stdout
 
-        wait_until(lambda: status() == "200", "Traefik leads to the shop")
+        wait_until(lambda: status() == "200", "Traefik routes to the shop service")
         node.swarmctl("service", "rm", "shop")
-        wait_until(lambda: status() == "404", "Traefik has forgotten the shop")
+        wait_until(lambda: status() == "404", "Traefik has removed the shop route")
         node.swarmctl("service", "rm", "door")
 
 
@@ -152,5 +152,8 @@ def test_traefik_accepts_every_setting_that_labels_allow(tmp_path: Path) -> None
     wanted = {f"{name}@file" for name in KINDS["middlewares"].fields if name != "plugin"}
     log = tmp_path / "server.log"
     with traefik(tmp_path, f"--providers.file.filename={file}") as proxy:
-        wait_until(lambda: "all@file" in proxy.known("services") or " ERR " in log.read_text(), "Traefik has read it")
+        wait_until(
+            lambda: "all@file" in proxy.known("services") or " ERR " in log.read_text(),
+            "Traefik has read the configuration file",
+        )
         assert wanted <= proxy.known("middlewares").keys(), log.read_text()

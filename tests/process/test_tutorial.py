@@ -79,7 +79,7 @@ class Shell:
             if line.startswith("__DONE__"):
                 return int(line.split()[1]), "".join(printed)
             printed.append(line)
-        raise AssertionError(f"the shell ended in {command!r}: {''.join(printed)}")
+        raise AssertionError(f"the shell exited during {command!r}: {''.join(printed)}")
 
     def close(self) -> None:
         assert self._process.stdin is not None
@@ -105,13 +105,13 @@ needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is no
 
 @needs_curl
 def test_readme_commands_start_and_remove_cluster(directory: Path) -> None:
-    assert _run_page(README.read_text(), directory) > 9, "the page has lost its commands"
+    assert _run_page(README.read_text(), directory) > 9, "the document has too few commands"
     wait_until(lambda: not _remaining_processes(directory), "every node is gone", 20.0)
 
 
 @needs_curl
 def test_tutorial_commands_work(directory: Path) -> None:
-    assert _run_page(TUTORIAL.read_text(), directory) > 25, "the page has lost its commands"
+    assert _run_page(TUTORIAL.read_text(), directory) > 25, "the document has too few commands"
     wait_until(lambda: not _remaining_processes(directory), "every node is gone", 20.0)
 
 
@@ -120,10 +120,10 @@ def test_guide_commands_work(directory: Path) -> None:
     with Swarm(directory) as swarm:
         node = swarm.start("n1")
         assert _run_page(_how_to_text(), directory, SWARM_SOCKET=node.control_socket) > 30, (
-            "the page has lost its commands"
+            "the document has too few commands"
         )
         assert _run_page(TASKS.read_text(), directory, SWARM_SOCKET=node.control_socket) > 2, (
-            "the page has lost its commands"
+            "the document has too few commands"
         )
 
 
@@ -139,7 +139,7 @@ def test_ci_guide_commands_work(directory: Path) -> None:
         done = _run_page(
             FROM_CI.read_text().partition(SCRIPTS_HEADING)[0], directory, adapt_page, SWARM_SOCKET=node.control_socket
         )
-        assert done > 7, "the page has lost its commands"
+        assert done > 7, "the document has too few commands"
 
 
 def _how_to_text() -> str:

@@ -57,14 +57,14 @@ def test_upgrade_succeeds_under_load_and_rolls_back_broken_release(swarm: Instal
             )
         assert "install the release in" in swarm.swarmctl("node", "upgrade", "--dry-run", "n2")
         (package,) = swarm.install_dir.glob("lib/python3*/site-packages/swarmbus")
-        assert OLDER in (package / "public.py").read_text(), "another release is for the next start"
+        assert OLDER in (package / "public.py").read_text(), "the running release must not change until the next start"
 
         (cache_dir,) = swarm.install_dir.glob("lib/python3*/site-packages/msgspec/__pycache__")
         (cache_dir / "of-this-machine").touch()
         damaged = cache_dir.parents[1] / "yaml" / "loader.py"
         damaged.write_text("")
         swarm.swarmctl("node", "upgrade")
-    assert (cache_dir / "of-this-machine").exists(), "what a machine has does not travel again"
+    assert (cache_dir / "of-this-machine").exists(), "files that the host already has must not be uploaded again"
     assert damaged.read_text()
     assert OLDER not in (package / "public.py").read_text()
     assert swarm.swarmctl("node", "upgrade", "--dry-run").count("runs this release") == 2

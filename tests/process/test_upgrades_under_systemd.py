@@ -70,7 +70,7 @@ def test_locked_manager_is_upgraded_and_rolled_back_when_release_fails(
         done = swarmctl("node", "upgrade", "m2")
         assert "autolock is enabled: each manager is unlocked" in done.stderr
         assert running().runs == running().release != before.release
-        assert running().unit == "swarmbus.service", "it still belongs to systemd"
+        assert running().unit == "swarmbus.service", "systemd must still manage the node"
         assert machine.run("cat /run/unit/asked").count("restart swarmbus.service") == 3
         assert key not in machine.run("cat /proc/[0-9]*/cmdline | tr '\\0' ' '")
         assert machine.run("ls /opt") == "swarmbus\n"

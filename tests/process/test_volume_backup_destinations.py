@@ -34,8 +34,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SwarmNode]:
         mount = ("--mount", "type=volume,source=data,target=/data", "--driver", "process")
         script = 'echo order > "$SWARMBUS_VOLUME_DATA/orders"; exec sleep 100000'
         node.swarmctl("service", "create", "--name", "db", *mount, "--", "sh", "-c", script)
-        wait_until((node.state_dir / "worker/volumes/data/orders").exists, "there is data")
-        wait_until(lambda: "yes" in node.swarmctl("volume", "ls"), "it is kept")
+        wait_until((node.state_dir / "worker/volumes/data/orders").exists, "the volume has data")
+        wait_until(lambda: "yes" in node.swarmctl("volume", "ls"), "the volume is pinned")
         yield node
 
 
@@ -106,7 +106,7 @@ def minio(directory: Path) -> Iterator[str]:
         str(directory / "objects"),
     )
     with running(directory, *command, **environment):
-        wait_until(lambda: fetch_text(f"http://{address}/minio/health/live") is not None, "MinIO answers")
+        wait_until(lambda: fetch_text(f"http://{address}/minio/health/live") is not None, "MinIO responds")
         yield f"http://{address}"
 
 
@@ -143,11 +143,13 @@ volumes:
     assert "shop_data is backed up by backup-shop-data" in done.stderr, done.stderr
     services = {("service", name) for name in node.swarmctl("service", "ls", "--format", "{{.Name}}").split()}
     services |= {("secret", name) for name in node.swarmctl("secret", "ls", "--format", "{{.Name}}").split()}
-    assert will <= services, "the deployment made what was planned"
+    assert will <= services, "the deployment must create the planned services"
     [job] = (each for each in node.swarmctl("service", "ls", "--format", "{{.Name}}").split() if "shop-data" in each)
     swarm = node.swarmctl("service", "inspect", job, "--format", "{{.spec_version}}")
     assert run_swarmctl("-s", node.control_socket, *deploy, timeout_s=120.0).returncode == 0
-    assert node.swarmctl("service", "inspect", job, "--format", "{{.spec_version}}") == swarm, "nothing has changed"
+    assert node.swarmctl("service", "inspect", job, "--format", "{{.spec_version}}") == swarm, (
+        "nothing may have changed"
+    )
     assert "nothing to do" in node.swarmctl(*plan)
     assert f"= leave service {job}: {backed_up}" in node.swarmctl(*plan)
     file.write_text(file.read_text().replace("0 4", "0 5"))
@@ -165,7 +167,7 @@ def test_docker_volume_is_backed_up_tested_and_restored(tmp_path: Path) -> None:
         mount = ("--mount", "type=volume,source=data,target=/data")
         script = "grep -c order /data/orders; echo order >> /data/orders; exec sleep 100000"
         node.swarmctl("service", "create", "--name", "db", *mount, IMAGE, "sh", "-c", script)
-        wait_until(lambda: "yes" in node.swarmctl("volume", "ls"), "its volume is kept")
+        wait_until(lambda: "yes" in node.swarmctl("volume", "ls"), "the service's volume is pinned")
         hooks = ("--before", "echo dumped > /data/dump", "--after", "rm /data/dump")
         assert "backed up" in run_volume_command(node, "backup", "data", "--to", f"n1:{tmp_path}/backups", *hooks)
         output = run_volume_command(

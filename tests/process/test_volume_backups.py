@@ -80,7 +80,7 @@ def test_backup_to_another_node_runs_hooks(swarm: tuple[SwarmNode, SwarmNode], t
     assert (restored(manager, backups, tmp_path / "back") / "dump").read_text() == "dumped\n"
     assert "volume key" not in back_up(manager)
     assert len(manager.swarmctl("volume", "backups", "-q", "data").split()) == 2
-    assert log_of(worker) == ["begins"], "its task went on"
+    assert log_of(worker) == ["begins"], "the task must keep running"
 
 
 def test_backup_follows_volume_that_links_to_another_disk(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
@@ -111,10 +111,11 @@ def test_failed_backup_is_not_listed_and_task_keeps_running(swarm: tuple[SwarmNo
     hooks = ("--before", "touch /data/busy; echo no room; exit 3", "--after", "rm /data/busy")
     manager.swarmctl("volume", "backup", "-d", "data", "--to", f"n1:{tmp_path}/backups", *hooks)
     wait_until(
-        lambda: "exited with code 3" in manager.swarmctl("service", "ps", "--no-trunc", "backup-data"), "it says why"
+        lambda: "exited with code 3" in manager.swarmctl("service", "ps", "--no-trunc", "backup-data"),
+        "`service ps` shows the exit code",
     )
     assert "no room" in manager.swarmctl("service", "ps", "--no-trunc", "backup-data")
-    wait_until(lambda: not (worker.state_dir / "worker/volumes/data/busy").exists(), "what is due afterwards is done")
+    wait_until(lambda: not (worker.state_dir / "worker/volumes/data/busy").exists(), "the `after` hook has run")
     assert manager.swarmctl("volume", "backups", "-q", "data") == known
 
 
@@ -123,9 +124,9 @@ def test_after_hook_runs_when_agent_dies_during_backup(swarm: tuple[SwarmNode, S
     busy = worker.state_dir / "worker/volumes/data/busy"
     hooks = ("--before", "touch /data/busy; sleep 5", "--after", "rm -f /data/busy")
     manager.swarmctl("volume", "backup", "-d", "data", "--to", f"n1:{tmp_path}/backups", *hooks)
-    wait_until(busy.exists, "the backup has begun")
+    wait_until(busy.exists, "the backup has started")
     worker.kill_process("agent")
-    wait_until(lambda: not busy.exists(), "what is due afterwards is done", timeout_s=120.0)
+    wait_until(lambda: not busy.exists(), "the `after` hook has run", timeout_s=120.0)
 
 
 def test_restore_creates_new_volume_and_never_overwrites_existing_one(
@@ -174,7 +175,7 @@ def test_restore_test_starts_service_on_backup_and_detects_corruption(
     assert "the repository is damaged" in output
     assert (manager.swarmctl("service", "ls", "-q"), manager.swarmctl("volume", "ls", "-q")) == known
     assert "bad: " in manager.swarmctl("service", "inspect", "backup-data", "--format", "{{json .Spec.Labels}}")
-    assert log_of(worker) == log, "the service itself has noticed nothing"
+    assert log_of(worker) == log, "the restore test must not affect the service"
 
 
 def test_invalid_backup_options_are_rejected_without_changes(swarm: tuple[SwarmNode, SwarmNode]) -> None:
@@ -229,7 +230,7 @@ def test_recovery_steps_from_why_restore_moved_database_when_its_node_is_lost(tm
         manager.swarmctl("service", "create", "--name", "db", *mount, "--", sys.executable, "-c", DATABASE)
         worker = cluster.join("n2")
         wait_until(lambda: orders(manager) == [1], "the database has data")
-        wait_until(lambda: "yes" in manager.swarmctl("volume", "ls"), "its volume is kept")
+        wait_until(lambda: "yes" in manager.swarmctl("volume", "ls"), "the service's volume is pinned")
         manager.swarmctl("volume", "mv", "data", "n2")
         wait_until(lambda: orders(worker) == [1, 2], "the database runs on n2")
         back_up(manager, "--to", f"n1:{tmp_path}/backups")
@@ -243,7 +244,7 @@ def test_recovery_steps_from_why_restore_moved_database_when_its_node_is_lost(tm
 
         output = run_on_terminal(manager, command, "y")  # n1 has the old copy, and is the only node that is left
         assert "is on n1" in output
-        wait_until(lambda: orders(manager) == [1, 2, 3], "it goes on with its data", timeout_s=60)
+        wait_until(lambda: orders(manager) == [1, 2, 3], "the task runs again with its data", timeout_s=60)
         [old_copy] = re.findall(r"is now the volume (\S+)", output)
         assert orders(manager, old_copy) == [1]
         wait_until(lambda: old_copy in manager.swarmctl("volume", "ls"), "the old copy is listed")

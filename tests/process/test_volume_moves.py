@@ -54,7 +54,9 @@ def test_volume_move_loses_no_data_of_continuously_writing_task(nodes: dict[str,
     output = move(nodes, "volume", "mv", "--before", "echo ready > /data/ready", "data", target)
     assert f"data is on {target}, and db moved with it after " in output
     assert pinned_node(nodes) == target
-    wait_until(lambda: len(numbers(nodes[target])) > len(numbers(nodes[source])), "db goes on there")
+    wait_until(
+        lambda: len(numbers(nodes[target])) > len(numbers(nodes[source])), "db continues writing on the target node"
+    )
     copied = numbers(nodes[target])
     assert copied == list(range(1, len(copied) + 1))
     assert (nodes[target].state_dir / "worker/volumes/data/ready").exists()
@@ -95,7 +97,9 @@ def test_drain_with_move_volumes_moves_data(nodes: dict[str, SwarmNode]) -> None
     unrelated_dir = nodes[target].state_dir / "worker/volumes/data"
     unrelated_dir.mkdir()
     others = ("volume", "ls", "--local", "--filter", "kept=no", "--format", "{{.On}}")
-    wait_until(lambda: nodes["n1"].swarmctl(*others).split() == [target], "the swarm hears of it")
+    wait_until(
+        lambda: nodes["n1"].swarmctl(*others).split() == [target], "the moved volume is listed on the target node"
+    )
     assert "there is no terminal to confirm on" in move(nodes, "volume", "mv", "data", target, code=2)
     nodes["n1"].swarmctl("volume", "rm", "--force", "--on", target, "data")
     move(nodes, "node", "drain", "--move-volumes", source)
@@ -113,7 +117,7 @@ def test_volume_moves_off_already_drained_node(nodes: dict[str, SwarmNode]) -> N
     nodes["n1"].swarmctl("node", "drain", source)
     assert f"from {source} to {target}, together with db" in move(nodes, "volume", "mv", "data", target)
     copied = numbers(nodes[target])
-    wait_until(lambda: len(numbers(nodes[target])) > len(copied), "db goes on there")
+    wait_until(lambda: len(numbers(nodes[target])) > len(copied), "db continues writing on the target node")
     copied = numbers(nodes[target])
     assert copied == list(range(1, len(copied) + 1))
     nodes["n1"].swarmctl("node", "activate", source)
@@ -123,4 +127,4 @@ def test_impossible_move_is_rejected_before_tasks_stop(nodes: dict[str, SwarmNod
     before = numbers(nodes[pinned_node(nodes)])
     assert "does not satisfy node.role==worker" in move(nodes, "volume", "mv", "data", "n1", code=1)
     assert "no node has a volume 'dat'" in move(nodes, "volume", "mv", "dat", "n1", code=3)
-    wait_until(lambda: len(numbers(nodes[pinned_node(nodes)])) > len(before), "db goes on")
+    wait_until(lambda: len(numbers(nodes[pinned_node(nodes)])) > len(before), "db continues writing")

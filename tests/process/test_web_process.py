@@ -43,7 +43,7 @@ def start(swarm: Swarm, *options: str) -> tuple[SwarmNode, str]:
     address = f"unix://{node.state_dir}.docker"
     node._options = ("--listen-http", address, "--engine-addr", f"unix://{node.state_dir}.engine", *options)
     node.start()
-    wait_until(lambda: docker(address, "version").returncode == 0, "the web process answers")
+    wait_until(lambda: docker(address, "version").returncode == 0, "the web process responds")
     return node, address
 
 
@@ -69,7 +69,9 @@ def docker_output(address: str, *args: str) -> str:
 def test_web_process_restarts_after_crash_and_removes_socket_on_stop(swarm: Swarm) -> None:
     node, address = start(swarm)
     args = ("node", "ls", "--format", "{{.Hostname}}: {{.EngineVersion}}")
-    wait_until(lambda: docker_output(address, *args) == f"n1: swarmbus {VERSION}\n", "the node has told what it is")
+    wait_until(
+        lambda: docker_output(address, *args) == f"n1: swarmbus {VERSION}\n", "the node has reported its description"
+    )
     sockets = {"web": Path(address.removeprefix("unix://")), "gateway": node.state_dir / "control.sock"}
     for name, path in sockets.items():
         os.link(path, f"{path}.mounted")  # a second name for the same file, like a container's bind mount
@@ -87,7 +89,7 @@ def test_worker_serves_node_info_and_refers_to_managers(swarm: Swarm) -> None:
     manager = swarm.start("n1")
     address = f"unix://{manager.state_dir}.worker"
     worker = swarm.join("n2", "--listen-http", address)
-    wait_until(lambda: docker(address, "version").returncode == 0, "the web process answers")
+    wait_until(lambda: docker(address, "version").returncode == 0, "the web process responds")
     output = docker_output(address, "info", "--format", "{{json .Swarm}}")
     assert json.loads(output)["RemoteManagers"] == [{"NodeID": manager.status().node_id, "Addr": manager.remote_api}]
     assert json.loads(output)["ControlAvailable"] is False
@@ -124,13 +126,13 @@ def test_docker_sdk_manages_every_object_type(swarm: Swarm) -> None:
         template = {"Runtime": "fake", "ContainerSpec": {"Image": "nap", "Secrets": [uses]}}
         made = client.api.create_service(template, name="nap", mode=ServiceMode("replicated", replicas=2))
         service = client.services.get(made["ID"])
-        wait_until(lambda: states(service) == ["running", "running"], "its tasks run")
+        wait_until(lambda: states(service) == ["running", "running"], "the service's tasks are running")
         assert service.scale(3)
-        wait_until(lambda: states(service) == ["running"] * 3, "there are three")
+        wait_until(lambda: states(service) == ["running"] * 3, "three tasks are running")
         assert "scaled to 1" in docker_output(
             address, "service", "scale", "--detach", "nap=1"
         )  # the SDK can scale the service although it has no container
-        wait_until(lambda: states(service) == ["running"], "there is one")
+        wait_until(lambda: states(service) == ["running"], "one task is running")
         with pytest.raises(APIError, match="is in use by the following service: nap"):
             secret.remove()
         assert service.remove()
@@ -156,14 +158,16 @@ def test_docker_cli_runs_services_and_containers(swarm: Swarm) -> None:
         make = ("service", "create", "--no-resolve-image")  # no registry has the image
         args = ["--name", "web", "--replicas", "2", "--update-monitor", "1s", "--stop-grace-period", "1s", "-e", "A=1"]
         version = engine.cli("version", "--format", "{{.Server.Version}}")
-        wait_until(lambda: version in docker_output(address, "node", "ls"), "the node tells its engine's version")
+        wait_until(lambda: version in docker_output(address, "node", "ls"), "the node reports its engine's version")
         check = ("-t", "--health-cmd", "true", "--health-interval", "1s")
         output = docker_output(address, *make, *args, *check, IMAGE, "sh", "-c", "echo hello from $A; sleep 1000")
         assert "converged" in output
         assert "2/2" in docker_output(address, "service", "ls")
         assert len(engine.cli("ps", "-q", "--filter", "label=com.docker.swarm.task").split()) == 2
-        wait_until(lambda: engine.cli("ps", "-q", "--filter", "health=healthy"), "the engine shows that it is well")
-        assert _logged_bytes(address) == b"hello from 1\r\n" * 2, "as on a terminal"
+        wait_until(
+            lambda: engine.cli("ps", "-q", "--filter", "health=healthy"), "the engine reports the container as healthy"
+        )
+        assert _logged_bytes(address) == b"hello from 1\r\n" * 2, "TTY output must have CRLF line endings"
         assert "converged" in docker_output(address, "service", "scale", "web=3")
         assert "converged" in docker_output(
             address, "service", "update", "--env-add", "A=2", "--update-parallelism", "0", "web"

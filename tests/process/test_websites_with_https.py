@@ -64,7 +64,7 @@ def follow(page: Path, home_dir: Path, replaced: Mapping[str, str], **environmen
     text = page.read_text()
     for pattern, other in replaced.items():
         text, count = re.subn(pattern, other, text)
-        assert count, f"the page names {pattern}"
+        assert count, f"the document must contain {pattern}"
     shell = Shell(home_dir, {"CURL_HOME": str(home_dir), **environment})
     try:
         shell.run(f"cd {home_dir}")
@@ -93,7 +93,9 @@ def _check_order_survives_crash(node: SwarmNode) -> None:
             "service", "create", "-d", "--name", name, "--publish", port, "--driver", "process", "--", "sleep", "9"
         )
     with node.client() as client:
-        wait_until(lambda: any(order.url for order in client.clusters.get().certificate_orders), "it is ordered")
+        wait_until(
+            lambda: any(order.url for order in client.clusters.get().certificate_orders), "the certificate is ordered"
+        )
         node.kill_process("ca")
-        wait_until(lambda: "blog.example.org" in node.swarmctl("secret", "ls"), "the certificate is there")
-        wait_until(lambda: not client.clusters.get().certificate_orders, "nothing is left to do")
+        wait_until(lambda: "blog.example.org" in node.swarmctl("secret", "ls"), "the certificate is stored as a secret")
+        wait_until(lambda: not client.clusters.get().certificate_orders, "no certificate order is pending")

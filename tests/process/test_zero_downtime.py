@@ -81,7 +81,7 @@ def update_and_wait(node: SwarmNode, spec: ServiceSpec) -> None:
 def wait_for_responses(load: HttpLoad, count: int = 50) -> None:
     """Wait for ``count`` more responses."""
     goal = load.response_count + count
-    wait_until(lambda: load.response_count >= goal or load.failures, f"{count} more requests are answered")
+    wait_until(lambda: load.response_count >= goal or load.failures, f"{count} more requests are served")
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
@@ -131,7 +131,7 @@ def test_node_drain_loses_no_request(swarm: Swarm) -> None:
         wait_for_responses(load)
         node = next(each.id for each in client.nodes.list() if each.description.hostname == "n2")
         client.nodes.set_availability(node, Availability.DRAIN)
-        wait_until(lambda: _runs_elsewhere(first, node), "the node has no task and the others have all")
+        wait_until(lambda: _runs_elsewhere(first, node), "all tasks have moved to the other nodes")
         wait_for_responses(load)
     assert load.failures == []
 

@@ -77,7 +77,7 @@ def holders(swarm: Swarm) -> list[Service | Task]:
 def check(swarm: Swarm) -> None:
     """Check the allocator's state against a full count of the addresses in use."""
     held = Counter(pair for holder in holders(swarm) for pair in pairs(held_by(holder)))
-    assert max(held.values(), default=1) == 1, "an address is held twice"
+    assert max(held.values(), default=1) == 1, "an address is allocated twice"
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -99,4 +99,4 @@ def test_addresses_are_never_duplicated_or_leaked(story: list[tuple[str, int, in
     allocate.leases.check()
     for network, size in (("small", 13), ("wide", 253)):
         used = sum(each == f"id-{network}" for holder in holders(swarm) for each, _ in pairs(held_by(holder)))
-        assert allocate.leases.free(NetworkId(f"id-{network}")) == size - used, "an address is lost"
+        assert allocate.leases.free(NetworkId(f"id-{network}")) == size - used, "an address was leaked"

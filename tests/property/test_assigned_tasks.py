@@ -222,15 +222,17 @@ class Scenario:
             }
             assert {task.id: task.desired_state for task in node.tasks.values()} == {
                 task.id: task.desired_state for task in given.values()
-            }, "a node has the tasks that the store gives it"
+            }, "a node must have exactly its assigned tasks"
             for task in node.tasks.values():
                 known = given[task.id]
                 was_shut_down = known.status.state is TaskState.SHUTDOWN and task.status.state is TaskState.FAILED
-                assert known.status.state is task.status.state or was_shut_down, "the store knows how each task is"
+                assert known.status.state is task.status.state or was_shut_down, (
+                    "the store must have each task's current state"
+                )
             live = [task for task in given.values() if task.status.state is TaskState.RUNNING]
             specs = [state.spec(task.service_id, task.spec_version) for task in live]
             needed = {each.secret_id for spec in specs if spec is not None for each in spec.task.container.secrets}
-            assert set(node.worker.secret_data()) == needed, "a node has the secrets that its tasks need, and no others"
+            assert set(node.worker.secret_data()) == needed, "a node must have exactly the secrets that its tasks need"
         assert len(self.swarm.running()) == self.swarm.service().spec.mode.replicas  # type: ignore[union-attr]
 
 

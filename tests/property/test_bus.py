@@ -61,12 +61,12 @@ class RecordingLink:
         self.closed = False
 
     def send(self, data: bytes) -> bool:
-        assert not self.closed, "nothing is sent after the end"
+        assert not self.closed, "nothing may be sent after the close"
         self.sent.append(data)
         return True
 
     def close(self) -> None:
-        assert not self.closed, "the wire is closed once"
+        assert not self.closed, "the connection must be closed only once"
         self.closed = True
 
 

@@ -41,7 +41,7 @@ def test_call_is_allowed_only_for_authorized_identity(
         assert isinstance(decided, Allowed) == (MANAGER in may)
         if isinstance(decided, Allowed):
             assert (decided.principal.node_id, decided.principal.public_key) == ("me", b""), (
-                "the operator has no key of the node's"
+                "the operator must not get the node's key"
             )
         return
     is_delegated = stamp is not None
@@ -51,4 +51,4 @@ def test_call_is_allowed_only_for_authorized_identity(
     assert isinstance(decided, Allowed) == (is_open and may_delegate)
     if isinstance(decided, Allowed):
         assert decided.principal == caller
-        assert decided.forwarded == (forwarded and peer.role == MANAGER), "only managers forward"
+        assert decided.forwarded == (forwarded and peer.role == MANAGER), "only managers may forward calls"

@@ -92,7 +92,7 @@ class Scenario:
         deadline = self.draining.deadline()
         for task, held in self.held.items():
             assert self.now < held.since + ACK_TIMEOUT_S, f"{task} is held for too long"
-            assert deadline is not None, "nobody will look again"
+            assert deadline is not None, "no further check is scheduled"
             assert deadline <= held.since + ACK_TIMEOUT_S
 
     def _counts(self, gateway: Gateway) -> bool:

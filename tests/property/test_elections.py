@@ -45,8 +45,10 @@ def test_at_most_one_partition_side_elects_leader(
     cut = data.draw(st.integers(0, len(members)))
     sides = [side for side in (order[:cut], order[cut:]) if side]
     elected = [side for side in sides if elects(side, all_members, repeats, is_transfer=is_handed_over)]
-    assert len(elected) <= 1, "two leaders"
-    assert elected or max(cut, len(members) - cut) * 2 <= len(members), "nobody leads although most are together"
+    assert len(elected) <= 1, "two leaders were elected"
+    assert elected or max(cut, len(members) - cut) * 2 <= len(members), (
+        "no leader was elected although a quorum is connected"
+    )
 
 
 @given(member_lists, st.data())

@@ -121,7 +121,7 @@ class Run:
         for task, placement in zip(tasks, placements, strict=False):
             node = self.truth.nodes[placement.node]
             assert self.truth.failed_filter(node, group) is None, f"{node.id} was chosen though it does not fit"
-            assert placement.generic == self.truth.allocate(group, node.id), "the wrong devices were dealt"
+            assert placement.generic == self.truth.allocate(group, node.id), "the wrong devices were allocated"
             self.truth.add(PlacedTask(group, node.id, True, task, placement.generic, placement.volumes))
 
     def compare(self, group: Group, wanted: int, placements: Sequence[Placement], before: ReferenceModel) -> None:
@@ -141,7 +141,7 @@ class Run:
     ) -> None:
         if group.preferences:
             mine, theirs = (branch_counts(start, group, found) for found in (counts, expected))
-            assert mine == theirs, "the branches of the first preference differ"
+            assert mine == theirs, "the task counts for the first placement preference differ"
             return
         penalties = start.failures.get(group.key, {})
 
@@ -184,7 +184,7 @@ def compare_tightness(group: Group, placement: Placement, before: ReferenceModel
     assert any(
         before.free(placement.node, need.resource) == min(before.free(node, need.resource) for node in fitting)
         for need in group.needs
-    ), "a task was not packed where the least is left"
+    ), "a task was not placed on the node with the least free capacity"
 
 
 def branch_counts(start: ReferenceModel, group: Group, found: Counter[NodeId]) -> list[int]:

@@ -118,7 +118,7 @@ class Simulation:
             period_s = self.leader.heartbeat(NODE, session, self.now)
         except (InvalidArgument, NotFound):
             return agent.Lost("session invalid", session_unknown=True)
-        assert session == self.valid, "a node has one session"
+        assert session == self.valid, "a node must have only one valid session"
         self.last_contact_at = self.now
         return agent.HeartbeatAcknowledged(period_s)
 
@@ -126,11 +126,11 @@ class Simulation:
         """Check for expired nodes, as the leader does at each deadline."""
         silent_s = self.now - self.last_contact_at
         if self.leader.expired(self.now):
-            assert silent_s > GRACE * PERIOD_S * (1 - 2 * JITTER), "it was heard a moment ago"
-            assert self.cut_until > self.last_contact_at, "nothing kept it from beating"
+            assert silent_s > GRACE * PERIOD_S * (1 - 2 * JITTER), "the session expired despite a recent heartbeat"
+            assert self.cut_until > self.last_contact_at, "the session expired although heartbeats were not blocked"
             self.valid = SessionId("")
         elif self.valid:
-            assert silent_s <= GRACE * PERIOD_S * (1 + 2 * JITTER) + TIMEOUT_S, "nobody misses it"
+            assert silent_s <= GRACE * PERIOD_S * (1 + 2 * JITTER) + TIMEOUT_S, "the unresponsive node was not detected"
 
 
 @given(seed=st.integers(0, 2**32))

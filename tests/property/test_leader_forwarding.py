@@ -32,7 +32,7 @@ class Call:
 
     def at(self, manager: str, origin: Origin, hops: int) -> Unavailable | None:
         """Handle the call on a manager's gateway. Return None on success, or the error for the caller."""
-        assert hops <= 1, "a call went from manager to manager to manager"
+        assert hops <= 1, "a call was forwarded more than once"
         target = ""
         for number in range(1, ATTEMPTS_MAX):
             error = self.at(target, Origin.MANAGER_GATEWAY, hops + 1) if target else self._run_on(manager)
@@ -47,7 +47,7 @@ class Call:
                 case AwaitChange():
                     target = ""
                     self.known[manager] = self.leader
-        raise AssertionError("the call never ends")
+        raise AssertionError("the call never finished")
 
     def _run_on(self, manager: str) -> Unavailable | None:
         """Run the call on a manager's local process, which succeeds only on the leader."""
@@ -67,5 +67,5 @@ def test_forwarded_call_reaches_leader_and_runs_once(seed: int, may_repeat: bool
     call = Call(seed, may_repeat=may_repeat)
     error = call.at(call.rng.choice(MANAGERS), origin, 0)
     assert call.ran == 1 or may_repeat
-    assert error is None or error.details.maybe_executed, "who is told of an error is told that it may have run"
+    assert error is None or error.details.maybe_executed, "an error for a call that ran must have maybe_executed set"
     assert error is None or not may_repeat

@@ -246,7 +246,7 @@ class Scenario:
         iteration = 0 if service.job_status is None else service.job_status.iteration
         current = [task for task in done if task.job_iteration == iteration]
         eligible = self._eligible_nodes(service)
-        assert {task.node_id for task in running} <= eligible, "a task stays where it does not fit"
+        assert {task.node_id for task in running} <= eligible, "a task remains on an ineligible node"
         match service.spec.mode:
             case Replicated(replicas=replicas) if eligible:
                 assert len(running) == replicas, name
@@ -258,14 +258,14 @@ class Scenario:
             case GlobalJob():
                 assert {task.node_id for task in current} >= eligible
             case _:
-                assert not running, "no node fits"
+                assert not running, "no task may run when no node is eligible"
         if not isinstance(service.spec.mode, ReplicatedJob | GlobalJob):
             versions = {task.spec_version for task in running}
             assert versions <= {service.spec_version} or not any(self._differs(v, service) for v in versions)
         lingering = [
             t for t in swarm.tasks(name) if t.desired_state > TaskState.COMPLETE and not t.status.state.terminal
         ]
-        assert not lingering, "what is not wanted has stopped"
+        assert not lingering, "unwanted tasks must have stopped"
 
     def _eligible_nodes(self, service: Service) -> set[NodeId | None]:
         nodes = self.swarm.state.nodes.values()
@@ -285,7 +285,7 @@ class Scenario:
     def check_new_leader_is_idle(self) -> None:
         """Check that a new leader has nothing to do."""
         self.swarm.become_leader()
-        assert self.swarm.plan() == [], "a converged swarm is left alone"
+        assert self.swarm.plan() == [], "a converged cluster must need no changes"
 
 
 def run_scenario(steps: list[tuple[str, int, int]], between: Callable[[Swarm, int], None]) -> Scenario:

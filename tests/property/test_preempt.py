@@ -60,7 +60,9 @@ def test_preemption_finds_victims_with_minimal_priority() -> None:
             assert mine.cost[0] == best.cost[0], f"seed {seed}"
             for spared in mine.victims:
                 others = [each for each in mine.victims if each is not spared]
-                assert not suffice(fleet, wanted, row, tenants, others), f"seed {seed}: {spared.task} ends for nothing"
+                assert not suffice(fleet, wanted, row, tenants, others), (
+                    f"seed {seed}: {spared.task} is preempted unnecessarily"
+                )
             found += 1
             surplus += len(mine.victims) - len(best.victims)
     assert surplus <= 0.4 * found, f"seed {seed}: too many victims"

@@ -61,8 +61,8 @@ class Host:
         keys = FileKey(self.directory / "data.key", self.rng.randbytes, mount)
         log = recover(self.directory, keys, self.rng.randbytes, mount).log
         entries, vote = log_state(log)
-        assert entries in (self.durable[0], self.attempted[0]), "entries were lost or came back"
-        assert vote in (self.durable[1], self.attempted[1]), "a vote was forgotten"
+        assert entries in (self.durable[0], self.attempted[0]), "log entries were lost or reappeared"
+        assert vote in (self.durable[1], self.attempted[1]), "a vote was lost"
         self.durable = self.attempted = (entries, vote)
         return log
 

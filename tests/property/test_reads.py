@@ -97,7 +97,7 @@ class Group:
         newest = self.committed[0]
 
         def on_result(index: int | None) -> None:
-            assert index is None or index >= newest, f"{member.name} answers {index}, {newest} was committed"
+            assert index is None or index >= newest, f"{member.name} returned index {index}, but {newest} was committed"
             self.completed_reads += index is not None
 
         member.reads.add(on_result)

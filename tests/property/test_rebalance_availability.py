@@ -56,10 +56,10 @@ class Scenario:
                 swarm.pass_time(rng.uniform(0, 8))
 
     def _watch(self, _events: list[Event]) -> None:
-        assert {task.slot for task in self.swarm.running()} == set(range(1, REPLICAS + 1)), (
-            "a slot has no task that runs"
+        assert {task.slot for task in self.swarm.running()} == set(range(1, REPLICAS + 1)), "a slot has no running task"
+        assert len(self.swarm.tasks(where=is_wanted)) <= REPLICAS + PARALLELISM, (
+            "too many tasks are moving concurrently"
         )
-        assert len(self.swarm.tasks(where=is_wanted)) <= REPLICAS + PARALLELISM, "too many move at a time"
 
     def check(self) -> None:
         """Check that the nodes end up balanced, unless tasks have failed on some of them."""

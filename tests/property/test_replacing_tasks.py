@@ -107,9 +107,9 @@ class Scenario:
         for event in events:
             old, new = event.old, event.new
             if isinstance(old, Task) and new is None:
-                assert not may_be_running(old) or old.id in self.swarm.ended, f"{old.id} is forgotten and runs"
+                assert not may_be_running(old) or old.id in self.swarm.ended, f"{old.id} was deleted while running"
                 left = [task.desired_state for task in self._others(old)]
-                assert left != [TaskState.READY], f"{old.id} is forgotten, and only it said how long to wait"
+                assert left != [TaskState.READY], f"{old.id} was deleted, but the restart delay depends on it"
                 self.deleted_until[old.slot] = max(self.deleted_until[old.slot], old.status.applied_at)
             elif isinstance(old, Task) and isinstance(new, Task) and self._is_released(old, new):
                 self._check_start(new)
@@ -117,7 +117,7 @@ class Scenario:
                 overlapping = [task for task in self._others(new) if self._may_run(task)]
                 # As in SwarmKit, a task that is scaled down releases its slot immediately.
                 assert all(task.desired_state is TaskState.REMOVE for task in overlapping), (
-                    f"{new.id} is born beside others"
+                    f"{new.id} was created while its slot has other tasks"
                 )
 
     def _is_released(self, old: Task, new: Task) -> bool:
@@ -128,7 +128,9 @@ class Scenario:
         waited_s = self.swarm.now - task.meta.created_at
         before = self._others(task)
         for other in before:
-            assert not self._may_run(other) or waited_s >= STOP_WAIT_S, f"{task.id} starts beside {other.id}"
+            assert not self._may_run(other) or waited_s >= STOP_WAIT_S, (
+                f"{task.id} starts while {other.id} may be running"
+            )
         last = before[-1] if before else None
         if last is not None and last.status.state is TaskState.FAILED and last.spec_version == task.spec_version:
             is_lost = last.reason or not is_usable(self.swarm.state.nodes.get(last.node_id or NodeId("")))

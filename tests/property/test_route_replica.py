@@ -52,8 +52,10 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
         table = wanted
         if is_lost:
             stale = dict(replica.routes)
-            assert isinstance(replica.apply(between(epoch + 1, wanted, wanted)), Gap), "a change after a gap is noticed"
-            assert replica.routes == stale, "and changes nothing"
+            assert isinstance(replica.apply(between(epoch + 1, wanted, wanted)), Gap), (
+                "a change after a gap must be detected"
+            )
+            assert replica.routes == stale, "a change after a gap must not be applied"
             must_be_full = True
             continue
         change = replica.apply(update)
@@ -65,7 +67,7 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
             del mirror[key]
         mirror.update((route.key, route) for route in change.routes)
         assert replica.routes == table
-        assert mirror == table, "who only hears the changes has the same table"
+        assert mirror == table, "applying only the changes must produce the same table"
         assert replica.epoch == epoch
 
 

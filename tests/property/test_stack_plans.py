@@ -172,7 +172,7 @@ async def check_edit(user: User, flags: list[str]) -> None:
             errors.append(str(error))
     swarm.pass_time(3600)
     if errors:
-        assert errors == [errors[0]] * 2, "what is refused is refused beforehand"
+        assert errors == [errors[0]] * 2, "the plan must fail with the same error as the deployment"
         return
     after = specs(swarm)
     verbs_of = {step["name"]: step["verb"] for step in plan["steps"]}
@@ -189,11 +189,11 @@ async def check_edit(user: User, flags: list[str]) -> None:
         for name, spec in specs(swarm).items()
         if name in verbs_of
     }
-    assert all(output == seen for output, seen in marks.values()), "nobody has changed anything by hand"
+    assert all(output == seen for output, seen in marks.values()), "no service may be reported as manually changed"
     resting = dict(swarm.state.tasks)
     swarm.become_leader()
     swarm.settle()
-    assert dict(swarm.state.tasks) == resting, "a new leader finds nothing to do"
+    assert dict(swarm.state.tasks) == resting, "a new leader must make no changes"
 
 
 def change_random_node(rng: random.Random, swarm: Swarm) -> None:

@@ -139,7 +139,9 @@ class Run:
         self.done.append(transaction)
 
     def _repeat(self, transaction: Transaction) -> None:
-        assert self._apply(transaction) == self.model.results[transaction.sequence], "it answers as it did"
+        assert self._apply(transaction) == self.model.results[transaction.sequence], (
+            "a repeated transaction must return its original result"
+        )
         self._compare()
 
     def _apply(self, transaction: Transaction) -> TxResult:
@@ -229,8 +231,8 @@ class Run:
             for block in whole(self.machine.audit_log.freeze())
             for version, origin, events in block.records()
         ]
-        assert records, "the bound leaves room for some"
-        assert records == self.model.history[-len(records) :], "what is forgotten is the oldest"
+        assert records, "the history limit must allow some records"
+        assert records == self.model.history[-len(records) :], "only the oldest records may be evicted"
 
 
 def all_objects(state: State) -> Iterator[Object]:

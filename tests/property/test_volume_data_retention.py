@@ -108,7 +108,7 @@ class Scenario:
             for mounted in data_mounts(template, task.service_id, task.slot):
                 found, newest = self.written.get((mounted.key, task.node_id), 0), self.newest[mounted.key]
                 assert found == newest, (
-                    f"{task.service_id}.{task.slot} began on {task.node_id} with {found} of {newest}"
+                    f"{task.service_id}.{task.slot} started on {task.node_id} with {found} of {newest}"
                 )
                 self.starts += 1
                 self.newest[mounted.key] = self.written[mounted.key, task.node_id] = newest + 1
@@ -181,9 +181,9 @@ def test_task_never_starts_without_latest_volume_data(seed: int) -> None:
     scenario.swarm.pass_time(600)
     slots = {(task.service_id, task.slot) for name in ("db", "reports", "pg") for task in scenario.swarm.running(name)}
     replicas = scenario.swarm.service("pg").spec.mode.replicas  # type: ignore[union-attr]
-    assert len(slots) == 2 + replicas, "in the end every slot runs"
+    assert len(slots) == 2 + replicas, "every slot must eventually have a running task"
     assert scenario.starts > EVENTS // 4
-    assert scenario.moves, "some volumes went elsewhere"
+    assert scenario.moves, "the scenario must move some volumes"
 
 
 def test_unpinned_volumes_are_found_by_services_after_upgrade() -> None:

@@ -212,7 +212,7 @@ class Scenario:
             if self.world.dispatcher.state(task) is TaskState.RUNNING:
                 return
             await asyncio.sleep(1.0)
-        raise AssertionError(f"{task} does not run: {self.world.dispatcher.history.get(task)}")
+        raise AssertionError(f"{task} is not running: {self.world.dispatcher.history.get(task)}")
 
     async def run(self) -> None:
         await self._open.enter_async_context(self.world.agent(drivers=("moody",), describe_interval_s=5.0))

@@ -99,13 +99,15 @@ class Storage:
         match step:
             case steps.Attach(node):
                 others = where - {node}
-                assert volume.spec.access_mode.scope is AccessScope.MULTI_NODE or not others, "on one node at a time"
+                assert volume.spec.access_mode.scope is AccessScope.MULTI_NODE or not others, (
+                    "a single-node volume was attached to several nodes"
+                )
                 where.add(node)
             case steps.Detach(node):
-                assert (volume.id, node) not in self.mounted, "taken from a node that has it mounted"
+                assert (volume.id, node) not in self.mounted, "a volume was detached from a node that has it mounted"
                 where.discard(node)
             case steps.Delete():
-                assert not where, "destroyed while a node may use it"
+                assert not where, "a volume was deleted while attached to a node"
             case steps.Create():
                 pass
 
@@ -113,10 +115,10 @@ class Storage:
         """Perform a step on a node."""
         volume = do.volume.id
         if do.step is Way.UP:
-            assert node in self.attached[volume], "mounted where it may not be used"
+            assert node in self.attached[volume], "a volume was mounted on a node that it isn't attached to"
             self.mounted.add((volume, node))
         else:
-            assert volume not in self.swarm.used(node), "taken down under a running task"
+            assert volume not in self.swarm.used(node), "a volume was unmounted while a task was using it"
             self.mounted.discard((volume, node))
 
 
@@ -269,9 +271,11 @@ class Scenario:
             if mode.sharing in (AccessSharing.NONE, AccessSharing.ONE_WRITER):
                 wanted = min(wanted, 1)  # every task is a writer
             running = swarm.running(name)
-            assert len(running) == wanted, f"{name}: each task has its volume"
+            assert len(running) == wanted, f"{name}: every task must be running with its volume"
             nodes = {task.node_id for task in running}
-            assert self.storage.attached.get(VolumeId(name), set()) == nodes, f"{name}: it is where it is used"
+            assert self.storage.attached.get(VolumeId(name), set()) == nodes, (
+                f"{name}: the volume must be attached to exactly the nodes that use it"
+            )
             assert {node for volume, node in self.storage.mounted if volume == name} == nodes
 
 

@@ -139,7 +139,9 @@ def test_why_matches_brute_force_check_for_pending_task(
     assert sum(reported.values()) == sum(by_hand.values())
     for reason, count in by_hand.items():
         assert [number for text, number in reported.items() if reason in text] == [count], (reason, reported)
-    assert placing.eligible_count == len(shapes) - sum(by_hand.values()) == 0, "what fits is placed"
+    assert placing.eligible_count == len(shapes) - sum(by_hand.values()) == 0, (
+        "a pending task must have no eligible node"
+    )
     if shapes:
         assert placing.nearest is not None
         assert placing.nearest.lacks
@@ -147,7 +149,7 @@ def test_why_matches_brute_force_check_for_pending_task(
     assert any(finding.refusals == placing.rejections for finding in reply.findings)
     planning = swarm.planning
     by_leader = why(planning.pending, "web", swarm.now, planning.loop(Scheduler).state)
-    assert by_leader == reply, "the index that the leader has kept says what one made anew says"
+    assert by_leader == reply, "the leader's cached index must match a rebuilt index"
 
 
 @settings(max_examples=60, deadline=None, print_blob=True)

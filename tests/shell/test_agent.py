@@ -220,7 +220,7 @@ def test_never_healthy_task_fails_without_reaching_running(tmp_path: Path) -> No
             spec = make_spec(container=container, unhealthy_after="1e-9")
             dispatcher.assign(make_task(), specs=(spec,))
             failed = await dispatcher.saw(ONE, TaskState.FAILED)
-            assert failed.error == "never healthy: exit code 1: am I well", "it fits on a line"
+            assert failed.error == "never healthy: exit code 1: am I well", "the error must fit on one line"
             assert TaskState.RUNNING not in {status.state for status in dispatcher.history[ONE]}
 
     run_async(scenario())
@@ -486,7 +486,7 @@ def test_manager_list_is_forwarded_to_supervisor(tmp_path: Path) -> None:
                 SessionMessage(session_id=world.dispatcher.registrations[0].session_id, managers=(world.peer, other))
             )
             await eventually(lambda: world.node.managers[-1] == (world.peer, other))
-            assert world.node.nodes, "the node's desired role was passed on"
+            assert world.node.nodes, "the node's desired role must be forwarded"
 
     run_async(scenario())
 
@@ -640,7 +640,7 @@ def test_slow_log_reader_uses_bounded_memory_and_loses_nothing(tmp_path: Path) -
             dispatcher.request_logs(request(1, 1))
             dispatcher.assign(make_task(2))
             await dispatcher.saw(task_id(2), TaskState.RUNNING)
-            assert not dispatcher.publications, "one batch is under way, the rest waits"
+            assert not dispatcher.publications, "only one batch may be in flight"
             dispatcher.log_rejections = 3
             dispatcher.hold_logs.set()
             await eventually(lambda: dispatcher.publications and dispatcher.publications[-1].done)

@@ -171,7 +171,9 @@ def test_driver_loads_when_installed_and_tasks_outlive_its_removal(tmp_path: Pat
                 block(world, "paper")
                 await eventually(lambda: drivers_of(world) == ("fake",))
                 await eventually(lambda: "may still be running" in dispatcher.status(one).error)
-                assert dispatcher.state(one) is TaskState.RUNNING, "nobody knows that it has ended"
+                assert dispatcher.state(one) is TaskState.RUNNING, (
+                    "the task must stay RUNNING while its driver is missing"
+                )
                 dispatcher.assign(make_task(2))
                 assert "no driver 'paper'" in (await dispatcher.saw(two, TaskState.REJECTED)).error
                 dispatcher.assign(removed=(two,))
@@ -219,7 +221,9 @@ def test_broken_driver_is_disabled_until_reloaded(tmp_path: Path, site: Path) ->
                 dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))
                 await dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
                 names = {task.get_name() for task in asyncio.all_tasks()}
-                assert sum(name.startswith("agent/watch driver") for name in names) == 2, "one for each that is loaded"
+                assert sum(name.startswith("agent/watch driver") for name in names) == 2, (
+                    "expected one watcher per loaded driver"
+                )
 
     run_async(scenario())
 
@@ -266,7 +270,7 @@ def test_ending_tasks_fails_while_driver_cannot_list_them(tmp_path: Path, site: 
     orphan.parent.mkdir(parents=True)
     orphan.write_text('{"phase":"started"}')
     left = [run_async(stop_all_tasks(settings, NODE, CLUSTER)) for _ in range(3)]
-    assert left == [1, 1, 0], "it did not say, then it did not let go"
+    assert left == [1, 1, 0], "the task must remain while listing fails and while removal fails"
     assert not orphan.exists()
 
 

@@ -72,7 +72,7 @@ def test_volumes_are_reported_before_task_statuses(tmp_path: Path) -> None:
             await dispatcher.saw(task_id(1), TaskState.RUNNING)
             report_count = len(dispatcher.held)
             await asyncio.sleep(100)
-            assert len(dispatcher.held) == report_count, "nothing has changed"
+            assert len(dispatcher.held) == report_count, "nothing may have changed"
 
     in_virtual_time(tmp_path, scenario)
 
@@ -94,7 +94,7 @@ def test_removed_volume_is_reported_but_unavailable_volume_is_not(tmp_path: Path
             await wait_for_report(world.dispatcher, "three")
             (tmp_path / "two").rename(volumes / "two")
             await wait_for_report(world.dispatcher, "three", "two")
-            assert newest(world.dispatcher).volumes == before, "it is as old as it was"
+            assert newest(world.dispatcher).volumes == before, "the volume's creation time must be unchanged"
 
     in_virtual_time(tmp_path, scenario)
 
@@ -129,7 +129,7 @@ def test_discarded_volume_is_removed_unless_task_uses_it(tmp_path: Path) -> None
                 report_count = len(dispatcher.held)
                 discard(dispatcher, others)
                 await eventually(lambda report_count=report_count: len(dispatcher.held) > report_count)  # type: ignore[misc]
-                assert names(newest(dispatcher).volumes) == ["data"], "the leader hears that it is still there"
+                assert names(newest(dispatcher).volumes) == ["data"], "the volume must still be reported to the leader"
             dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))
             await dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
             discard(dispatcher, held)
@@ -208,7 +208,7 @@ def test_directory_of_any_depth_and_permissions_is_measured_and_removed(deep: Pa
     extent = Extent()
     steps = sum(1 for _ in measure(top, extent))
     assert steps > 100
-    assert 1 << 20 <= extent.size_bytes < 2 << 20, "no link was followed"
+    assert 1 << 20 <= extent.size_bytes < 2 << 20, "symbolic links must not be followed"
     assert sum(1 for _ in clear(top)) > 1500
     assert not top.exists()
     assert (outside / "file").exists()

@@ -89,7 +89,7 @@ def test_volume_lifecycle_never_writes_secrets_to_disk(tmp_path: Path) -> None:
 
             held.apply(Assignments(full=False, applies_to=1, results_in=2, removed_volumes=(V,)))
             await asyncio.sleep(0)
-            assert steps_of(log) == ["stage", "publish"], "a task still has it"
+            assert steps_of(log) == ["stage", "publish"], "the volume must stay published while a task uses it"
             used.clear()
             held.notify()
             await eventually(held.machine.reports)

@@ -128,7 +128,7 @@ def test_failed_receiver_is_retried_without_blocking_others() -> None:
                 await swarm.client.alerts.create(name, f"http://127.0.0.1:{receiver.port}/{TOKEN}")
             swarm.server.needs = (NODE,)
             await swarm.pass_time(300)
-            assert (len(good.requests), len(bad.requests)) == (1, 4), "after 30, 60 and 120 seconds"
+            assert (len(good.requests), len(bad.requests)) == (1, 4), "expected retries after 30, 60, and 120 seconds"
             state = await swarm.client.alerts.get("bad")
             assert state.problem == "the receiver returned status 404: no_service"
             with pytest.raises(FailedPrecondition, match="no_service") as caught:
@@ -153,7 +153,7 @@ def test_unresponsive_receiver_blocks_neither_checks_nor_other_receivers() -> No
             await swarm.sender.check()
             await eventually(lambda: good.requests and silent.requests)
             await swarm.sender.check()
-            assert len(silent.requests) == 1, "it is still being told"
+            assert len(silent.requests) == 1, "the first delivery must still be in progress"
 
     run_async(scenario())
 

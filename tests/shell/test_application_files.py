@@ -88,7 +88,7 @@ def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path
     messages: list[str] = []
     cache = programs(tmp_path)
     tree = cache.get(images.upload(app), messages.append).app
-    assert messages[0] == "getting shop-web:1", "no size, where it is next to nothing"
+    assert messages[0] == "getting shop-web:1", "a negligible size must be omitted"
     for name, user in (("mine", None), ("another's", UNPRIVILEGED_USER)):
         if user is not None and os.geteuid() != 0:
             continue
@@ -103,8 +103,8 @@ def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path
         if user is None:
             (work / "lib/a").write_text("changed")
         else:
-            assert (work / "lib").stat().st_uid == user.uid, "it may write beside them"
-            assert not (work / "lib/a").stat().st_mode & 0o022, "but not into them"
+            assert (work / "lib").stat().st_uid == user.uid, "the task must own the directory that contains the files"
+            assert not (work / "lib/a").stat().st_mode & 0o022, "the task must not be able to modify the files"
     again = tmp_path / "again"
     again.mkdir()
     cache.fill(again, tree, None)
@@ -160,7 +160,7 @@ def test_application_is_intact_after_download_is_killed_at_any_point(images: Ima
     command = (sys.executable, "-m", "tests.support.interrupted_download", name, str(tmp_path / "programs"))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert int(done.stdout) > 10, "so many places were tried"
+    assert int(done.stdout) > 10, "the download must be killed at more than 10 points"
 
 
 def test_cached_application_starts_without_image_server(images: Images, tmp_path: Path) -> None:
@@ -184,16 +184,20 @@ def test_node_gets_python_for_its_architecture(images: Images, tmp_path: Path) -
             (FOREIGN_ARCH, {"aarch64": "arm64", "x86_64": "AMD64"}[FOREIGN_ARCH]),
         )
     }
-    assert trees[NATIVE_ARCH].app == trees[FOREIGN_ARCH].app, "its own files are the same"
+    assert trees[NATIVE_ARCH].app == trees[FOREIGN_ARCH].app, (
+        "the application files must be the same for both architectures"
+    )
     for each, tree in trees.items():
         cache = programs(tmp_path / f"node-{each}").tree_path(tree.python)
         assert (cache / "bin/python").read_bytes() == (pythons[each] / "bin/python").read_bytes()
-        assert len(list((tmp_path / f"node-{each}/programs/pieces").iterdir())) == 2, "and no other one's"
+        assert len(list((tmp_path / f"node-{each}/programs/pieces").iterdir())) == 2, (
+            "a node must not download other architectures' chunks"
+        )
     with pytest.raises(
         Rejected, match=f"shop-web:1 is for {NATIVE_ARCH} and {FOREIGN_ARCH}, and this node has riscv64"
     ):
         programs(tmp_path / "other", machine="riscv64").get(name, ignore_progress)
-    assert not (tmp_path / "other").exists(), "before anything comes"
+    assert not (tmp_path / "other").exists(), "the failure must occur before any download"
 
 
 def test_incompatible_python_is_rejected_with_reason(images: Images, tmp_path: Path) -> None:

@@ -174,7 +174,7 @@ for n in itertools.count():
 """
     with subprocess.Popen([sys.executable, "-c", churn], cwd=job.volume) as writer:
         try:
-            wait_until(lambda: len(list(job.volume.iterdir())) > 200, "files come and go")
+            wait_until(lambda: len(list(job.volume.iterdir())) > 200, "the writer has created enough files")
             made = job.save()
         finally:
             writer.kill()
@@ -186,7 +186,10 @@ def test_lock_is_a_warning_and_not_damage(job: Job) -> None:
     holder = job.command("backup", "--stdin", "--host", "other")
     with subprocess.Popen(holder, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         try:
-            wait_until(lambda: [each for each in (job.stored / "locks").iterdir() if len(each.name) == 64], "a lock")
+            wait_until(
+                lambda: [each for each in (job.stored / "locks").iterdir() if len(each.name) == 64],
+                "the repository has a lock file",
+            )
             second = job.save("--keep-last=1")
             assert "old snapshots were not deleted: another restic process" in job.message()
             assert "the integrity check did not finish" in job.message()

@@ -608,7 +608,7 @@ def test_socket_path_has_no_special_characters(name: str, tmp_path: Path, monkey
     run_async(check())
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can be somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 def test_other_user_is_disconnected_despite_open_file_permissions() -> None:
     async def check(directory: Path) -> None:
         path = directory / "a.sock"
@@ -620,7 +620,7 @@ def test_other_user_is_disconnected_despite_open_file_permissions() -> None:
                 other_user = RawPeer(path)
             finally:
                 os.seteuid(0)
-            assert await other_user._next() == b"", "not even greeted"
+            assert await other_user._next() == b"", "the other user must not receive a greeting"
             assert not listener.connection_count
             other_user.socket.close()
 
@@ -628,7 +628,7 @@ def test_other_user_is_disconnected_despite_open_file_permissions() -> None:
         run_async(check(Path(directory)))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can be somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 def test_dialer_sends_nothing_to_listener_of_another_user() -> None:
     async def dial(path: Path) -> None:
         async with aclosing_bus() as bus:

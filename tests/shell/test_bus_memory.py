@@ -79,7 +79,7 @@ def test_silent_partition_is_detected_by_heartbeats_and_dials_time_out() -> None
         again = await on.client.dial(address)
         assert await again.call(ECHO, Word(number=1)) == Word(number=1)
         await asyncio.sleep(30)
-        assert len(on.listener.connections) == 1, "the listener has noticed too"
+        assert len(on.listener.connections) == 1, "the listener must also detect the partition"
 
     run_scenario(scenario)
 
@@ -173,7 +173,7 @@ def test_stall_affects_only_one_direction() -> None:
         on.network.stall("one", "two")
         with pytest.raises(DeadlineExceeded):
             await connection.call(ECHO, Word(number=1), timeout_s=1)
-        assert [context.peer.node_id for context in on.handlers.contexts] == ["w"], "the question has arrived"
+        assert [context.peer.node_id for context in on.handlers.contexts] == ["w"], "the request must have arrived"
 
     run_scenario(scenario)
 

@@ -159,7 +159,7 @@ def test_reused_descriptor_is_not_mistaken_for_expired_connection() -> None:
         pending = PendingConnections(catch_up, timeout_s=0.01, limit=10)
         pending.add(near.fileno())
         await has_caught_up.wait()
-        assert near.fileno() in pending, "the one that has just come was cut, or is awaited no more"
+        assert near.fileno() in pending, "the new connection was closed or is no longer pending"
         pending.clear()
         near.close()
         far.close()
@@ -354,7 +354,7 @@ def test_peer_messages_are_processed_when_disconnect_is_seen_first() -> None:
             peer.monitor.close(0)
             peer.socket.close()
             peer.context.term()
-            assert listener._monitor._socket.poll(5000), "both the casts and the end wait to be read"
+            assert listener._monitor._socket.poll(5000), "both the messages and the disconnect must be pending"
             listener._monitor._reader.read_soon()  # the test's own poll consumed the edge
             await eventually(lambda: not listener.connections)
             assert handlers.notified == list(range(500))

@@ -129,7 +129,7 @@ def test_listener_rejects_all_peers_without_zap_handler() -> None:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(NEVER_ARRIVES_WITHIN_MS / 1000):
                     await asyncio.to_thread(dealer.poll, NEVER_ARRIVES_WITHIN_MS * 2)
-            assert not listener._peers, "others may knock: they try again and again"
+            assert not listener._peers, "no peer may be admitted, despite retries"
         finally:
             context.destroy(linger=0)
             await bus.close()

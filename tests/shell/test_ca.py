@@ -390,7 +390,9 @@ def test_externally_certified_key_is_recertified_before_expiry(tmp_path: Path) -
                 clock.ahead_s = 16 * 86_400
                 ca.change(msgspec.structs.replace(ca.cluster, spec=ca.cluster.spec))
                 await eventually(lambda: ca.cluster.root_ca.intermediates != first.intermediates)
-                assert ca.cluster.root_ca.ca_key == first.ca_key, "what it has signed stays good"
+                assert ca.cluster.root_ca.ca_key == first.ca_key, (
+                    "the key must be unchanged, so that its certificates stay valid"
+                )
 
     run_async(scenario())
 
@@ -418,7 +420,7 @@ def test_switch_to_external_ca_removes_current_root_key(tmp_path: Path) -> None:
         Keystore(tmp_path / "certificates").save(Root(certificate=authority.pem, key=key))
         async with running_ca(tmp_path) as ca:
             own = (await ca.bootstrap()).root_ca
-            assert own.ca_key == key, "a root of the user's own, as files"
+            assert own.ca_key == key, "a user-supplied root must keep its key"
             with signing(authority, outside) as url:
                 wanted = CaConfig(signing_ca_cert=own.ca_cert, external_cas=(ExternalCa(url=url, ca_cert=own.ca_cert),))
                 ca.change(msgspec.structs.replace(ca.cluster, spec=ClusterSpec(ca=wanted)))
@@ -448,7 +450,9 @@ def test_fuzzed_node_messages_neither_crash_ca_nor_fill_store(tmp_path: Path) ->
                     try:
                         await ca.connection.call(method, message, meta=Meta(caller=caller))
                     except Internal as error:
-                        raise AssertionError(f"{method.name} met a bug after {message!r:.300}") from error
+                        raise AssertionError(
+                            f"{method.name} raised an internal error after {message!r:.300}"
+                        ) from error
                     except SwarmError:
                         continue
                     assert max(len(encode_object(node)) for node in ca.store.state.nodes.values()) < RECORD_BYTES_MAX

@@ -138,7 +138,7 @@ def test_certificate_is_ordered_once_and_renewed_across_leaders(
             names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             assert names.get_values_for_type(x509.DNSName) == [HOST]
             await run_one_step(harness, store)
-            assert harness.cluster.certificate_orders == (), "it is done"
+            assert harness.cluster.certificate_orders == (), "the order must be complete"
 
             elsewhere = replace(harness.newest.spec.annotations, labels={ORDERED_FROM: "https://127.0.0.1:1/"})
             harness.write(update(replace(harness.newest, spec=replace(harness.newest.spec, annotations=elsewhere))))
@@ -209,7 +209,7 @@ def test_dns_driver_validates_wildcard_and_removes_record(tmp_path: Path, monkey
                 await run_one_step(harness, store)
             await run_one_step(harness, store)
             assert harness.newest.spec.annotations.name == "wildcard.example.org"
-            assert harness.cluster.certificate_orders == (), "it is done"
+            assert harness.cluster.certificate_orders == (), "the order must be complete"
         steps = [line.split() for line in (tmp_path / "zone.log").read_text().splitlines()]
         assert [(step, name) for step, name, _ in steps] == [
             ("set", "_acme-challenge.example.org"),
@@ -241,13 +241,15 @@ def test_misrouted_name_does_not_block_other_names(tmp_path: Path, monkeypatch: 
             assert names.get_values_for_type(x509.DNSName) == [HOST]
             await run_one_step(harness, store)
             (order,) = harness.cluster.certificate_orders
-            assert (order.names, gone in order.problem) == ((HOST, gone), True), "why tells, and it is tried again"
+            assert (order.names, gone in order.problem) == ((HOST, gone), True), (
+                "the order must report the problem and be retried"
+            )
             assert order.not_before > SystemClock().wall()
             harness.write(update(replace(harness.cluster, certificate_orders=(replace(order, not_before=0.0),))))
             await store.fresh_view()
             while harness.cluster.certificate_orders[0].failures == order.failures:
                 await run_one_step(harness, store)
-            assert harness.newest.number == 1, "the certificate that is there will do"
+            assert harness.newest.number == 1, "the existing certificate must be reused"
 
     gone, port = "www.shop.example.org", free_port()
     with pebble(tmp_path, http_port=port) as authority:
@@ -266,7 +268,7 @@ def test_acme_validation_error_is_stored_with_order(tmp_path: Path, monkeypatch:
                 await run_one_step(harness, store)
             (order,) = harness.cluster.certificate_orders
             assert HOST in order.problem
-            assert order.failures == 2, "neither port is open"
+            assert order.failures == 2, "validation must fail on both ports"
             assert harness.request_count == 0
 
     with pebble(tmp_path, http_port=free_port(), tls_port=free_port()) as authority:

@@ -94,7 +94,7 @@ class Scene:
             if select.select([sock], [], [], 0)[0]:
                 return
             self.turn(step_s)
-        raise AssertionError("nothing comes")
+        raise AssertionError("nothing was received")
 
     def relay(self, sender: socket.socket, receiver: socket.socket, data: bytes, end: bytes = b"") -> None:
         """Send data from one socket, and read it from the other up to ``end``."""
@@ -106,7 +106,7 @@ class Scene:
         while not received.endswith(end):
             self.wait_readable(receiver)
             more = receiver.recv(4096)
-            assert more, f"{received!r}, and then the end"
+            assert more, f"connection closed after {received!r}"
             received += more
 
 
@@ -181,7 +181,7 @@ def test_tls_shutdown_waits_for_buffer_space() -> None:
             while True:
                 os.read(client.fileno(), 1 << 16)
         stream.shutdown(socket.SHUT_WR)
-        assert os.read(client.fileno(), 100), "a goodbye"
+        assert os.read(client.fileno(), 100), "the client must receive close_notify"
         stream.close()
         client.close()
 
@@ -230,7 +230,7 @@ def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene
         client = scene.connect_client(b"hello")
         scene.receive_until(scene.accept_task_connection(), b"hello")
         client.close()
-    assert scene.near.ports.connections.retried <= 1, "the others were not sent there"
+    assert scene.near.ports.connections.retried <= 1, "other clients must not be sent to the lost node"
     scene.far.open_mesh(int(via.rpartition(":")[2]))
     back = [Target(target.task_id, *scene.task_listener.getsockname(), local=True) for target in lost]
     scene.far.ports.route("1/tcp", back, PortSettings())
@@ -239,7 +239,7 @@ def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene
         client = scene.connect_client(b"hello")
         scene.receive_until(scene.accept_task_connection(), b"hello")
         client.close()
-    assert any(target.connections for target in back), "they are sent there again"
+    assert any(target.connections for target in back), "clients must be sent to the recovered node again"
 
 
 def test_retry_after_unresponsive_task_skips_its_neighbors(scene: Scene) -> None:

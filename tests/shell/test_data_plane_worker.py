@@ -111,7 +111,7 @@ class Nodes:
         """Run the loops until a condition holds."""
         deadline = SystemClock().monotonic() + scaled(TIMEOUT_S)
         while not holds():
-            assert SystemClock().monotonic() < deadline, "it never came to that"
+            assert SystemClock().monotonic() < deadline, "timed out waiting for the condition"
             self._turn()
 
     def _turn(self) -> None:
@@ -261,7 +261,7 @@ def test_client_gets_error_or_close_when_no_task_is_reachable(nodes: Nodes) -> N
     assert nodes.run_client(lambda: send_tcp(tcp, b"")) == b""
     response = nodes.run_client(lambda: send_tcp(http, get("/")))
     assert response.startswith(b"HTTP/1.1 503 ")
-    assert b"task" not in response, "what is inside is nobody's business"
+    assert b"task" not in response, "the response must not reveal internal details"
     assert nodes.near.ports.connections.rejected == 2
 
 
@@ -314,12 +314,14 @@ def test_rate_limited_client_gets_retry_after(nodes: Nodes, tmp_path: Path) -> N
         ]
 
     nodes.near.ports.connections.files = files
-    assert statuses(strict, "192.0.2.1", "192.0.2.2", "192.0.2.3") == [200, 200, 429], "anybody can say that"
+    assert statuses(strict, "192.0.2.1", "192.0.2.2", "192.0.2.3") == [200, 200, 429], (
+        "a client-supplied address must not bypass the rate limit"
+    )
     assert b"\r\nretry-after: 1" in nodes.run_client(lambda: send_tcp(strict, get("/")))
     assert statuses(behind, *["192.0.2.1, 10.0.0.1"] * 3, "192.0.2.2", "192.0.2.1") == [200, 200, 429, 200, 429]
     other_worker = nodes.far.publish("2/tcp/web", task, seldom)
     nodes.far.ports.connections.files = files
-    assert statuses(other_worker, "192.0.2.1") == [429], "the node's workers count together"
+    assert statuses(other_worker, "192.0.2.1") == [429], "the node's workers must share one rate limit"
 
 
 def test_response_timeout_returns_error(nodes: Nodes) -> None:
@@ -327,7 +329,7 @@ def test_response_timeout_returns_error(nodes: Nodes) -> None:
     port = nodes.near.publish("2/tcp/web", task, HTTP._replace(answer_timeout_s=0.3))
     response = nodes.run_client(lambda: send_tcp(port, get("/never")))
     assert response.startswith(b"HTTP/1.1 504 ")
-    assert b"task" not in response, "what is inside is nobody's business"
+    assert b"task" not in response, "the response must not reveal internal details"
     assert nodes.run_client(lambda: send_tcp(port, get("/x"))).endswith(b"/x")
 
 
@@ -450,7 +452,7 @@ def test_remote_tasks_are_reached_through_their_gateway(nodes: Nodes, tmp_path: 
         assert nodes.run_client(lambda port=port, payload=payload: send_tcp(port, payload)).endswith(response)
         nodes.wait_until_idle()
     assert nodes.run_client(lambda: send_udp(udp)) == b"echo hello"
-    assert nodes.near.ports.connections.mesh.calls == 1, "one client after another used the same connection"
+    assert nodes.near.ports.connections.mesh.calls == 1, "consecutive clients must reuse one connection"
 
 
 def test_task_not_listening_is_problem_only_when_no_other_serves(nodes: Nodes, tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ def test_first_node_on_host_claims_default_socket(tmp_path: Path) -> None:
     link = tmp_path / "swarmbus" / "control.sock"
     with listening(tmp_path / "n1.sock"):
         assert claim(str(tmp_path / "n1.sock"), link)
-        assert claim(str(tmp_path / "n1.sock"), link), "claiming twice is no harm"
+        assert claim(str(tmp_path / "n1.sock"), link), "claiming the socket twice must succeed"
         assert link.parent.stat().st_mode & 0o777 == 0o700
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(str(link))

@@ -46,7 +46,7 @@ def test_demotion_revokes_manager_permissions_on_open_connections(tmp_path: Path
                 leader.raft.set_managers("m1")
                 (rejection,) = await pending_call
                 assert isinstance(rejection, PermissionDenied)
-                assert rejection.details.maybe_executed, "the dispatcher had it already"
+                assert rejection.details.maybe_executed, "the call had already reached the dispatcher"
                 await anext(messages)  # this message reports the demotion
             with pytest.raises(PermissionDenied):
                 await connection.call(control.REMOVE_SERVICE, REMOVE)

@@ -166,7 +166,7 @@ def test_assignments_are_sent_in_full_once_then_incrementally(tmp_path: Path) ->
             await swarm.update("web", scaled(3))
             await eventually(lambda: len(swarm.running()) == 3)
             assert [item.full for item in agent.assignments] == [True] + [False] * (len(agent.assignments) - 1)
-            assert sum(len(item.tasks) for item in agent.assignments) == 3, "a pure change of status was pushed"
+            assert sum(len(item.tasks) for item in agent.assignments) == 3, "a status-only change was sent to the agent"
             assert sum(len(item.specs) for item in agent.assignments) == 1, "a template was sent twice"
 
     run_async(scenario())
@@ -323,7 +323,7 @@ def test_leadership_loss_ends_calls_with_new_leader_address(tmp_path: Path) -> N
             await eventually(lambda: swarm.node_state("n1") is NodeState.UNKNOWN)
             await swarm.start_agent("n1")
             await eventually(lambda: swarm.node_state("n1") is NodeState.READY)
-            assert len(swarm.running()) == 1, "a change of leader restarted a task"
+            assert len(swarm.running()) == 1, "a leader change restarted a task"
 
     run_async(scenario())
 

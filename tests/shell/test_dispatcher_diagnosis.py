@@ -380,7 +380,7 @@ def test_transaction_larger_than_frame_appears_in_events_and_history(tmp_path: P
         async with swarm.connection.open(control.WATCH, request, meta=swarm.user) as items:
             assert (await anext(items)).version == version
             received = [await anext(items)]
-            assert received[0].version == version, "there is more to come"
+            assert received[0].version == version, "a partial transaction must have the previous version"
             while received[-1].version == version:
                 received.append(await anext(items))
         assert sum(len(item.events) for item in received) == len(tasks)

@@ -96,7 +96,7 @@ def test_srv_records_of_port_point_to_tasks() -> None:
     reply = resolve("_8080._tcp.web.swarm", SRV)
     assert {struct.unpack_from("!3H", data)[2] for _, _, data in reply.records} == {20_001}
     assert len(reply.records) == 4
-    assert len(resolve("_http._tcp.web.swarm", SRV).records) == 4, "by the port's name"
+    assert len(resolve("_http._tcp.web.swarm", SRV).records) == 4, "the port name must resolve"
     assert all(b"\x05tasks\x03web\x05swarm\0" in data for _, _, data in reply.records)
     assert resolve("t2.tasks.web.swarm").addresses() == {"10.0.0.2"}
 
@@ -117,7 +117,7 @@ def test_name_without_requested_record_type_returns_nodata() -> None:
     assert [kind for kind, _, _ in reply.records] == [SOA]
     assert resolve("t1.tasks.web.swarm", AAAA).code == NOERROR
     assert resolve("swarm").code == NOERROR
-    assert resolve("_tcp.web.swarm").code == NOERROR, "there are names below it"
+    assert resolve("_tcp.web.swarm").code == NOERROR, "a name that has subdomains must return NOERROR"
     assert resolve("_udp.web.swarm").code == NXDOMAIN
 
 
@@ -135,11 +135,11 @@ def test_other_zones_and_unsupported_queries_are_rejected() -> None:
     assert resolve("web.swarm", flags=0x2800).code == NOTIMP
     newer = respond(query("web.swarm", edns=1232, version=1), ZONE, random.shuffle)
     assert newer is not None
-    assert (newer[3] & 15, newer[-6]) == (0, 1), "BADVERS, whose upper bits are in the answer's own EDNS record"
+    assert (newer[3] & 15, newer[-6]) == (0, 1), "expected BADVERS, whose upper bits are in the response's EDNS record"
     reply = respond(query("web.swarm")[:-3], ZONE, random.shuffle)
     assert reply is not None
     assert reply[3] & 15 == FORMERR
-    assert respond(query("web.swarm", flags=0x8100), ZONE, random.shuffle) is None, "an answer gets no answer"
+    assert respond(query("web.swarm", flags=0x8100), ZONE, random.shuffle) is None, "a DNS response must be ignored"
 
 
 def test_large_response_is_truncated_over_udp_and_complete_over_tcp() -> None:
@@ -148,7 +148,7 @@ def test_large_response_is_truncated_over_udp_and_complete_over_tcp() -> None:
         assert data is not None
         cut = Reply(data)
         assert cut.is_truncated
-        assert bytes_max - 16 < len(data) <= bytes_max, "all the addresses that fit, for who never asks over TCP"
+        assert bytes_max - 16 < len(data) <= bytes_max, "a truncated response must include as many addresses as fit"
         assert len(cut.addresses()) == len(cut.records) > 25
     whole = respond(query("many.swarm"), ZONE, random.shuffle, is_stream=True)
     assert whole is not None

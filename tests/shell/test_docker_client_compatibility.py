@@ -137,7 +137,7 @@ def test_service_is_stored_without_spelled_out_field_with_older_manager(
     service = client.services.get(create(client, RestartPolicy=policy)["ID"])
     assert not spelled_out()
     service.update(restart_policy=policy)
-    assert spelled_out(), "every manager knows it now"
+    assert spelled_out(), "the field must be stored once every manager supports it"
     web.server.fail_before[UPDATE_SERVICE.name] = deque([older])
     service.reload()
     service.update(restart_policy=policy, image="nginx:2")

@@ -97,7 +97,9 @@ def test_task_stops_only_after_gateway_acknowledges_draining(tmp_path: Path) -> 
             started_at = asyncio.get_running_loop().time()
             await gateway.confirm(swarm)
             await eventually(lambda: has_stop_order(agent, task))
-            assert asyncio.get_running_loop().time() - started_at < 1.0, "the acknowledgement let it go, not the time"
+            assert asyncio.get_running_loop().time() - started_at < 1.0, (
+                "the acknowledgment, not the timeout, must release the task"
+            )
 
     run_async(scenario())
 

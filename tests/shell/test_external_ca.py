@@ -74,7 +74,7 @@ def test_certified_key_signs_for_nodes_trusting_only_external_root(tmp_path: Pat
         following = make_root(SystemClock().wall())
         cross_signed = cross_sign(root, following, SystemClock().wall())
         moved = Root(certificate=following.certificate, key=following.key, intermediates=cross_signed)
-        assert accepts(moved, authority.pem), "and the next rotation needs no signer"
+        assert accepts(moved, authority.pem), "the next rotation must not need the external signer"
 
     run_async(scenario())
 

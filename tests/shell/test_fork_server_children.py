@@ -134,10 +134,12 @@ def test_forked_fork_server_does_not_retain_supervisor_secrets() -> None:
     ) as supervisor:
         assert supervisor.stdout is not None
         pid = int(supervisor.stdout.readline())
-        assert memory_contains(supervisor.pid, token.encode()), "so the search finds it"
-        wait_until(lambda: not memory_contains(pid, token.encode()), "it has forgotten the token")
+        assert memory_contains(supervisor.pid, token.encode()), (
+            "the memory search must find the token in the supervisor"
+        )
+        wait_until(lambda: not memory_contains(pid, token.encode()), "the token is no longer in the process's memory")
         wait_until(
-            lambda: "-m swarmbus.supervisor.fork_server" in command_of(pid), "listings tell it from the supervisor"
+            lambda: "-m swarmbus.supervisor.fork_server" in command_of(pid), "the fork server has its own process title"
         )
 
 
@@ -157,7 +159,7 @@ def test_child_has_own_environment_and_no_fork_server_state(
         family = ProbeChildren(tmp_path, command)
         await family.start()
         one, two = await family.seen("one"), await family.seen("two")
-        assert one.pop("random") != two.pop("random"), "they would draw the same ids and waits"
+        assert one.pop("random") != two.pop("random"), "children must not share random state"
         pid = family.pids()["one"]
         assert one == {
             "pid": pid,

@@ -388,7 +388,7 @@ def test_call_is_forwarded_at_most_one_hop(tmp_path: Path) -> None:
             user = await follower.user()
             request = asyncio.gather(user.call(control.REMOVE_SERVICE, REMOVE))
             await eventually(lambda: confused.backend.seen)
-            assert not leader.backend.seen, "who is wrong about the leader does not pass the call on"
+            assert not leader.backend.seen, "a manager that isn't the leader must not forward the call again"
             follower.follow(leader.peer)
             await request
             assert len(leader.backend.seen) == 1

@@ -231,7 +231,7 @@ class GatewayHarness:
         if arrived is None:
             return rejection
         assert arrived[0] == method.name
-        assert rejection is None, f"{method.name} arrived although it was refused: {rejection}"
+        assert rejection is None, f"{method.name} arrived although it was rejected: {rejection}"
         return arrived[1]
 
 
@@ -260,7 +260,9 @@ async def check_direct(on: GatewayHarness, identity: Identity, role: str) -> Non
     connection = await on.dial(identity)
     for method in METHODS:
         outcome = await on.outcome(connection, method)
-        assert is_admitted(outcome) is may_call(role, method), f"{method.name} for {role or 'a stranger'}: {outcome}"
+        assert is_admitted(outcome) is may_call(role, method), (
+            f"{method.name} for {role or 'an unknown peer'}: {outcome}"
+        )
         if isinstance(outcome, Caller):
             assert (outcome.node_id, outcome.role) == (identity.node_id, role)
             assert outcome.public_key == identity.public_key
@@ -385,7 +387,7 @@ def test_only_forwarding_manager_can_act_for_another_caller(tmp_path: Path) -> N
             for method in METHODS:
                 outcome = await on.outcome(connection, method, stamp=manager_caller, forwarded=False)
                 is_its_own = outcome is None and method.owner is Owner.GATEWAY and may_call(MANAGER, method)
-                assert isinstance(outcome, SwarmError) or is_its_own, f"{method.name} went in as {outcome}"
+                assert isinstance(outcome, SwarmError) or is_its_own, f"{method.name} was admitted as {outcome}"
 
     run_async(scenario())
 
@@ -415,6 +417,6 @@ def test_forwarded_caller_has_own_permissions_and_none_when_removed(tmp_path: Pa
                         assert outcome.public_key == caller.public_key
                 for caller in wrong if is_forwarded else ():
                     outcome = await on.outcome(connection, method, stamp=caller, forwarded=True)
-                    assert isinstance(outcome, SwarmError), f"{method.name} went in as {outcome}"
+                    assert isinstance(outcome, SwarmError), f"{method.name} was admitted as {outcome}"
 
     run_async(scenario())

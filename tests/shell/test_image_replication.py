@@ -99,7 +99,7 @@ def test_interrupted_upload_resumes_without_resending(tmp_path: Path) -> None:
             sent = b"".join(omit_blobs(archive, ()))
         with pytest.raises(InvalidArgument):
             load_archive(store, BytesIO(sent[: len(sent) // 2]), 0.0)
-        assert not find_image(store, program.image_id), "nothing has a name before it is whole"
+        assert not find_image(store, program.image_id), "an incomplete image must not be found"
         with program.opened() as archive:
             rest = b"".join(omit_blobs(archive, set(store.list_digests())))
         assert len(rest) < 0.7 * len(sent)
@@ -150,4 +150,4 @@ def test_image_in_use_on_node_stays_available_from_its_server(tmp_path: Path) ->
                 )
 
         run_async(scenario())
-        assert node.downloads.find(f"sha256:{'0' * 64}") is None, "what is not here stays away"
+        assert node.downloads.find(f"sha256:{'0' * 64}") is None, "a missing blob must not be found"

@@ -130,7 +130,7 @@ def test_agent_resolves_image_through_engine(tmp_path: Path) -> None:
             assert shop.found == RegistryImage(digest=ONE, media_type="application/x", size_bytes=7, platforms=(AMD,))
             assert "denied" in none.error
             assert "comes from no registry" in built.error
-            assert odd.error, "an answer that nobody understands ends no agent"
+            assert odd.error, "an invalid response must be reported as an error"
 
     with scripted_engine(tmp_path, kind=Engine) as engine:
         run_async(scenario(engine))
@@ -203,7 +203,7 @@ def test_stack_deploy_pins_digests_and_follows_resolve_image_option(
     args = ["-c", str(file), "--resolve-image", when, "s"]
     assert main(["stack", "deploy", "-d", "-c", str(file), "s"]) == 0
     assert [image_of(served, f"s_{name}") for name in "abc"] == [f"shop:1@{ONE}"] * 2 + ["none:1"]
-    assert served.calls[RESOLVE.name] == 2, "the same image is asked for once"
+    assert served.calls[RESOLVE.name] == 2, "each image must be resolved only once"
     assert main(["stack", "plan", *args]) == 0
     assert "nothing to do" in capsys.readouterr().out
     push(served, "shop:1", TWO)
@@ -216,7 +216,7 @@ def test_stack_deploy_pins_digests_and_follows_resolve_image_option(
     served.registry = {}
     assert main(["stack", "deploy", "-d", "-c", str(file), "s"]) == 0
     assert [image_of(served, f"s_{name}") for name in "ab"] == [f"shop:1@{now}"] * 2, (
-        "a registry that is gone changes nothing"
+        "an unreachable registry must not change the images"
     )
 
 

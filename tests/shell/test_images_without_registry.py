@@ -151,7 +151,7 @@ def test_partial_download_is_streamed_to_other_nodes(start: Callable[[int], Imag
 
     def slowly(offset: int) -> Iterator[bytes]:
         yield CONTENT[offset:1_000_000]
-        assert passed.wait(scaled(30)), "the next node got the beginning"
+        assert passed.wait(scaled(30)), "the next node must receive the first bytes"
         yield CONTENT[1_000_000:]
 
     with served(source := Source(slowly)):
@@ -163,7 +163,7 @@ def test_partial_download_is_streamed_to_other_nodes(start: Callable[[int], Imag
         assert b"".join(last.chunks(0, 1_000_000)) == CONTENT[:1_000_000]
         passed.set()
         assert last.wait(whole=True) == len(CONTENT)
-    assert source.offsets == [0], "the source gave it once"
+    assert source.offsets == [0], "the source must send the blob only once"
 
 
 def test_source_refers_later_requests_to_node_that_fetched_blob(start: Callable[[int], ImageNode]) -> None:
@@ -187,7 +187,9 @@ def test_source_refers_later_requests_to_node_that_fetched_blob(start: Callable[
     first = start(source.for_nodes.server_port)
     first.downloads.get_or_start(digest).wait(whole=True)
     assert (request_status(source), request_status(first)) == (503, 206)
-    assert request_status(source, FAILED_ATTEMPTS_MAX) == 206, "the one who got it has gone"
+    assert request_status(source, FAILED_ATTEMPTS_MAX) == 206, (
+        "the source must serve the blob once the recipient is gone"
+    )
 
 
 def test_blob_with_wrong_digest_is_discarded(start: Callable[[int], ImageNode]) -> None:
@@ -218,7 +220,7 @@ def test_store_evicts_least_recently_used_blob(tmp_path: Path) -> None:
     assert (store.find(old), store.find(new)) == (None, tmp_path / new)
     with pytest.raises(ResourceExhausted, match="no room"):
         store.free_space(1 << 60)
-    assert store.find(new), "nothing goes for what never fits, whoever says that it comes"
+    assert store.find(new), "a blob that can never fit must not cause evictions"
 
 
 def test_tls_client_hello_gets_http_error_response(start: Callable[[int], ImageNode]) -> None:

@@ -49,7 +49,10 @@ def supervisor(state_dir: Path, listen: str) -> Iterator[subprocess.Popen[str]]:
 def test_children_stop_gracefully_when_supervisor_is_killed(tmp_path: Path) -> None:
     children = ("raft", "dispatcher", "gateway", "agent")
     with supervisor(tmp_path, free_remote_api()) as process:
-        wait_until(lambda: all((tmp_path / f"serves-{child}").exists() for child in children), "all of them serve")
+        wait_until(
+            lambda: all((tmp_path / f"serves-{child}").exists() for child in children),
+            "all child processes are serving",
+        )
         os.kill(process.pid, signal.SIGKILL)
         wait_until(lambda: not processes_of(tmp_path), "no process is left")
     assert {path.name for path in tmp_path.glob("stopped-*")} == {f"stopped-{child}" for child in children}

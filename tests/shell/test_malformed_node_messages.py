@@ -115,7 +115,9 @@ async def send_variants(
         for number in range(MESSAGES):
             message = generator.generate(method.request, is_large=number % 3 == 0)
             error = await send_as_node(agent, method, message)
-            assert not isinstance(error, Internal), f"{method.name} met a bug: {error}, after {summarize(message)}"
+            assert not isinstance(error, Internal), (
+                f"{method.name} raised an internal error: {error}, after {summarize(message)}"
+            )
 
 
 def test_node_messages_cannot_crash_current_or_next_leader(tmp_path: Path) -> None:

@@ -116,8 +116,8 @@ def test_link_follows_redirect_and_stays_with_leader() -> None:
         for _ in range(5):
             await managers.call_until_success()
         assert managers.called.count(0) == 5
-        assert len(managers.called) <= 6, "at most one detour"
-        assert now() - started_at < 0.1, "a redirect is followed at once"
+        assert len(managers.called) <= 6, "at most one redirect is allowed"
+        assert now() - started_at < 0.1, "a redirect must be followed immediately"
         assert managers.link.peer is not None
         assert managers.link.peer.node_id == "m0"
 
@@ -156,7 +156,9 @@ def test_link_tries_all_other_managers_before_unresponsive_one() -> None:
             link = ManagerLink(managers.worker, managers.peers(), rng=random.Random(seed))
             started_at = now()
             await link.connection()
-            assert now() - started_at < 0.2 + 0.4 + 0.8 + 1.6 + 3.2, "five were silent, each once"
+            assert now() - started_at < 0.2 + 0.4 + 0.8 + 1.6 + 3.2, (
+                "each of the five unresponsive managers must be tried only once"
+            )
             await link.close()
 
     run_scenario(scenario, count=6, leader=5)

@@ -60,8 +60,10 @@ def test_older_peer_exchanges_single_frame_response_while_it_fits(tmp_path: Path
     async def check(on: Line) -> None:
         few = replace(LONG, number=1_000)
         expected = replace(EXPECTED, words=EXPECTED.words[:1_000])
-        assert await on.connection.call(NEWER, few) == expected, "an older listener"
-        assert await on.connection.call(replace(LIST, in_parts=False), few) == expected, "an older dialler"
+        assert await on.connection.call(NEWER, few) == expected, "the call must work with an older listener"
+        assert await on.connection.call(replace(LIST, in_parts=False), few) == expected, (
+            "the call must work with an older client"
+        )
         with pytest.raises(ResourceExhausted, match="exceeds the frame size limit"):
             await on.connection.call(NEWER, LONG)
 
@@ -74,7 +76,7 @@ def test_slow_reader_times_out_without_blocking_others(tmp_path: Path) -> None:
             await anext(parts)
             assert await on.connection.call(ECHO, Word(number=1)) == Word(number=1)
             await eventually(lambda: on.handlers.feeds_closed == 1)
-            assert on.handlers.produced < 20, "no more is made than has room on the way"
+            assert on.handlers.produced < 20, "the handler must not produce more than the buffers can hold"
             with pytest.raises(DeadlineExceeded, match=r"the caller read no part of test\.list"):
                 async for _ in parts:
                     pass

@@ -55,7 +55,9 @@ def test_restarting_node_keeps_tasks_while_traffic_moves_to_others(tmp_path: Pat
             tasks = {task.id for task in swarm.running()}
 
             await send_away_notice(agents[0], 60)
-            assert [backend.node_id for backend in routes.backends(8080)] == ["n2"], "told when it is so"
+            assert [backend.node_id for backend in routes.backends(8080)] == ["n2"], (
+                "the routes must be updated once the node is restarting"
+            )
             assert format_node_state(node(swarm, "n1")) == "Restarting"
             assert 0 < expected_by(node(swarm, "n1")) - SystemClock().wall() <= 60
             await wait_for_heartbeat_timeout(swarm)

@@ -92,4 +92,4 @@ def test_overlay_table_lists_nodes_that_accept_unencrypted_packets(served: Contr
         assert main(["cluster", "update", "--overlay-encryption", setting]) == 0
         book.notice(Event(action=Action.UPDATE, table=TABLE_OF[Cluster], old=before, new=served.state.cluster))
         assert book.refresh(served.state)
-        assert summarize(book.change(frozenset({NETWORK}))) == after, "only what changed is told"
+        assert summarize(book.change(frozenset({NETWORK}))) == after, "only changes may be sent"

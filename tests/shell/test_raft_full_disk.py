@@ -102,7 +102,7 @@ def test_member_recovers_without_data_loss_wherever_disk_fills_up(tmp_path: Path
             assert raft_node.app is not None
             state = raft_node.app.member.machine.state
             assert set(acknowledged) <= {"c", *state.nodes}, (
-                f"lost with room for {writes_left} writes, or none for {kind}"
+                f"data lost with disk space for {writes_left} writes, or none for {kind}"
             )
             await raft_node.stop()
 
@@ -134,7 +134,7 @@ def test_member_with_full_disk_exits_and_others_continue(tmp_path: Path, leads: 
             await writing
         writing.cancel()
         await full.stop_failed()
-        assert app.member.proposing._target is None, "it has tried to hand over with nobody at the wheel"
+        assert app.member.proposing._target is None, "the member attempted a leadership transfer after its loop stopped"
         successor = await raft_cluster.leader()
         await successor.client().propose([create(Node(id=NodeId("y")))])
         full.disk.writes_left = 1 << 30

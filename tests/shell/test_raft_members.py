@@ -246,7 +246,7 @@ def test_queued_membership_change_does_not_busy_loop(tmp_path: Path) -> None:
                 while True:
                     await app.driver.turned.wait()
                     turns += 1
-        assert turns < 200, "some twenty by the clock, and those that the links cause"
+        assert turns < 200, "expected about 20 timer iterations, plus those that the links cause"
         second.cancel()
         await asyncio.gather(first, second, return_exceptions=True)
 
@@ -348,9 +348,9 @@ def test_removed_member_learns_of_removal_without_disrupting_cluster(tmp_path: P
         term = (await leader.status()).term
         await leaving.start()
         await raft_cluster.until(leaving, lambda status: status.state == "removed")
-        assert leaving.node is not None, "it runs"
+        assert leaving.node is not None, "the node must be running"
         assert {peer.node_id for peer in leaving.node.facts.managers} == set(raft_cluster.all), (
-            "its agent finds a manager"
+            "the node's agent must know the managers"
         )
         assert (await leader.status()).term == term
         assert leaving.name not in member_ids(await leader.status())

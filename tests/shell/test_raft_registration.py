@@ -99,7 +99,7 @@ def test_manager_rejoins_when_demoted_and_promoted_before_it_notices(tmp_path: P
         if is_off:
             await moved.start()
         await raft_cluster.until(moved, lambda status: status.state == "removed")
-        assert len((await leader.status()).members) == 3, "it stays out while it shall be a worker"
+        assert len((await leader.status()).members) == 3, "the node must not rejoin while its desired role is worker"
         await raft_cluster.until(away, lambda status: len(status.members) == 3)
         await away.kill()
 

@@ -254,8 +254,8 @@ def test_snapshot_transfer_resumes_unless_snapshot_or_leader_changed(
         assert list(owner.installed.result().state.full()) == list(state.full())
         for _ in range(1000):
             await asyncio.sleep(0)
-        assert requested == wanted, "a snapshot that is there is fetched again"
-        assert len(list((tmp_path / "target").iterdir())) == 1, "what came of an older one is still there"
+        assert requested == wanted, "an existing snapshot was fetched again"
+        assert len(list((tmp_path / "target").iterdir())) == 1, "a partial download of an older snapshot remains"
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         await client.close()

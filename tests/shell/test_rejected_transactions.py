@@ -62,7 +62,9 @@ def test_permanently_rejected_write_is_dropped_and_term_continues(tmp_path: Path
             await swarm.start_agent("n1")
             await swarm.create(a_service_spec("web", replicas=2))
             await eventually(lambda: len(swarm.running()) == 2)
-            assert swarm.node_state("large") is NodeState.READY, "nobody could write that it is silent"
+            assert swarm.node_state("large") is NodeState.READY, (
+                "the node must stay READY, because the write was rejected"
+            )
             assert sum(sample.value for sample in STORE_DROPPED.family().samples) > before
             found = (await swarm.call(diagnosis.WHY, diagnosis.WhyRequest(ref="large"))).findings[0]
             assert (found.about, found.state) == ("node large", "cannot be written")

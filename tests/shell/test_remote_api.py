@@ -268,7 +268,9 @@ def test_admin_creates_lists_and_removes_users(
         file = tmp_path / "bob.credential"
         create = ["user", "create", "bob", "--role", "viewer", "--output"]
         assert main([*create, str(tmp_path / "nowhere" / "file")]) == Outcome.USAGE
-        assert "bob" not in {each.name for each in served.server.state.resources.values()}, "nobody would have it"
+        assert "bob" not in {each.name for each in served.server.state.resources.values()}, (
+            "a user whose credential can't be saved must not be created"
+        )
         file.touch(0o644)
         assert main([*create, str(file)]) == Outcome.OK
         assert capsys.readouterr().out == ""

@@ -139,7 +139,7 @@ def test_users_are_forwarded_to_leader_when_local_dispatcher_hangs(tmp_path: Pat
                 await user.call(control.REMOVE_SERVICE, REMOVE, timeout_s=60)
             assert unknown.value.details.maybe_executed
             await user.call(control.REMOVE_SERVICE, REMOVE, timeout_s=60)
-            assert len(follower.backend.seen) == 1, "one has found out for all"
+            assert len(follower.backend.seen) == 1, "only one request may be sent to the hung dispatcher"
             follower.half._proxy._bypass_until = 0.0
             await follower.dispatcher.close()
             await user.call(control.REMOVE_SERVICE, REMOVE, timeout_s=60)

@@ -64,7 +64,7 @@ def test_secret_driver_receives_task_details_and_returns_secret(tmp_path: Path) 
         "worker-1",
     )
     assert driver_input["task_id"] == task_id(1)
-    assert (driver_input["protocol"], driver_input["options"]) == (1, {}), "what says nothing is told as well"
+    assert (driver_input["protocol"], driver_input["options"]) == (1, {}), "empty options must also be passed"
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_secret_driver_child_process_is_killed_on_timeout(tmp_path: Path) -> Non
     with pytest.raises(DeadlineExceeded, match="timed out after"):
         run_async(run_program(tmp_path / "vault", "get", b"", step_s=0.5))
     left = Path("/proc", (tmp_path / "left").read_text().strip(), "cmdline")
-    wait_until(lambda: not left.exists() or b"sleep" not in left.read_bytes(), "it is gone")
+    wait_until(lambda: not left.exists() or b"sleep" not in left.read_bytes(), "the task is removed")
 
 
 def test_missing_secret_driver_is_reported(tmp_path: Path) -> None:

@@ -57,13 +57,15 @@ def test_dashboard_reports_signed_in_user(dashboard: tuple[WebHarness, str]) -> 
     me = f"{address}/ui/me"
     assert json.loads(fetch(me, TOKEN)[1]) == {"name": "ana", "role": "operator", "stacks": [], "ends_at": 2e9}
     assert json.loads(fetch(me, "open sesame")[1]) == {"name": "", "role": "admin", "stacks": [], "ends_at": 0}
-    assert json.loads(fetch(me)[1])["role"] == "", "whoever shows nothing reads names, as he always could"
+    assert json.loads(fetch(me)[1])["role"] == "", "an anonymous client must have no role"
     assert json.loads(fetch(me, "of another day")[1])["role"] == ""
     status, text = fetch(me, UNKNOWN_TOKEN)
     assert (status, "no user in this cluster has your key" in text) == (401, True)
     web.call(lambda server: server.commit(remove(server.state.resources[RECORD.id])))
     assert fetch(me, TOKEN)[0] == 401
-    assert fetch(f"{address}/_ping", TOKEN)[0] == 401, "also where the swarm is not asked"
+    assert fetch(f"{address}/_ping", TOKEN)[0] == 401, (
+        "endpoints that don't query the cluster must also be authenticated"
+    )
 
 
 def test_requests_are_made_with_only_signed_in_users_identity(dashboard: tuple[WebHarness, str]) -> None:
@@ -89,7 +91,7 @@ def test_tls_listener_requires_either_token_or_client_certificate(tmp_path: Path
         tls.check_hostname = False
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         address = f"https://{listen_address}"
-        assert fetch(address, tls=tls)[0] == 200, "the page asks for the token"
+        assert fetch(address, tls=tls)[0] == 200, "the dashboard must load, so that it can prompt for the token"
         scripts = re.findall(r'(?:src|href)="(/?ui/[^"]+)"', fetch(address, tls=tls)[1])
         assert scripts
         assert {fetch(f"{address}/{each.lstrip('/')}", tls=tls)[0] for each in scripts} == {200}

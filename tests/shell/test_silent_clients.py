@@ -97,14 +97,14 @@ def test_only_silent_clients_are_evicted_for_waiting_clients(crowd: Crowd) -> No
     newcomer = crowd.connect(0, b"hello")
     assert crowd.connections.accepted < CONNECTIONS_MAX, "the port is full"
     crowd.turn(SILENT_S / 2)
-    assert all(map(is_open, silent)), "everybody has a moment to say something"
+    assert all(map(is_open, silent)), "idle clients must get a grace period to send data"
     for _ in range(4):
         crowd.turn(SILENT_S / 2)
     assert not any(map(is_open, silent[: CONNECTIONS_MAX * 3 // 4 - 1]))
     assert is_open(active_client)
     assert is_open(newcomer)
     assert [flow.bytes_transferred for flow in crowd.connections.flows if flow.bytes_transferred] == [5, 5], (
-        "whoever spoke was heard"
+        "clients that sent data must be served"
     )
 
 

@@ -55,7 +55,7 @@ def test_redeploy_keeps_tasks_of_stack_deployed_without_networks(
     assert main(deploy) == 0
     assert "not on network s_default yet, because joining replaces tasks: s_web, s_db" in capsys.readouterr().err
     assert services(served) == before
-    assert not served.state.networks, "and no network is made that nobody is on"
+    assert not served.state.networks, "no unused network may be created"
     assert main(["stack", "plan", "-c", str(file), "s"]) == 0
     assert "nothing to do" in capsys.readouterr().out
     file.write_text("services: {web: {image: 'x:2'}, db: {image: 'y:1'}}\n")
@@ -104,7 +104,7 @@ def test_unchanged_services_share_one_stability_wait(served: ControlServer, tmp_
     assert main(["stack", "deploy", "-d", "-c", str(file), "s"]) == 0
     started_at = time.monotonic()
     assert main(["stack", "deploy", "--stable", "2s", "-c", str(file), "s"]) == 0
-    assert 2 <= time.monotonic() - started_at < 30, "not two seconds for each"
+    assert 2 <= time.monotonic() - started_at < 30, "the services must share one two-second wait"
 
 
 def test_oversized_service_is_rejected_before_any_write(served: ControlServer, tmp_path: Path, capsys: Text) -> None:
@@ -161,7 +161,7 @@ def test_plan_exit_code_indicates_pending_changes(served: ControlServer, tmp_pat
     assert main([*deploy, "-d"]) == Outcome.OK
     assert main([*plan, "--exit-code"]) == Outcome.OK
     file.write_text("services: {web: {x-driver: process, command: run, colour: red}}\n")
-    assert main([*plan, "--exit-code"]) == Outcome.USAGE, "a mistake is no change"
+    assert main([*plan, "--exit-code"]) == Outcome.USAGE, "a usage error must not be reported as a pending change"
 
 
 def test_interpolation_can_ignore_shell_variables(

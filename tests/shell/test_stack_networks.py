@@ -65,7 +65,9 @@ def test_stack_keeps_bridge_networks_until_they_are_renamed(
     assert main(["network", "rm", "s_default"]) == 0
     assert drivers(served) == {"s_default-overlay": "overlay"}
     for service_id, service in served.state.services.items():
-        assert service.spec.task.container == before[service_id].spec.task.container, "its volumes above all"
+        assert service.spec.task.container == before[service_id].spec.task.container, (
+            "the container spec, including its volumes, must be unchanged"
+        )
     capsys.readouterr()
     assert main(plan) == 0
     assert capsys.readouterr().out.strip() == (
@@ -82,7 +84,9 @@ def test_plan_warns_about_native_processes_without_name_resolution(
     file = tmp_path / "stack.yaml"
     file.write_text("services: {web: {x-driver: process, command: run}, db: {image: y}}\n")
     assert main(["stack", "plan", "-c", str(file), "s"]) == 0
-    assert "resolve service names" not in capsys.readouterr().out, "no node has such networks"
+    assert "resolve service names" not in capsys.readouterr().out, (
+        "no warning is expected when no node supports these networks"
+    )
     enable_overlays(served)
     assert main(["stack", "plan", "-c", str(file), "s"]) == 0
     assert (

@@ -33,7 +33,7 @@ def test_attachment_is_returned_when_node_is_ready_and_released_with_network(tmp
             agent.auto_report = False
             pending_call = asyncio.ensure_future(agent.call(ADMIT, REQUEST))
             await eventually(lambda: agent.tasks)
-            assert not pending_call.done(), "the engine has no such network yet"
+            assert not pending_call.done(), "the call must wait until the engine has the network"
             agent.auto_report = True
             await agent.report_progress()
             reply = await pending_call

@@ -351,7 +351,7 @@ def test_in_flight_proposals_stay_within_connection_limit() -> None:
             proposals.append(group.create_task(client.propose([node("small")])))
             await eventually(lambda: sum(recorder.messages) == 4)
             await asyncio.sleep(0)
-            assert sum(recorder.messages) == 4, "the others wait, a small one behind large ones"
+            assert sum(recorder.messages) == 4, "the remaining proposals must wait in order, even small ones"
             recorder.hold.set()
         assert all(proposal.result().conflict is None for proposal in proposals)
         assert sum(recorder.messages) == 13

@@ -259,7 +259,7 @@ def test_commands_name_target_cluster_when_host_has_several(
 
     try:
         asyncio.run(run_against(socket_path))
-        assert capsys.readouterr().err == "", "who names a socket knows whom he asks"
+        assert capsys.readouterr().err == "", "no notice is expected when the socket is specified"
         asyncio.run(run_against(None))
         captured = capsys.readouterr().err
     finally:
@@ -347,7 +347,7 @@ def test_logs_preserve_stdout_and_stderr(served: ControlServer, capsys: Text) ->
     assert captured.out.startswith("web.1@")
     assert captured.err.endswith(" | wailed\n")
     assert main(["logs", task.id]) == 0
-    assert capsys.readouterr().out.startswith("web.1@"), "a task is shown with its service's name, whoever is asked for"
+    assert capsys.readouterr().out.startswith("web.1@"), "a task's log must be prefixed with its service's name"
     assert main(["logs", "--node", task.node_id]) == 0
     assert capsys.readouterr().out.startswith("web.1@")
     assert served.log_requests[-1].selector == LogSelector(node_ids=(task.node_id,))

@@ -135,7 +135,9 @@ def test_restore_into_new_cluster_reproduces_original(tmp_path: Path) -> None:
             job = state.service_named("once")
             assert job is not None
             assert [task.id for task in state.tasks_of_service(job.id).values()] == ["done"], "the job ran again"
-            assert "restored 10 of 11 objects" in out.getvalue(), "all but the settings, which are the same"
+            assert "restored 10 of 11 objects" in out.getvalue(), (
+                "all objects except the unchanged settings must be restored"
+            )
 
     asyncio.run(scenario())
 

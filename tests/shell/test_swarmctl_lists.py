@@ -42,12 +42,12 @@ def test_ps_shows_last_log_lines_of_most_recently_failed_task(served: ControlSer
     capsys.readouterr()
     assert main(["service", "ps", "web"]) == Outcome.OK
     assert f"last log line of {old.id}: no host nowhere" in capsys.readouterr().err
-    assert served.log_requests[-1].options.before_stop, "a goodbye tells nothing"
+    assert served.log_requests[-1].options.before_stop, "log lines written during shutdown must be excluded"
     assert main(["service", "ps", "-q", "web"]) == Outcome.OK
     assert capsys.readouterr().err == ""
     served.add_task(service, 1, TaskState.RUNNING)
     assert main(["service", "ps", "web"]) == Outcome.OK
-    assert capsys.readouterr().err == "", "it runs again"
+    assert capsys.readouterr().err == "", "no log lines are expected once the task runs again"
 
 
 def test_lists_omit_image_digest_to_fit_terminal(served: ControlServer, capsys: Text) -> None:

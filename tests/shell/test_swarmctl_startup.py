@@ -52,8 +52,10 @@ def test_command_does_not_import_server_modules(tmp_path: Path) -> None:
     loaded -= (
         {"inspect", "dataclasses"} if sys.version_info >= (3, 14) else set()
     )  # msgspec and argparse import them there
-    assert sys.version_info >= (3, 14) or "tokenize" not in loaded, "only tracebacks need it"
-    assert not loaded & {"concurrent", "logging", "inspect", "dataclasses", "pathlib"}, "asyncio and what it needs"
+    assert sys.version_info >= (3, 14) or "tokenize" not in loaded, "only tracebacks may import tokenize"
+    assert not loaded & {"concurrent", "logging", "inspect", "dataclasses", "pathlib"}, (
+        "asyncio and its dependencies must not be imported"
+    )
 
 
 @pytest.mark.parametrize("args", [("--help",), ("service", "--help")])

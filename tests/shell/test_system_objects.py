@@ -359,5 +359,5 @@ def test_every_label_in_source_has_rule() -> None:
         for text in re.findall(r'"(swarmbus\.[a-z][a-z0-9._-]*)"', file.read_text())
     }
     labels = {name for name in found - not_labels if not _is_module(name)}
-    assert labels - reserved_labels.LABELS.keys() == set(), "decide in reserved_labels.py who may write these"
+    assert labels - reserved_labels.LABELS.keys() == set(), "add a rule for these labels to reserved_labels.py"
     assert "swarmbus.ends" in labels

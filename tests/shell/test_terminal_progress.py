@@ -73,13 +73,13 @@ class Terminal:
         deadline = CLOCK.monotonic() + scaled(WAIT_S)
         while not seen(screen := "\n".join(self.screen())):
             left_s = deadline - CLOCK.monotonic()
-            assert left_s > 0, f"the screen never was as wanted:\n{screen}"
+            assert left_s > 0, f"timed out waiting for the expected screen:\n{screen}"
             if select.select([self._master], [], [], left_s)[0]:
                 try:
                     got = os.read(self._master, 65536)
                 except OSError:  # the command closed the terminal
                     got = b""
-                assert got, f"it ended before the screen was as wanted:\n{screen}"
+                assert got, f"the command exited before showing the expected screen:\n{screen}"
                 self.bytes += got
         return self.screen()
 
@@ -122,7 +122,7 @@ class Terminal:
             case "J":
                 lines[row:] = [""]
             case _:
-                assert letter == "m", f"the terminal does not know ESC[{argument}{letter}"
+                assert letter == "m", f"the terminal emulator does not support ESC[{argument}{letter}"
         return row
 
 

@@ -188,7 +188,9 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
             users._changes.announce()
             assert "otto was revoked or has expired" in str(await connection.wait_lost())
             waited_s = asyncio.get_running_loop().time() - ended_at
-            assert waited_s >= DISCONNECT_DELAY_S, "he may have ended it himself, and hears whether that was done"
+            assert waited_s >= DISCONNECT_DELAY_S, (
+                "the disconnect must be delayed, so that the user gets the last response"
+            )
             clock.now = 0.0
             assert (await visitor.dial(address)).lost is None
         await visitor.close()
@@ -199,7 +201,9 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
 
 def test_every_checked_method_has_permission_check() -> None:
     below_admin = {name for name, role in MINIMUM_ROLE.items() if role is not UserRole.ADMIN}
-    assert {method.name for method in REQUESTS} == below_admin - ROLE_IS_ENOUGH, "check a new method, or list it"
+    assert {method.name for method in REQUESTS} == below_admin - ROLE_IS_ENOUGH, (
+        "add a permission check for the new method, or list it in ROLE_IS_ENOUGH"
+    )
     for method, message in REQUESTS.items():
         assert method.name in sent(method, message)
 
@@ -270,7 +274,7 @@ class Logs(FakeBackend):
             yield encode(logs.LogBatch(lines=(line,)))
             self._clock.advance(100)
             self._services = (_in_stack("prod" if self.error is None else "site"),)
-        assert self.error is not None, "nobody reads on"
+        assert self.error is not None, "the stream must not be read any further"
         raise self.error
 
 

@@ -182,7 +182,7 @@ def test_docker_cli_creates_and_inspects_overlay_networks(web_process: WebHarnes
         web_process, "network", "create", "-d", "overlay", "--opt", "vni=7", "more"
     )
     done = web_process.docker("service", "create", "-d", "-q", "--name", "web", "--network", "wide", "nginx")
-    assert "WARNING" not in done.stderr, "it is as with Docker"
+    assert "WARNING" not in done.stderr, "the command must print no warning, as with Docker"
     (web,), (task,) = web_process.server.state.services.values(), web_process.server.state.tasks.values()
     (attachment,) = web.spec.task.networks
     addresses = NetworkAddresses(network_id=attachment.target, addresses=("10.0.0.3",))

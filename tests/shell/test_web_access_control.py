@@ -83,7 +83,7 @@ def test_port_in_use_does_not_block_other_listeners(tmp_path: Path) -> None:
         with socket.socket(socket.AF_UNIX) as line:
             line.connect(web.docker_socket)
     try:
-        wait_until(lambda: _is_serving(port), "the port is free, and used")
+        wait_until(lambda: _is_serving(port), "the freed port is serving")
     finally:
         web.close()
 
@@ -160,8 +160,8 @@ def test_failed_stream_is_aborted(plain: tuple[WebHarness, int]) -> None:
     assert response.fp is not None
     rest = response.fp.read()
     connection.close()
-    assert b"HTTP/1.1" not in rest, "no second answer"
-    assert not rest.endswith(b"\r\n0\r\n\r\n"), "no regular end"
+    assert b"HTTP/1.1" not in rest, "no second response may be sent"
+    assert not rest.endswith(b"\r\n0\r\n\r\n"), "the response must not end with a final chunk"
 
 
 def test_join_tokens_are_hidden_without_token(tcp: int) -> None:
@@ -247,9 +247,9 @@ def test_stack_deploy_completes_after_client_disconnects(plain: tuple[WebHarness
     connection = http.client.HTTPConnection("127.0.0.1", tcp, timeout=scaled(10))
     body = json.dumps({"stack": "app", "file": "services: {a: {image: x}, b: {image: x}}"})
     connection.request("POST", "/ui/stack/deploy", body, {"Authorization": "Bearer open sesame"})
-    wait_until(lambda: web.server.calls, "the command has begun")
+    wait_until(lambda: web.server.calls, "the command has started")
     connection.close()
-    wait_until(lambda: len(web.server.state.services) == 2, "all is deployed")
+    wait_until(lambda: len(web.server.state.services) == 2, "both services are deployed")
 
 
 def test_node_environment_is_not_interpolated_into_stack_file(plain: tuple[WebHarness, int]) -> None:

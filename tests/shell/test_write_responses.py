@@ -17,6 +17,6 @@ def test_write_response_has_version_of_own_write() -> None:
             assert made.meta.version == before + 1
             assert made.endpoint is None
             now = await client.services.get("web")
-            assert now.meta.version > made.meta.version, "a port was found for it meanwhile"
+            assert now.meta.version > made.meta.version, "a port must have been allocated in the meantime"
 
     run_async(scenario())

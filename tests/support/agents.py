@@ -295,7 +295,7 @@ class ScriptedDispatcher:
     async def ended(self, session_id: ExecId) -> ExecOutput:
         """Wait until an exec session finishes, and return its final output."""
         await eventually(lambda: any(output.done for output in self.exec_outputs[session_id]))
-        assert self.exec_outputs[session_id][-1].done, "nothing comes after the end"
+        assert self.exec_outputs[session_id][-1].done, "no output may follow the final message"
         return self.exec_outputs[session_id][-1]
 
     def mark_node_lost(self) -> None:

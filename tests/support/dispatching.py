@@ -127,7 +127,11 @@ class Agent:
                     await asyncio.wait((ended, failed), return_when=asyncio.FIRST_COMPLETED)
                     if ended.done():
                         ended.result()
-                    raise failed.result() if failed.done() else AssertionError("the session's stream just ended")
+                    raise (
+                        failed.result()
+                        if failed.done()
+                        else AssertionError("the session stream ended without an error")
+                    )
         except Exception as error:  # noqa: BLE001 - tests inspect the error
             self.errors.append(error)
 
@@ -164,7 +168,7 @@ class Agent:
         for task_id in item.removed_tasks:
             self.tasks.pop(task_id, None)
         for task in self.tasks.values():
-            assert (task.service_id, task.spec_version) in self.specs, "a task came without its template"
+            assert (task.service_id, task.spec_version) in self.specs, "a task arrived without its template"
 
     async def report_progress(self) -> None:
         """Report each task's next status."""
@@ -289,7 +293,7 @@ class Routes:
             aclosing(join_stream_parts(parts)) as tables,
         ):
             async for table in tables:
-                assert table.full or table.epoch == self.epoch + 1, "an epoch was left out"
+                assert table.full or table.epoch == self.epoch + 1, "an epoch was skipped"
                 if table.full:
                     self.routes = {}
                 self.epoch = table.epoch

@@ -95,7 +95,7 @@ class DockerEngine:
     def start(self) -> None:
         """Start the engine and wait until it responds."""
         path = dockerd()
-        assert path is not None, "see missing()"
+        assert path is not None, "a required program is not installed: see missing()"
         if self._containerd is None:
             self._start_containerd()
         config = self.directory / "daemon.json"
@@ -123,7 +123,7 @@ class DockerEngine:
 
     def kill(self) -> None:
         """Kill dockerd as in a crash. Containers keep running (live restore)."""
-        assert self._process is not None, "it runs"
+        assert self._process is not None, "the node must be running"
         self._process.kill()
         self._process.wait()
         self._process = None
@@ -187,9 +187,9 @@ class DockerEngine:
         self.derive_image(IMAGE, "CMD sleep 1000000")
 
     def _is_responding(self) -> bool:
-        assert self._process is not None, "it was started"
+        assert self._process is not None, "the process must have been started"
         if self._process.poll() is not None:
-            raise AssertionError(f"dockerd ended:\n{self.log_tail()}")
+            raise AssertionError(f"dockerd exited:\n{self.log_tail()}")
         command = ["docker", f"--host=unix://{self.socket}", "version"]
         try:
             return subprocess.run(command, capture_output=True, check=False, timeout=scaled(10)).returncode == 0
@@ -213,7 +213,7 @@ class DockerEngine:
         If dockerd starts it, it dies with dockerd, and its unreaped zombie then appears alive.
         """
         path = shutil.which("containerd", path=SYSTEM_PATH)
-        assert path is not None, "see missing()"
+        assert path is not None, "a required program is not installed: see missing()"
         config = self.directory / "containerd.toml"
         config.write_text(
             f'version = 2\nroot = "{self.directory}/containerd"\nstate = "{self.directory}/containerd-run"\n'

@@ -364,7 +364,7 @@ def check(fleet: Fleet) -> None:
     fleet.totals.check()
     for account in fleet.accounts.values():
         account.check()
-        assert account.tasks, "an account is open without tasks"
+        assert account.tasks, "a service has a scheduler account but no tasks"
         branches = account.branches
         if branches is not None and branches.epoch == fleet.facts_epoch:
             counts: Counter[tuple[str, ...]] = Counter()
@@ -372,11 +372,11 @@ def check(fleet: Fleet) -> None:
                 path = fleet.labels(row, branches.preferences)
                 counts.update({path[:depth]: tasks for depth in range(1, len(path) + 1)})
             assert {path: tasks for path, tasks in branches.tasks.items() if tasks} == counts, (
-                "branches are out of step"
+                "the placement preference counts are out of sync"
             )
     fleet.ports.check()
     fleet.anti_affinity_claims.check()
     if fleet.loads is not None:
         fleet.loads.check()
         for row in fleet.row_of.values():
-            assert fleet.loads.at[row] == fleet.load_of(row), "a row's load is out of step"
+            assert fleet.loads.at[row] == fleet.load_of(row), "a node's cached load is out of sync"

@@ -48,7 +48,9 @@ class TaskFleet:
             client.services.create(service)
         wait_until(lambda: self.states() == {TaskState.RUNNING: size}, "all tasks run", settle_s)
         wait_until(
-            lambda: sum(map(bool, self._start_records().values())) == size, "all tasks have noted their start", settle_s
+            lambda: sum(map(bool, self._start_records().values())) == size,
+            "all tasks have recorded their start",
+            settle_s,
         )
         self._first = self._start_records()
         self._pids = {task.slot: task.status.pid for task in self.tasks()}
@@ -78,14 +80,20 @@ class TaskFleet:
         No task may have restarted.
         """
         try:
-            wait_until(lambda: self._codes() == self._expected, f"the ends are told after {disruption}", self._settle_s)
+            wait_until(
+                lambda: self._codes() == self._expected,
+                f"the exit codes are reported after {disruption}",
+                self._settle_s,
+            )
         except AssertionError as error:
             error.add_note(f"told and not so: {sorted(self._codes().items() - self._expected.items())}")
             error.add_note(f"not told: {sorted(self._expected.items() - self._codes().items())}")
             raise
         left = self.size - len(self._expected)
         wait_until(
-            lambda: self.states()[TaskState.RUNNING] == left, f"the rest runs after {disruption}", self._settle_s
+            lambda: self.states()[TaskState.RUNNING] == left,
+            f"the remaining tasks run after {disruption}",
+            self._settle_s,
         )
         assert self._start_records() == self._first, f"a task was started again after {disruption}"
         assert sum(Path(f"/proc/{pid}").exists() for pid in self._pids.values()) >= left, (

@@ -137,7 +137,7 @@ class InstalledSwarm:
             if (self.state_dir(name) / "certificates").exists():
                 run_supervisor("down", "--tasks", "--state-dir", str(self.state_dir(name)), timeout_s=90.0)
             shutil.rmtree(FileStore.of(self.state_dir(name)).base, ignore_errors=True)
-        assert not processes_of(self._directory), "the nodes left processes"
+        assert not processes_of(self._directory), "the nodes left processes running"
         shutil.rmtree(self._directory)
 
     def state_dir(self, name: str) -> Path:

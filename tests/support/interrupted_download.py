@@ -46,7 +46,7 @@ def is_killed_at(step: int, image: str, directory: Path) -> bool:
         finally:
             os._exit(code)
     _, status = os.waitpid(child, 0)
-    assert status in {0, signal.SIGKILL}, "it found what another one had left, and failed"
+    assert status in {0, signal.SIGKILL}, "the process failed on files that an earlier process left"
     return status != 0
 
 

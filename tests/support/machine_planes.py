@@ -71,7 +71,7 @@ def plane_on(machine: Machine, directory: Path, root: Root) -> Iterator[MachineP
     thread = threading.Thread(target=run)
     thread.start()
     assert is_started.wait(scaled(TIMEOUT_S))
-    assert found, "the data plane did not begin"
+    assert found, "the data plane did not start"
     try:
         yield found[0]
     finally:

@@ -78,7 +78,7 @@ def pebble(
         at = Pebble(
             f"https://{host}:{acme}/dir", certificate, f"https://{host}:{management}", f"http://{host}:{control}"
         )
-        wait_until(lambda: _listens(running[1].pid, acme), "pebble answers")
+        wait_until(lambda: _listens(running[1].pid, acme), "pebble is listening")
         yield at
     finally:
         for process in running:

@@ -301,7 +301,7 @@ class PlaneClient:
         self.writer.write(f"{text}\n".encode())
         line = (await self.reader.readline()).decode()
         name, _, echoed = line.rstrip("\n").partition(":")
-        assert echoed == text, f"answered {line!r}"
+        assert echoed == text, f"unexpected response {line!r}"
         return name
 
     async def disconnect(self) -> None:

@@ -80,7 +80,7 @@ class PostgresCluster:
             results.extend(result for task in tasks if (result := self._query_member(task.id, text)) is not None)
             return bool(results)
 
-        wait_until(try_query, "the database answers", 240)
+        wait_until(try_query, "the database responds", 240)
         return results[0]
 
     def _query_member(self, task_id: TaskId, text: str) -> str | None:

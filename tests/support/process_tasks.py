@@ -140,7 +140,7 @@ async def driver_harness() -> AsyncIterator[ProcessDriverHarness]:
             stop_all(state_dir / "worker", state_dir / "run" / "taskd.sock")
             await eventually(lambda: not harness.worker_dir.processes())
         assert not groups_of(state_dir / "worker")
-        assert not files.base.exists(), "files of tasks are left"
+        assert not files.base.exists(), "task files were left behind"
 
 
 def run(work: Callable[[ProcessDriverHarness], Coroutine[None, None, None]]) -> None:

@@ -140,7 +140,7 @@ class Group:
 
     def restore_disk(self, name: str) -> None:
         """Restore a stopped member's disk from its copy."""
-        assert name not in self.members, "it runs"
+        assert name not in self.members, "the node must be running"
         shutil.rmtree(self.directory / name)
         self.copy_of(name).rename(self.directory / name)
 
@@ -222,7 +222,7 @@ class Group:
             if condition():
                 return
             self.step(only=only)
-        raise AssertionError(f"did not happen within {seconds} s")
+        raise AssertionError(f"the condition was not met within {seconds} s")
 
     def leader(self, only: str = "") -> Member:
         """Step until there is a ready leader, and return it.

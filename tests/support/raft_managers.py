@@ -242,7 +242,7 @@ class RaftManagers:
             async for status in client.watch_status():
                 if status is not None and condition(status):
                     return status
-        raise AssertionError("the status ended")
+        raise AssertionError("the status stream ended")
 
     async def leader(self) -> RaftManager:
         """Wait until a running member is the leader and is ready."""

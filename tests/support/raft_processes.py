@@ -125,7 +125,7 @@ class RaftNode:
         await asyncio.wait((ready, ended), timeout=scaled(READY_S), return_when=asyncio.FIRST_COMPLETED)
         for each in (ready, ended):
             each.cancel()
-        assert self.ready.is_set(), f"{self.name} does not serve:\n{self.log_tail()}"
+        assert self.ready.is_set(), f"{self.name} is not ready:\n{self.log_tail()}"
 
     def log_tail(self) -> str:
         return "\n".join((self.directory / "raft.log").read_text().splitlines()[-30:])
@@ -208,7 +208,7 @@ class RaftProcesses:
             async for status in client.watch_status():
                 if status is not None and condition(status):
                     return status
-        raise AssertionError("the status ended")
+        raise AssertionError("the status stream ended")
 
     async def leader(self) -> RaftNode:
         """Wait until a running member is the leader and is ready. There might briefly be no running member."""
@@ -236,4 +236,4 @@ class RaftProcesses:
             async for _ in replica.watch():
                 if replica.version >= version:
                     return replica
-        raise AssertionError("the watch ended")
+        raise AssertionError("the watch stream ended")

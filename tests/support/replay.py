@@ -19,7 +19,7 @@ class ManualClock:
         return self._wall
 
     def advance(self, seconds: float) -> None:
-        assert seconds >= 0, "time does not go back"
+        assert seconds >= 0, "the clock cannot move backward"
         self._monotonic += seconds
         self._wall += seconds
 

@@ -29,11 +29,11 @@ def run_async(work: Coroutine[Any, Any, ResultT], *, timeout_s: float = RUN_S) -
         async with asyncio.timeout(scaled(timeout_s)):
             result = await work
         left = asyncio.all_tasks() - {asyncio.current_task()}
-        assert not left, f"tasks are left: {left}"
+        assert not left, f"asyncio tasks are still running: {left}"
         return result
 
     result = asyncio.run(guarded())
-    assert not unhandled, f"the loop caught: {unhandled}"
+    assert not unhandled, f"unhandled exceptions in the event loop: {unhandled}"
     return result
 
 

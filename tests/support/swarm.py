@@ -101,7 +101,7 @@ class SwarmNode:
 
     def start(self, *more: str, wait: bool = True) -> Self:
         """Run ``supervisor up`` with these additional options, and return when the node is ready."""
-        assert self._process is None, f"{self.name} runs already"
+        assert self._process is None, f"{self.name} is already running"
         with self._log_changed:
             self.lines.clear()
         self._process = subprocess.Popen(
@@ -144,22 +144,22 @@ class SwarmNode:
                 ended = self._process is None or self._process.poll() is not None
                 left_s = end - CLOCK.monotonic()
                 over = ended or left_s <= 0
-                assert not over, f"{self.name} never said {text!r}\n{self.log_tail()}"
+                assert not over, f"{self.name} never logged {text!r}\n{self.log_tail()}"
                 self._log_changed.wait(min(left_s, 0.2))
 
     def stop(self) -> int:
         """Stop the node with SIGINT, like Ctrl-C, and return the exit code."""
-        assert self._process is not None, f"{self.name} does not run"
+        assert self._process is not None, f"{self.name} is not running"
         self._process.send_signal(signal.SIGINT)
         return self.wait_exit()
 
     def wait_exit(self) -> int:
         """Wait until the node has exited, and return the exit code."""
-        assert self._process is not None, f"{self.name} does not run"
+        assert self._process is not None, f"{self.name} is not running"
         try:
             code = self._process.wait(scaled(STOP_S))
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"{self.name} does not stop\n{self.log_tail()}") from None
+            raise AssertionError(f"{self.name} did not stop\n{self.log_tail()}") from None
         self._reap()
         return code
 
@@ -192,7 +192,7 @@ class SwarmNode:
         """
         self.was_killed = True
         pid = self.status().pid_of(process)
-        assert pid, f"{process} does not run: with 0 the test itself would be killed"
+        assert pid, f"{process} is not running, and PID 0 would kill the test itself"
         os.kill(pid, number)
         if process == "supervisor":
             self._reap()
@@ -222,7 +222,9 @@ class SwarmNode:
     def swarmctl(self, *arguments: str, code: int = 0) -> str:
         """Run swarmctl against this node. Return its stdout, or its stderr if a nonzero exit code is expected."""
         done = run_swarmctl("-s", self.control_socket, *arguments)
-        assert done.returncode == code, f"swarmctl {' '.join(arguments)} ended with {done.returncode}: {done.stderr}"
+        assert done.returncode == code, (
+            f"swarmctl {' '.join(arguments)} exited with code {done.returncode}: {done.stderr}"
+        )
         return done.stderr if code else done.stdout
 
     def left_behind(self) -> list[str]:

@@ -104,7 +104,7 @@ class TaskdHarness:
                 command, user=user, group=user, extra_groups=(), pass_fds=(ready_in_child,), stderr=log, env={}
             )
         os.close(ready_in_child)
-        assert os.read(ready, 1), "taskd started"
+        assert os.read(ready, 1), "taskd failed to start"
         os.close(ready)
 
     async def close(self) -> None:
@@ -131,7 +131,7 @@ async def taskd_harness(user: int | None = None) -> AsyncIterator[TaskdHarness]:
         await eventually(lambda: not harness.processes() + harness.keepers())
         assert [entry.name for entry in (root / "tasks").iterdir()] == [".lock"]
         assert not harness.socket.exists()
-        assert not groups_of(root), "control groups are left"
+        assert not groups_of(root), "cgroups were left behind"
     finally:
         for pid in harness.processes() + harness.keepers():
             with suppress(ProcessLookupError):

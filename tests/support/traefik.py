@@ -47,5 +47,5 @@ def traefik(directory: Path, *options: str) -> Iterator[Traefik]:
     entrypoints = (f"--entrypoints.web.address={HOST}:{web_port}", f"--entrypoints.traefik.address={HOST}:{api_port}")
     with running(directory, "traefik", *QUIET, *entrypoints, "--log.nocolor=true", *options):
         instance = Traefik(web_port, api_port)
-        wait_until(lambda: "api@internal" in instance.known("services"), "Traefik answers")
+        wait_until(lambda: "api@internal" in instance.known("services"), "Traefik responds")
         yield instance

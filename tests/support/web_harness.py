@@ -111,7 +111,7 @@ class WebHarness:
     def docker(self, *arguments: str, text: str = "") -> subprocess.CompletedProcess[str]:
         """Run the docker command against the first listener."""
         program = shutil.which("docker")
-        assert program is not None, "see the test's skip"
+        assert program is not None, "the test must be skipped if the program is missing"
         environment = {"PATH": os.environ["PATH"], "HOME": str(self.directory)}
         command = [program, "-H", f"unix://{self.docker_socket}", *arguments]
         return subprocess.run(

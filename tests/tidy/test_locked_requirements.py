@@ -37,8 +37,8 @@ def test_every_requirement_is_locked_with_hashes() -> None:
     assert_satisfied([*PROJECT["dependencies"], *EXTRAS["top"], *EXTRAS["test"]], "requirements-test.lock")
     assert_satisfied([each for extra in EXTRAS.values() for each in extra], "requirements.lock")
     everything = locked("requirements.lock")
-    assert all(everything.values()), "each has a hash"
-    assert locked("requirements-node.lock").items() <= everything.items(), "the image has what was tested"
+    assert all(everything.values()), "every requirement must have a hash"
+    assert locked("requirements-node.lock").items() <= everything.items(), "the image must use the tested versions"
     assert locked("requirements-test.lock").items() <= everything.items()
 
 

@@ -28,22 +28,24 @@ def python_files(*folders: str) -> list[Path]:
 @pytest.mark.parametrize("path", python_files("services"), ids=lambda path: str(path.relative_to(ROOT)))
 def test_source_file_is_within_size_limits(path: Path) -> None:
     text = path.read_text()
-    assert text.count("\n") <= LINES_MAX, "over the limit: find the seam"
-    assert path.name not in GRAB_BAGS, "name the file by its noun"
-    assert not VAGUE.search(text), "name the class by its noun"
+    assert text.count("\n") <= LINES_MAX, "the file is too long: split it"
+    assert path.name not in GRAB_BAGS, "give the file a specific noun as its name"
+    assert not VAGUE.search(text), "give the class a specific noun as its name"
     tree = ast.parse(text)
-    assert ast.get_docstring(tree), "a module says what it is and who calls it"
+    assert ast.get_docstring(tree), "the module needs a docstring with its purpose and callers"
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
-            assert length <= FUNCTION_LINES_MAX, f"{node.name} has {length} lines: it should fit a screen"
+            assert length <= FUNCTION_LINES_MAX, f"{node.name} has {length} lines: split the function"
 
 
 @pytest.mark.parametrize("path", python_files("tests"), ids=lambda path: str(path.relative_to(ROOT)))
 def test_test_file_is_within_size_limit_and_never_sleeps(path: Path) -> None:
     text = path.read_text()
     assert text.count("\n") <= TEST_LINES_MAX
-    assert path == Path(__file__) or "time.sleep(" not in text, "wait for a condition with a deadline"
+    assert path == Path(__file__) or "time.sleep(" not in text, (
+        "wait for a condition with a deadline instead of sleeping"
+    )
 
 
 def test_sources_have_no_unfinished_work_markers() -> None:
@@ -73,7 +75,7 @@ def test_files_contain_no_developer_paths() -> None:
 
 def test_process_main_modules_are_short() -> None:
     for path in sorted((ROOT / "services").glob("*/__main__.py")):
-        assert path.read_text().count("\n") <= 25, f"{path} decides too much"
+        assert path.read_text().count("\n") <= 25, f"{path} is too long: move its logic to another module"
 
 
 def test_import_contracts_hold() -> None:

@@ -75,7 +75,7 @@ def test_digest_is_pulled_once() -> None:
     engine = Engine(ManualClock())
     image = f"{SHOP}@{NEW}"
     assert need(engine, image) == need(engine, image) == [""]
-    assert engine.pulls == [None], "and may take its time, as there is no way to go on without it"
+    assert engine.pulls == [None], "a required pull must have no timeout"
 
 
 def test_concurrent_tasks_share_one_pull() -> None:
@@ -111,9 +111,9 @@ def test_consecutive_tasks_skip_waiting_for_unresponsive_registry() -> None:
         engine.keep(image, OLD)
     engine.is_silent = True
     assert [needed(SHOP) for _ in range(3)] == [REGISTRY_TIMEOUT_S, SHORT_TIMEOUT_S, SHORT_TIMEOUT_S]
-    assert needed("other.example/shop:1") == REGISTRY_TIMEOUT_S, "which is another registry"
+    assert needed("other.example/shop:1") == REGISTRY_TIMEOUT_S, "another registry must still get the full timeout"
     engine.clock.advance(SHORT_TIMEOUT_PERIOD_S)
-    assert needed(SHOP) == REGISTRY_TIMEOUT_S, "it may only have been slow"
+    assert needed(SHOP) == REGISTRY_TIMEOUT_S, "a registry that may only have been slow must be retried"
     engine.is_silent = False
     assert needed(SHOP) == SHORT_TIMEOUT_S
     assert engine.local_images[SHOP].id == NEW
@@ -125,7 +125,7 @@ def test_locally_built_image_is_not_pulled_from_docker_hub() -> None:
     assert need(engine, "shop:1") == ["image 111111111111"]
     assert engine.pulls == []
     engine.keep(SHOP, OLD, pulled=False)
-    assert need(engine, SHOP) == ["image 222222222222"], "but in the registry that its name says"
+    assert need(engine, SHOP) == ["image 222222222222"], "an image that names a registry must be pulled from it"
 
 
 @pytest.mark.parametrize(

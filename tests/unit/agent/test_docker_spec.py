@@ -365,7 +365,7 @@ def test_generic_resources_are_passed_in_environment() -> None:
         "SWARMBUS_RESOURCE_SSD=2",
         "DOCKER_RESOURCE_SSD=2",
         "A=1",
-    ], "what the user says comes last and wins"
+    ], "the user's variables must come last and take precedence"
 
 
 def inspected(**state: object) -> Inspected:
@@ -383,7 +383,7 @@ def test_container_exit_is_parsed() -> None:
     for code in (0, 3):
         lost_a_child = exit_status(inspected(Status="exited", ExitCode=code, OOMKilled=True))
         assert (lost_a_child.status, lost_a_child.oom) == (code, False), (
-            "the engine speaks of any process in the container"
+            "the engine's OOM flag may refer to any process in the container"
         )
     assert not inspected(Status="created", StartedAt="0001-01-01T00:00:00Z").started
 
@@ -447,7 +447,7 @@ def test_long_tty_line_has_one_timestamp(length: int, size: int) -> None:
     assert b"".join(line.data for line in lines) == text[:-2]
     assert [line.unfinished for line in lines] == [True] * (len(lines) - 1) + [False]
     assert {line.timestamp for line in lines} == {0.0}
-    assert [line.data for line in reader.end()] == [b"$ "], "a prompt has no newline"
+    assert [line.data for line in reader.end()] == [b"$ "], "a prompt without a newline must be delivered"
 
 
 @pytest.mark.parametrize(("default_driver", "known"), [("json-file", True), ("local", True), ("journald", False)])

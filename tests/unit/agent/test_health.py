@@ -45,7 +45,7 @@ class HealthCheckRunner:
         (probe,) = self.machine.step(self.now, Due())
         assert isinstance(probe, RunProbe)
         self.probe_times.append(self.now - 1000.0)
-        assert self.machine.deadline() is None, "one question at a time"
+        assert self.machine.deadline() is None, "only one probe may be in flight"
         self.machine.check()
         self.now += takes_s
         actions = self.machine.step(self.now, result)

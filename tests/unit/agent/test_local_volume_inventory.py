@@ -51,7 +51,7 @@ def test_absent_volume_is_not_removed_when_disk_may_be_detached() -> None:
     inventory.apply(listing("data"))
     again = Inventory(inventory.notes)
     again.apply(listing())
-    assert reported(again) == ([], [], ("",)), "this agent has never seen it"
+    assert reported(again) == ([], [], ("",)), "a volume that this agent never saw must not be reported as removed"
     inventory.apply(listing(location="another disk"))
     assert reported(inventory) == ([], [], ("",))
     inventory.apply(listing("data"))
@@ -65,12 +65,12 @@ def test_unreadable_location_preserves_known_volumes() -> None:
     inventory.apply(Listing(engine="docker"))
     assert reported(inventory) == (["data", "other"], [], ("",))
     inventory.apply(listing(engine="docker", location="run 2"))
-    assert reported(inventory) == (["data"], [], ("", "docker")), (
-        "the engine was started anew, perhaps without its disk"
-    )
+    assert reported(inventory) == (["data"], [], ("", "docker")), "a restarted engine may be missing its disk"
     inventory.apply(Listing())
     inventory.apply(listing())
-    assert reported(inventory) == ([], ["data"], ("", "docker")), "the same disk is there again"
+    assert reported(inventory) == ([], ["data"], ("", "docker")), (
+        "the removal must be reported once the same disk is back"
+    )
 
 
 def test_unresolvable_volume_name_is_not_removed() -> None:
@@ -135,7 +135,7 @@ def test_mounted_volumes_are_reported_first_when_over_limit() -> None:
     inventory = Inventory()
     inventory.apply(listing(*(f"v{number}" for number in range(VOLUMES_MAX)), "z"))
     inventory.apply(listing(engine="docker", location="run"))
-    assert reported(inventory)[2] == ("docker",), "a list that was cut is not whole"
+    assert reported(inventory)[2] == ("docker",), "a truncated list must not be reported as complete"
     report = inventory.build_report({VolumeKey(engine="", name="z")})
     assert len(report.volumes) == VOLUMES_MAX
     assert report.volumes[0].name == "z"
@@ -146,7 +146,7 @@ def test_only_exact_volume_requested_by_leader_is_removed() -> None:
     inventory.apply(listing("data"))
     data = HeldVolume(name="data", made_at=5.0)
     assert not inventory.removal_blocker(data, ())
-    assert not inventory.removal_blocker(HeldVolume(name="gone", made_at=5.0), ()), "nothing is in the way"
+    assert not inventory.removal_blocker(HeldVolume(name="gone", made_at=5.0), ()), "nothing may block the removal"
     assert "mounted" in inventory.removal_blocker(data, {DATA})
     assert "another" in inventory.removal_blocker(HeldVolume(name="data", made_at=4.0), ())
     assert "cannot check" in inventory.removal_blocker(HeldVolume(name="data", engine="docker", made_at=5.0), ())

@@ -57,7 +57,7 @@ def test_every_container_field_is_supported_or_rejected_by_name() -> None:
     for name, container in changed_fields(ContainerSpec(), without=SILENT, overrides=SAMPLE_VALUES):
         assert isinstance(container, ContainerSpec)
         found = config_or_rejected_fields(container)
-        assert found != plain, f"{name} is dropped in silence"
+        assert found != plain, f"{name} is silently ignored"
         assert isinstance(found, dict) or found == (f"container.{name}",)
 
 

@@ -28,7 +28,7 @@ def test_reporter_sends_immediately_when_idle_and_batches_when_busy() -> None:
     reports.put(ONE, RUNNING)
     reports.put(TWO, STARTING)
     assert reports.deadline() is None
-    assert reports.next_batch(11.0) == (), "one batch at a time"
+    assert reports.next_batch(11.0) == (), "only one batch may be in flight"
     reports.acknowledged(11.0)
     assert reports.next_batch(11.0) == ()
     assert reports.deadline() == 11.0 + COALESCE_S

@@ -87,7 +87,7 @@ def test_variables_and_config_templates_can_reference_each_other() -> None:
     )
     made = bundle(env, {"pw": b"h\xffsh"}, {"app": 'port={{.Task.Port}} url={{env "URL"}}'})
     (_, conf) = made.payloads
-    assert conf.sensitive, "it has a secret in it"
+    assert conf.sensitive, "a config that contains a secret must be sensitive"
     assert conf.data == b"port=\0port:\0 url=h\xffsh\0port:\0"
     assert secret_environment(made, {"": 80}) == b"URL=h\xffsh80\0CONF=port=80 url=h\xffsh80\0"
 

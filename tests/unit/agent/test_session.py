@@ -86,13 +86,13 @@ def test_heartbeats_follow_period() -> None:
     runner.step(HeartbeatAcknowledged(5.0))
     assert runner.machine.deadline() == runner.time + 5.0
     assert runner.until_due() == [SendHeartbeat(ONE)]
-    assert runner.machine.deadline() is None, "the next one waits for the answer"
+    assert runner.machine.deadline() is None, "the next heartbeat must wait for the response"
 
 
 def test_slow_registration_times_out() -> None:
     runner = SessionRunner()
     runner.step(Start())
-    assert runner.machine.deadline() is None, "the search for a manager has no end"
+    assert runner.machine.deadline() is None, "the search for a manager must have no deadline"
     runner.step(Connected())
     assert runner.machine.deadline() == runner.time + REGISTER_TIMEOUT_S
     assert runner.until_due() == [Close("session initiation timed out")]

@@ -135,7 +135,7 @@ def test_gated_start_reports_running_only_when_healthy() -> None:
     runner.step(Start())
     actions = runner.step(Started(HANDLE, SEEN, gated=True))
     assert (states(actions), verbs(actions)) == ([TaskState.STARTING], [Operation.READY])
-    assert actions[0] == Report(runner.machine.status, HANDLE), "the handle is kept before the task is healthy"
+    assert actions[0] == Report(runner.machine.status, HANDLE), "the handle must be stored before the task is healthy"
     assert states(runner.step(BecameReady(SEEN))) == [TaskState.RUNNING]
 
 
@@ -230,13 +230,13 @@ def test_shutdown_request_interrupts_operation_in_progress(events: tuple[Event, 
 
 def test_task_retries_immediately_when_dependency_becomes_available() -> None:
     runner = TaskRunner()
-    assert runner.step(RetryNow()) == [], "it waits for nothing"
+    assert runner.step(RetryNow()) == [], "a task that isn't waiting must ignore the retry"
     runner.steps(Start(), OperationFailed("no driver", retry_after_s=50.0))
     report, run = runner.step(RetryNow())
     assert isinstance(report, Report)
     assert report.status.error == ""
     assert run == Run(Operation.PREPARE)
-    assert runner.step(RetryNow()) == [], "a verb is under way"
+    assert runner.step(RetryNow()) == [], "a retry must be ignored while an operation is in progress"
 
 
 def test_shutdown_request_cancels_retry_delay() -> None:
@@ -317,7 +317,7 @@ def test_writing_task_is_stopped_before_it_is_failed(state: TaskState, expected:
     actions = runner.step(OperationFailed("the driver broke"))
     assert (runner.state, verbs(actions)) == (state, [Operation.SHUTDOWN])
     runner.step(OperationFailed("the engine refuses"))
-    assert runner.state is state, "it may write still"
+    assert runner.state is state, "the state must not change while the task may be writing"
     runner.time += 1.0
     assert runner.step(Due()) == [Run(Operation.SHUTDOWN)]
     runner.step(Stopped(Exit(signal=9)))

@@ -41,7 +41,7 @@ def test_file_store_abandons_path_that_another_user_occupied(tmp_path: Path, occ
         store.write("t1", (SECRET,), None)
         assert store.base != taken
         assert (store.directory("t1") / "secrets/key").read_bytes() == b"hush"
-        assert FileStore.of(tmp_path).base == store.base, "the next agent finds them"
+        assert FileStore.of(tmp_path).base == store.base, "the next agent must find the same directory"
         store.remove("t1")
         assert not store.base.exists()
     finally:

@@ -105,7 +105,7 @@ def test_very_long_line_is_split_into_marked_chunks(pipe: Pipe, halves: int, end
     long = [chunk for chunk in chunks if chunk.data != b"next"]
     assert b"".join(chunk.data for chunk in long) == b"x" * halves * (LINE_BYTES_MAX // 2)
     assert [chunk.unfinished for chunk in long] == [True] * (len(long) - 1) + [False]
-    assert {chunk.timestamp for chunk in long} == {1.0}, "a line has the time of its first byte"
+    assert {chunk.timestamp for chunk in long} == {1.0}, "a line must have the timestamp of its first byte"
     assert len(chunks) - len(long) == end.count(b"next")
     tail = Tail(1)
     tail.add(chunks)

@@ -36,7 +36,7 @@ def test_process_enters_network_before_dropping_privileges() -> None:
     process_spec.check(bundle, "")
     attachment = task_network_of(bundle)
     assert attachment is not None
-    assert attachment.address == "10.0.0.9", "the node finds its way to this one"
+    assert attachment.address == "10.0.0.9", "the task must use the address that the node can route to"
     context = process_spec.TaskContext(work_dir=Path("/work"), files={}, network=attachment)
     arguments = process_spec.make_spec(bundle, (), context).network
     assert "--net=/run/netns/space" in arguments
@@ -68,5 +68,5 @@ def test_port_on_task_address_does_not_use_node_port() -> None:
     own = ChosenPort(need=PortNeed(target_port=80), number=ports.choose(PortNeed(target_port=1)), address="10.0.0.9")
     taken = own.number
     ports.release((own,))
-    assert ports.choose(PortNeed(target_port=1)) != taken, "somebody else's number is not given back"
+    assert ports.choose(PortNeed(target_port=1)) != taken, "another task's port must not be released"
     assert [(each.address, each.port) for each in port_statuses((own,))] == [("10.0.0.9", taken)]

@@ -109,7 +109,7 @@ def test_task_keeps_its_cgroups_when_new_taskd_would_choose_others(tmp_path: Pat
     found = after.group_from_json(json.loads(json.dumps(made.to_json())), "task")
     assert found.paths == made.paths != after.group("task").paths
     found.remove()
-    assert not (tmp_path / "memory" / "swarmbus-test").exists(), "nobody else would remove it"
+    assert not (tmp_path / "memory" / "swarmbus-test").exists(), "the old cgroup must be removed"
 
 
 def test_task_without_limits_writes_no_cgroup_files(tmp_path: Path) -> None:

@@ -48,7 +48,9 @@ def test_task_spec_round_trips_through_json() -> None:
         network=("enter", "--"),
         environment="/e",
     )
-    assert all(value != TaskSpec._field_defaults.get(name) for name, value in full._asdict().items()), "all are tried"
+    assert all(value != TaskSpec._field_defaults.get(name) for name, value in full._asdict().items()), (
+        "the test must set every field to a nondefault value"
+    )
     for spec in (full, TaskSpec("x", ("true",))):
         assert spec_from_json(json.loads(json.dumps(spec_to_json(spec)))) == spec
 

@@ -225,7 +225,9 @@ def test_payload_template_uses_variables_secrets_and_configs() -> None:
     before = scope.used_secret
     assert render_payload(b'pw={{secret "key"}}', "golang", scope, "config c") == b"pw=hush"
     assert (before, scope.used_secret) == (False, True)
-    assert render_payload(b"{{.Nothing}}\xff", "", scope, "config c") == b"{{.Nothing}}\xff", "it is no template"
+    assert render_payload(b"{{.Nothing}}\xff", "", scope, "config c") == b"{{.Nothing}}\xff", (
+        "a payload that isn't a template must be unchanged"
+    )
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ def published_machine() -> VolumeMachine:
     machine = VolumeMachine()
     machine.assign(full=True, given=(GIVEN,), removed=())
     assert machine.due(0.0, ()) == [RunStep(Step.UP, GIVEN)]
-    assert machine.due(0.0, ()) == [], "one step at a time"
+    assert machine.due(0.0, ()) == [], "only one step may be in progress"
     assert machine.path(V) == ""
     machine.done(V, Step.UP, "/here")
     return machine
@@ -33,7 +33,7 @@ def test_unused_volume_is_unpublished_and_reported_until_acknowledged() -> None:
     machine = published_machine()
     machine.assign(full=False, given=(), removed=(V,))
     assert machine.path(V) == ""
-    assert machine.due(0.0, {V}) == [], "a task still has it"
+    assert machine.due(0.0, {V}) == [], "the volume must stay published while a task uses it"
     assert machine.due(0.0, ()) == [RunStep(Step.DOWN, GIVEN)]
     assert machine.reports() == ()
     machine.done(V, Step.DOWN)
@@ -88,7 +88,7 @@ def test_volume_reassigned_during_unpublish_is_published_afterward() -> None:
     machine.assign(full=False, given=(), removed=(V,))
     assert machine.due(0.0, ()) == [RunStep(Step.DOWN, GIVEN)]
     machine.assign(full=False, given=(GIVEN,), removed=())
-    assert machine.path(V) == "", "it is being taken from there"
+    assert machine.path(V) == "", "a volume that is being unpublished must have no path"
     machine.done(V, Step.DOWN)
     assert machine.reports() == ()
     assert machine.due(0.0, ()) == [RunStep(Step.UP, GIVEN)]

@@ -56,7 +56,9 @@ def test_backup_waits_for_writers_and_writers_wait_for_backup() -> None:
     assert not reason_to_wait(backup, [replace(at_work, targets=frozenset({WriteTarget("", "logs")}))])
     assert "read its volume" in reason_to_wait(NEW, [replace(backup, has_started=True)])
     assert not reason_to_wait(NEW, [backup])
-    assert not reason_to_wait(backup, [replace(backup, task_id=task_id(6), has_started=True)]), "they only read"
+    assert not reason_to_wait(backup, [replace(backup, task_id=task_id(6), has_started=True)]), (
+        "backups must not wait for each other, because they only read"
+    )
 
 
 def test_wait_reason_includes_task_and_volume() -> None:

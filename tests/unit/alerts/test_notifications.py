@@ -73,7 +73,7 @@ def test_issue_is_notified_once_when_persistent_and_once_when_resolved() -> None
     leader.run_for(50, need())
     assert leader.received == []
     leader.run_for(3 * 86400, need())
-    assert leader.received == [(["web"], [])], "and there is no reminder"
+    assert leader.received == [(["web"], [])], "no reminder may be sent"
     leader.run_for(50)
     assert len(leader.received) == 1
     leader.run_for(86400)
@@ -129,7 +129,7 @@ def test_flapping_issue_sends_limited_notifications() -> None:
     for _ in range(100):
         leader.run_for(180, need())
         leader.run_for(180)
-    assert 3 <= len(leader.received) <= 9, "ten hours"
+    assert 3 <= len(leader.received) <= 9, "expected 3 to 9 notifications in ten hours"
     leader.run_for(7200)
     assert leader.received[-1] == ([], ["web"])
 
@@ -157,7 +157,7 @@ def test_failed_receiver_is_retried_with_backoff_and_gets_open_issues() -> None:
     leader.run_for(600, need("db"))
     leader.is_up = True
     leader.run_for(RETRY_MAX_S, need("db"))
-    assert leader.received == [(["db"], [])], "nobody has to know of what came and went meanwhile"
+    assert leader.received == [(["db"], [])], "issues that were resolved in the meantime must not be sent"
 
 
 def test_worsening_issue_is_notified_again_but_improving_is_not() -> None:

@@ -148,7 +148,7 @@ def test_order_is_not_started_when_cluster_object_is_full() -> None:
     assert 3 < len(orders) < 30
     assert sum(order_bytes(order.names) for order in orders) <= ORDERS_BYTES_MAX
     assert len(msgspec.msgpack.encode(orders)) < ORDERS_BYTES_MAX
-    assert plan(*sites, orders=orders, now=NOW + DAY_S).due, "those that are remembered go on"
+    assert plan(*sites, orders=orders, now=NOW + DAY_S).due, "orders that are already stored must continue"
 
 
 def test_challenge_types_depend_on_available_ports() -> None:
@@ -275,7 +275,7 @@ def test_acme_retry_after_is_respected() -> None:
     assert restart_order(SHOP, "rate limited", NOW, retry_after_s=DAY_S).not_before == NOW + DAY_S
     silent = postpone_order(VALIDATING, "busy", NOW, retry_after_s=600)
     assert silent.not_before == NOW + 600
-    assert silent.url == VALIDATING.url, "it goes on with the order that it has"
+    assert silent.url == VALIDATING.url, "the existing order must be reused"
 
 
 def test_failure_count_persists_across_attempts() -> None:

@@ -65,7 +65,7 @@ def test_limited_token_counts_uses_until_exhausted() -> None:
         cluster = spent
     with pytest.raises(InvalidArgument, match="reached its usage limit"):
         policy.spend_token(cluster, Role.WORKER, 0.0)
-    assert policy.spend_token(cluster, Role.MANAGER, 0.0) is None, "the other token has limits of its own"
+    assert policy.spend_token(cluster, Role.MANAGER, 0.0) is None, "the manager token must have separate limits"
 
 
 def test_expired_token_is_rejected() -> None:
@@ -90,7 +90,7 @@ def test_node_with_expired_certificate_returns_only_within_window() -> None:
     with pytest.raises(PermissionDenied, match="366 days ago: remove the node"):
         policy.returning_node(state, CLUSTER, KEY, 1001.0 + window_s, leader=leader)
     assert policy.returning_node(state, CLUSTER, KEY, 1001.0 + window_s, leader=NodeId("n")).id == "n", (
-        "it has no other"
+        "the leader must be able to renew its own certificate at any time"
     )
     with pytest.raises(NotFound):
         policy.returning_node(state, CLUSTER, b"x" * 32, 1000.0, leader=leader)

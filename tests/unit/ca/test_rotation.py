@@ -63,9 +63,11 @@ def test_requested_rotation_starts_once() -> None:
     assert get_rotation_request(with_ca_settings(state, force_rotate=1)) == StartRotation()
     wanted = with_ca_settings(state, signing_ca_cert=b"new", signing_ca_key=b"new key")
     assert get_rotation_request(wanted) == StartRotation(root=NEW)
-    assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"old")) is None, "that is the root there is"
+    assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"old")) is None, (
+        "requesting the current root must not start a rotation"
+    )
     apply(state, plan_start(wanted, NEW, b"crossed"))
-    assert get_rotation_request(with_ca_settings(state)) is None, "somebody changed another setting meanwhile"
+    assert get_rotation_request(with_ca_settings(state)) is None, "changing another setting must not start a rotation"
     assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"new", signing_ca_key=b"new key")) is None
     assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"new", signing_ca_key=b"next key")) == SwapKey(
         key=b"next key"
@@ -78,7 +80,7 @@ def test_requested_rotation_starts_once() -> None:
     assert signing_root(with_ca_settings(state)) == Root(certificate=b"new", key=b"new key", intermediates=b"crossed")
     apply(state, plan_abort(with_ca_settings(state, force_rotate=7)))
     assert get_rotation_request(with_ca_settings(state, force_rotate=7)) is None, (
-        "an aborted rotation does not begin by itself"
+        "an aborted rotation must not restart automatically"
     )
     assert signing_root(with_ca_settings(state)) == Root(certificate=b"old", key=b"old key")
 
@@ -101,8 +103,10 @@ def test_current_root_key_is_removed_once_for_external_ca() -> None:
     wanted = {"signing_ca_cert": b"old", "external_cas": (ExternalCa(url="https://ca/", ca_cert=b"old"),)}
     assert get_rotation_request(with_ca_settings(state, **wanted)) == UseExternalCa()
     apply(state, plan_problem(with_ca_settings(state), "nobody answers"))
-    assert get_rotation_request(with_ca_settings(state, **wanted)) == UseExternalCa(), "it is tried again"
-    assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"old")) == Abort(), "until it is given up"
+    assert get_rotation_request(with_ca_settings(state, **wanted)) == UseExternalCa(), "the request must be retried"
+    assert get_rotation_request(with_ca_settings(state, signing_ca_cert=b"old")) == Abort(), (
+        "restoring the old settings must abort the request"
+    )
     apply(
         state,
         plan_certified(

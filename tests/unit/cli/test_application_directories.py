@@ -45,7 +45,7 @@ def test_checkout_uploads_git_files_without_secrets(tmp_path: Path) -> None:
     (tmp_path / "gone").unlink()
     assert program_files(tmp_path) == [".env.example", ".gitignore", "app.py", "lib/new"]
     assert program_files(tmp_path, ["dist/deep"]) == [".env.example", ".gitignore", "app.py", "dist/deep/b", "lib/new"]
-    assert program_files(tmp_path / "lib") == ["new"], "a folder of a checkout"
+    assert program_files(tmp_path / "lib") == ["new"], "a subdirectory of a checkout must use git's file list"
     write(tmp_path, dist___DOT_env="")
     assert "dist/.env" not in program_files(tmp_path, ["dist"])
 
@@ -59,10 +59,10 @@ def test_deploy_skips_private_keys_unless_listed_or_tracked(tmp_path: Path) -> N
     assert secret_files(tmp_path, ["certs"]) == [".env", "id_rsa"]
     git(tmp_path, "init", "-q")
     git(tmp_path, "add", "certs")
-    assert program_files(tmp_path) == ["app.py", "certs/site.pem"], "git knows it already"
+    assert program_files(tmp_path) == ["app.py", "certs/site.pem"], "a file that git tracks must be included"
     assert secret_files(tmp_path) == [".env", "id_rsa"]
     write(tmp_path, _DOT_gitignore=".env\n")
-    assert secret_files(tmp_path) == ["id_rsa"], "what is ignored belongs to nothing"
+    assert secret_files(tmp_path) == ["id_rsa"], "ignored files must not be reported"
 
 
 def test_settings_and_state_files_are_skipped_unless_named(tmp_path: Path) -> None:
@@ -197,7 +197,9 @@ def test_architectures_share_common_chunks(tmp_path: Path) -> None:
     app = write(tmp_path / "app", run="")
     own, other = write(tmp_path / "own", bin__python="x"), write(tmp_path / "other", bin__python="y")
     layers, alone = packed(app, x86_64=own)
-    assert alone == {"app": [digest(layers[0])], "python": [digest(layers[1])]}, "as nodes of all versions know it"
+    assert alone == {"app": [digest(layers[0])], "python": [digest(layers[1])]}, (
+        "the format must be readable by nodes of all versions"
+    )
     layers, both = packed(app, x86_64=own, aarch64=other)
     assert both == [
         {"architecture": "x86_64", **alone},

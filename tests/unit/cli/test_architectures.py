@@ -53,18 +53,22 @@ def test_eligible_nodes_determine_architectures() -> None:
     assert chosen(service()) == BOTH
     assert chosen(service("node.platform.arch==x86_64")) == {"x86_64": ("n1",)}
     assert chosen(service("node.platform.arch != x86_64")) == {"aarch64": ("n2",)}
-    assert chosen(service("node.labels.ssd==yes"), service("node.hostname==n2")) == BOTH, "one program for both"
-    assert chosen(service(architecture="arm64")) == {"aarch64": ("n2",)}, "as `platform` in a stack file says"
+    assert chosen(service("node.labels.ssd==yes"), service("node.hostname==n2")) == BOTH, (
+        "the application must be built for both architectures"
+    )
+    assert chosen(service(architecture="arm64")) == {"aarch64": ("n2",)}, (
+        "the stack file's `platform` must select the architecture"
+    )
 
 
 def test_unsatisfied_constraint_is_ignored() -> None:
     assert chosen(service("node.labels.gpu==yes")) == BOTH
-    assert chosen(service("nothing")) == BOTH, "who makes the service says what is wrong"
+    assert chosen(service("nothing")) == BOTH, "an invalid constraint must be left for service creation to report"
 
 
 def test_compiled_executables_restrict_architectures() -> None:
     assert chosen(service(), compiled="amd64") == {"x86_64": ("n1",)}
-    assert chosen(service(), compiled="386") == BOTH, "a file for no node is for something else"
+    assert chosen(service(), compiled="386") == BOTH, "an executable that matches no node must be ignored"
 
 
 def test_unsupported_architectures_are_skipped_or_reported() -> None:

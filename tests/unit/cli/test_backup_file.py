@@ -85,7 +85,7 @@ def test_backup_modified_at_any_offset_is_rejected() -> None:
     offsets = random.Random(seed).sample(range(len(content)), 40)
     for offset in offsets:
         changed = content[:offset] + bytes([content[offset] ^ 1]) + content[offset + 1 :]
-        assert is_rejected(changed), f"seed {seed}: nobody noticed a change at {offset}"
+        assert is_rejected(changed), f"seed {seed}: a change at offset {offset} was not detected"
 
 
 def test_truncated_backup_is_rejected_even_at_part_boundary() -> None:
@@ -94,7 +94,7 @@ def test_truncated_backup_is_rejected_even_at_part_boundary() -> None:
     header = content.index(b"\n") + 1
     first = header + 4 + int.from_bytes(content[header : header + 4])
     for cut in (0, 10, header, header + 2, first, first + 3, len(content) - 1):
-        assert is_rejected(content[:cut]), f"nobody noticed that {len(content) - cut} bytes are missing"
+        assert is_rejected(content[:cut]), f"a truncation by {len(content) - cut} bytes was not detected"
 
 
 def test_reordered_backup_parts_are_rejected() -> None:

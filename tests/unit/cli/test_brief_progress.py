@@ -72,7 +72,7 @@ def test_tasks_on_other_nodes_or_versions_are_not_failures() -> None:
     for task in "abcdefg":
         watch.show(progress(slot(task)))
     watch.show(progress(stage=Stage.FAILED))
-    assert set(seen.stages) == {Stage.WORKING}, "a failure is told apart"
+    assert set(seen.stages) == {Stage.WORKING}, "no task may be classified as failed"
 
 
 def test_wait_leaves_failure_handling_to_update() -> None:

@@ -81,7 +81,9 @@ def test_stale_manager_is_problem_on_every_manager() -> None:
 
 def test_state_directory_accessible_to_others_is_problem(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
-    assert next(iter(host.state_findings(tmp_path))).level is Level.FINE, "the node that begins here closes it"
+    assert next(iter(host.state_findings(tmp_path))).level is Level.FINE, (
+        "no warning is expected, because a starting node restricts the directory"
+    )
     (tmp_path / "certificates").mkdir()
     found = next(iter(host.state_findings(tmp_path)))
     assert (found.level, found.mend) == (Level.PROBLEM, f"chmod 700 {tmp_path}")

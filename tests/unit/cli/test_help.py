@@ -67,7 +67,9 @@ def test_long_help_groups_its_flags(arguments: tuple[str, str], capsys: pytest.C
     assert swarmctl.main([*arguments, "--help"]) == 0
     further = capsys.readouterr().out.partition("\nother:\n")[2].partition("\n\n")[0]
     flags = set(re.findall(r"^  (?:-\w.*, )?--([a-z-]+)", further, re.MULTILINE))
-    assert flags <= {"help", "socket", "json"}, "say in services/cli/framework/help_pages.py where the others belong"
+    assert flags <= {"help", "socket", "json"}, (
+        "assign the remaining flags to groups in services/cli/framework/help_pages.py"
+    )
 
 
 def test_node_flags_have_specific_metavars() -> None:

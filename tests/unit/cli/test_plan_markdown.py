@@ -41,7 +41,7 @@ def blocks(text: str) -> list[list[str]]:
             found[-1].append(line)
         else:
             assert re.fullmatch(r"|### .*|<details><summary>All changes</summary>|</details>", line), line
-    assert not fence, "a block is not closed"
+    assert not fence, "a code block is not closed"
     return found
 
 
@@ -87,7 +87,7 @@ def test_names_and_values_cannot_escape_code_block() -> None:
     title = text.splitlines()[0]
     fence = re.match(r"### (`+) ", title)
     assert fence is not None
-    assert title.count(fence[1]) == 2, "the title's name is one span of code"
+    assert title.count(fence[1]) == 2, "the name in the title must be one code span"
     assert "\x1b" not in text
 
 

@@ -80,9 +80,9 @@ def test_two_directories_without_git_are_distinct_applications(tmp_path: Path) -
     assert format_origin(known) == known == origin_of(one).location
     assert not is_different_app(known, origin_of(one))
     assert is_different_app(known, origin_of(two))
-    assert not is_different_app(f"elsewhere:{one}", origin_of(two)), "nobody can tell"
+    assert not is_different_app(f"elsewhere:{one}", origin_of(two)), "an origin on another host can't be compared"
     one.rmdir()
-    assert not is_different_app(known, origin_of(two)), "it was renamed"
+    assert not is_different_app(known, origin_of(two)), "a renamed directory is the same application"
     assert updated_label(known, origin_of(two)) == known
 
 
@@ -93,7 +93,9 @@ def test_application_can_gain_repository_later(tmp_path: Path) -> None:
     url = "https://example.org/ana/shop"
     origin = clone(folder, url)
     assert not is_different_app(known, origin)
-    assert not is_different_app(known, clone(tmp_path / "clone", url)), "the first folder has the same one now"
+    assert not is_different_app(known, clone(tmp_path / "clone", url)), (
+        "the first directory now has the same repository"
+    )
     assert updated_label(known, origin) == origin.label
     assert updated_label(origin.label, origin_of(tmp_path)) == origin.label
 

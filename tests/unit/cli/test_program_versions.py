@@ -57,7 +57,9 @@ def test_rollback_restores_platforms_of_earlier_version() -> None:
     assert rolled_back_spec(back, image(3)) == replace(spec, annotations=back.annotations)
     labels = {VERSIONS: spec.annotations.labels[VERSIONS]}
     unnoted = replace(spec, annotations=replace(spec.annotations, labels=labels))
-    assert rolled_back_spec(unnoted, image(2)).task.placement.platforms == both, "as it was before this was noted"
+    assert rolled_back_spec(unnoted, image(2)).task.placement.platforms == both, (
+        "a version without recorded platforms must keep the current ones"
+    )
 
 
 def test_container_service_has_no_application_versions() -> None:
@@ -71,7 +73,9 @@ def test_unchanged_files_keep_their_tag() -> None:
     assert tag_for("20261222-073100", "3f2a91c0", [spec]) == "20261222-071200.3f2a91c0"
     assert tag_for("20261222-073100", "99999999", [spec]) == "20261222-073100.99999999"
     newer = updated(spec, 2)
-    assert tag_for("20261222-073100", "3f2a91c0", [newer]) == "20261222-071200.3f2a91c0", "gone back to by hand"
+    assert tag_for("20261222-073100", "3f2a91c0", [newer]) == "20261222-071200.3f2a91c0", (
+        "manually reverted files must reuse their tag"
+    )
     assert previous_image(newer, "20261222-071200") == name
     assert short_image(name) == "shop:20261222-071200"
     assert short_image("nginx:1.27") == "nginx:1.27"

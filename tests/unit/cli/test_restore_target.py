@@ -37,7 +37,7 @@ def target(*volumes: LocalVolumeEntry, constraints: tuple[str, ...] = (), on: st
 @pytest.mark.parametrize("copies", [[LOST, OLD], [LOST, copy("n2")], [OLD], [copy("n2", kept=True, missing=True)]])
 def test_old_copy_does_not_block_restore(copies: list[LocalVolumeEntry]) -> None:
     check_replaceable(copies, NODES)
-    assert "node.id!=n2" in target(*copies).constraints, "another node is free, so the copy stays as it is"
+    assert "node.id!=n2" in target(*copies).constraints, "the old copy must be preserved when another node is available"
 
 
 @pytest.mark.parametrize("copies", [[copy("n3", kept=True), OLD], [OLD, copy("n3")]])

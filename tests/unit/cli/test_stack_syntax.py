@@ -229,7 +229,9 @@ def test_env_file_uses_shell_syntax(line: str, value: str, tmp_path: Path) -> No
 def test_backslash_in_double_quotes_is_removed_only_for_escapes(written: str, meant: str, tmp_path: Path) -> None:
     assert variables(tmp_path, f'A="{written}"') == ({"A": meant}, [])
     if "\n" not in written:
-        assert variables(tmp_path, f"A='{written}'") == ({"A": written}, []), "single quotes keep all"
+        assert variables(tmp_path, f"A='{written}'") == ({"A": written}, []), (
+            "single quotes must preserve every character"
+        )
 
 
 def test_raw_env_file_is_read_verbatim(tmp_path: Path) -> None:

@@ -117,7 +117,7 @@ def test_screen_shows_failures_first_and_merges_partial_updates() -> None:
     async def scenario(pilot: Pilot[str], screen: Screen, actions: RecordingActions) -> None:
         head = screen.query_one("#head", Static).content
         assert "2 of 5 services are failing" in str(head)
-        assert (head.style, head.spans) == ("bold white", []), "it can be read on red"
+        assert (head.style, head.spans) == ("bold white", []), "the heading must be readable on a red background"
         assert first_name(screen) == "report"
         assert screen.query_one(DataTable).row_count == len(FEW)
         assert "shop_db: 3 tasks failed, 63 times in total: exit code 1" in str(

@@ -68,14 +68,14 @@ def test_starting_node_is_distinguished_from_absent_node(tmp_path: Path) -> None
         supervisor.bind(str(tmp_path / "run" / "supervisor.sock"))
         supervisor.listen()
         assert f"`supervisor status --state-dir {tmp_path}`" in unavailable_socket_hint(control)
-        assert str(tmp_path) in waiting_nodes(), "it is found from the well-known socket, too"
+        assert str(tmp_path) in waiting_nodes(), "the node must also be found through the default socket"
         assert f"--state-dir {tmp_path}`" in unavailable_socket_hint("/run/swarmbus/control.sock", [str(tmp_path)])
         with socket.socket(socket.AF_UNIX) as gateway:
             gateway.bind(control)
             gateway.listen()
             assert str(tmp_path) not in waiting_nodes()
     assert unavailable_socket_hint(control).startswith("start a node with `supervisor up"), (
-        "its socket is left, and nobody listens"
+        "a stale socket must be treated as an absent node"
     )
 
 

@@ -204,7 +204,7 @@ def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: Receiver) 
     try:
         sender = Sender(str(source), connection.stream)
         sender.greet(SECRET, is_last=True)
-        assert sender.send(is_last=True).sent_bytes == 0, "the next sender learns what is there"
+        assert sender.send(is_last=True).sent_bytes == 0, "a new sender must skip data that the receiver already has"
     finally:
         connection.close()
 
@@ -243,7 +243,7 @@ def test_sender_reveals_no_data_or_secret_to_unauthenticated_peer(tmp_path: Path
         far.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         with pytest.raises(FailedPrecondition, match="another process on this node is listening"):
             Sender(str(tmp_path), cast("BinaryIO", stream)).greet(SECRET, is_last=True)
-        assert len(far.recv(1 << 16)) < 64, "a greeting and no more"
+        assert len(far.recv(1 << 16)) < 64, "only a greeting may be sent"
 
 
 def create(depth: int, name: bytes, mode: int, **fields: object) -> Create:
@@ -564,7 +564,10 @@ def test_receiver_waits_until_previous_receiver_has_cleaned_up(destination: Path
     with receiving(destination):
         (marker := destination.parent / ".arriving-data" / "marker").touch()
         thread.start()
-        wait_until(lambda: f"-> FLOCK  ADVISORY  WRITE {os.getpid()} " in Path("/proc/locks").read_text(), "it waits")
+        wait_until(
+            lambda: f"-> FLOCK  ADVISORY  WRITE {os.getpid()} " in Path("/proc/locks").read_text(),
+            "the process is blocked on the file lock",
+        )
         assert marker.exists()
     thread.join()
     assert os.listdir(marker.parent) == ["files"]

@@ -117,7 +117,7 @@ def test_slot_reason_is_last_error_of_current_version() -> None:
     assert (slot.task_id, slot.reason) == ("new", "exit status 1")
     view = Convergence(service(ReplicatedJob()), [failed, task("new", 1, TaskState.COMPLETE, at=2)], [])
     (slot,) = view.progress().slots
-    assert (slot.task_id, slot.reason) == ("new", ""), "it has done its work"
+    assert (slot.task_id, slot.reason) == ("new", ""), "a completed slot must show no error"
 
 
 @pytest.mark.parametrize(

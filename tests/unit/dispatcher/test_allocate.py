@@ -54,7 +54,7 @@ def test_port_published_by_another_service_is_not_allocated() -> None:
     swarm.create_service(spec_with("c", PortConfig(target_port=80, protocol=Protocol.UDP)))
     swarm.settle()
     assert numbers(swarm, "b") == [FIRST + 1]
-    assert numbers(swarm, "c")[0] in {FIRST, FIRST + 2}, "another protocol has ports of its own"
+    assert numbers(swarm, "c")[0] in {FIRST, FIRST + 2}, "each protocol has its own port range"
 
 
 def test_allocated_port_stays_with_its_config_when_others_change() -> None:
@@ -63,7 +63,7 @@ def test_allocated_port_stays_with_its_config_when_others_change() -> None:
     swarm.settle()
     set_ports(swarm, PortConfig(name="x", target_port=90), PortConfig(name="y", target_port=81))
     assert numbers(swarm)[1] == FIRST + 1
-    assert numbers(swarm)[0] not in {FIRST, FIRST + 1}, "another target is another port"
+    assert numbers(swarm)[0] not in {FIRST, FIRST + 1}, "a different target port must get a different published port"
 
 
 def test_allocated_port_stays_when_ports_are_added_and_removed() -> None:
@@ -98,7 +98,7 @@ def test_host_mode_ports_are_not_allocated() -> None:
     swarm.create_service(spec_with("web", PortConfig(target_port=80, publish_mode=PublishMode.HOST)))
     swarm.settle()
     assert len(swarm.running()) == 1
-    assert swarm.service().endpoint is None, "nothing was to be allocated"
+    assert swarm.service().endpoint is None, "no port may be allocated"
 
 
 def test_tasks_wait_while_ports_are_exhausted_and_resume_after_release() -> None:

@@ -220,7 +220,7 @@ def test_reconnecting_agent_keeps_tasks_when_full_set_spans_messages() -> None:
         actions += agent.apply(part)
         complete.append(agent.complete)
     assert actions == [Change(scene.state.tasks[TaskId("t5")]), Remove(TaskId("gone"))]
-    assert complete == [False, False, True], "only then is a task that was not named not ours"
+    assert complete == [False, False, True], "only the last message may mark the set as complete"
 
 
 def test_oversized_configs_are_sent_before_their_task() -> None:

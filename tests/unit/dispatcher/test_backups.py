@@ -86,7 +86,7 @@ def test_stopped_writer_is_replaced_after_backup() -> None:
         assert after.node_id == before.node_id
         swarm.become_leader()
         swarm.settle()
-        assert active_tasks(swarm) == [after], "a new leader ends nobody once more"
+        assert active_tasks(swarm) == [after], "a new leader must not stop the task again"
         swarm.responsive_nodes.add(NodeId(before.node_id))
         swarm.pass_time(90)
         assert [task.id for task in swarm.running("db")] == [after.id]
@@ -128,7 +128,7 @@ def test_job_status_records_snapshots_and_sizes() -> None:
     spec = swarm.service("backup").spec
     swarm.update_service("backup", replace(spec, annotations=replace(spec.annotations, labels={"a": "note"})))
     swarm.settle()
-    assert len(swarm.tasks("backup")) == 1, "a note at it begins no run"
+    assert len(swarm.tasks("backup")) == 1, "updating the job's status must not start a run"
     swarm.update_service("backup", replace(spec, task=replace(spec.task, force_update=1)))
     swarm.settle()
     second = SavedVolume(id="b", at=2.0, size_bytes=11, stored_bytes=1)
@@ -172,7 +172,7 @@ def test_forced_scheduled_job_runs_immediately() -> None:
     spec = swarm.service("backup").spec
     swarm.update_service("backup", replace(spec, rebalance=True))
     swarm.pass_time(5)
-    assert not swarm.tasks("backup"), "other changes begin no run"
+    assert not swarm.tasks("backup"), "other changes must not start a run"
     swarm.update_service("backup", replace(spec, task=replace(spec.task, force_update=1)))
     swarm.pass_time(5)
     assert len(swarm.tasks("backup")) == 1
@@ -186,7 +186,7 @@ def test_missing_and_failed_backups_are_reported() -> None:
     swarm.create_service(backup())
     swarm.responsive_nodes.discard(NodeId(node))
     swarm.settle()
-    assert not list(backup_problems(swarm.state)), "it is under way"
+    assert not list(backup_problems(swarm.state)), "a backup in progress is not a problem"
     report(swarm, swarm.tasks("backup")[0], TaskState.COMPLETE, SavedVolume(id="a", at=7.0))
     swarm.settle()
     assert not list(backup_problems(swarm.state))

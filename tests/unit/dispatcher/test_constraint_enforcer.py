@@ -195,7 +195,9 @@ def test_current_constraints_apply_to_tasks_of_older_version() -> None:
     constrained = _replace(task, placement=Placement(constraints=("node.labels.disk==ssd",)))
     swarm.update_service("web", _replace(swarm.service().spec, task=constrained))
     swarm.settle()
-    assert {task.spec_version for task in swarm.running()} == {1}, "a change of placement restarts nothing that fits"
+    assert {task.spec_version for task in swarm.running()} == {1}, (
+        "a placement change must not restart tasks that still satisfy it"
+    )
     swarm.change_node("n1", spec=labeled("hdd"))
     swarm.pass_time(10)
     assert {task.node_id for task in swarm.running()} == {"n2"}
@@ -216,7 +218,9 @@ def test_task_awaiting_update_survives_leader_and_node_changes() -> None:
     assert [task.spec_version for task in swarm.running()] == [1]
     swarm.change_node("n1", spec=labeled("ssd"))
     swarm.settle()
-    assert [task.spec_version for task in swarm.running()] == [1], "it fits again, and needs none beside it"
+    assert [task.spec_version for task in swarm.running()] == [1], (
+        "a task that is eligible again must not get a replacement"
+    )
 
 
 def test_evicted_task_is_not_replaced_when_restart_is_disabled() -> None:
@@ -294,9 +298,9 @@ def test_tasks_stay_while_engine_is_down_and_reports_no_attributes() -> None:
     swarm.change_node("n1", description=description)
     swarm.create_service(a_service_spec("other", task=task))
     swarm.settle()
-    assert swarm.running() == before, "the device is not dealt twice"
+    assert swarm.running() == before, "the device must not be allocated twice"
     swarm.change_node("n1", description=_replace(description, resources=resources))
     swarm.settle()
     assert [task.reason for task in evicted(swarm)] == [RESOURCES_UNAVAILABLE_REASON], (
-        "the engine is back, the device is not"
+        "the task must be evicted when the engine returns without the device"
     )

@@ -154,7 +154,7 @@ def test_update_stores_previous_spec_and_clears_update_status() -> None:
     swarm.scale("web", 2)
     after = swarm.service()
     assert (after.previous_spec, after.previous_spec_version) == (before.spec, before.spec_version)
-    assert after.spec_version == before.spec_version, "a change of scale makes no new version"
+    assert after.spec_version == before.spec_version, "scaling must not create a spec version"
     assert after.update_status is None
 
 
@@ -178,7 +178,7 @@ def test_rolled_back_job_runs_again_with_previous_spec() -> None:
     swarm.set_image("web", "v2")
     swarm.settle()
     after = swarm.update_service("web", rollback=True)
-    assert after.update_status is None, "nothing rolls a job's tasks over"
+    assert after.update_status is None, "a job must have no rolling update"
     swarm.settle()
     (task,) = [task for task in swarm.tasks() if task.status.state is TaskState.RUNNING]
     assert (swarm.images([task]), task.job_iteration) == (["v1"], 2)
@@ -613,7 +613,7 @@ def test_node_list_shows_lost_node_as_down() -> None:
 
 
 def test_empty_task_list_yields_one_batch() -> None:
-    assert list(list_tasks(Swarm(1).state, ListRequest())), "it has a piece at least, or nobody hears it"
+    assert list(list_tasks(Swarm(1).state, ListRequest())), "an empty list must still produce one batch"
 
 
 def test_overlong_reference_is_rejected_with_short_error() -> None:

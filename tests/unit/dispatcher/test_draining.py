@@ -40,7 +40,7 @@ def test_held_task_is_released_by_last_acknowledgment() -> None:
 def test_acknowledgment_of_earlier_table_releases_nothing() -> None:
     draining = two_gateways()
     draining.hold(TASK, 10.0)
-    assert draining.released(10.0) == (), "no table says yet that it drains"
+    assert draining.released(10.0) == (), "no acknowledged table marks the task as draining yet"
     draining.published(3)
     for node in (ONE, TWO):
         draining.acknowledge(node, AckRoutes(epoch=2))
@@ -122,7 +122,9 @@ def test_new_leader_waits_for_gateways_of_known_nodes() -> None:
     draining.published(0)
     draining.joined(ONE)
     draining.acknowledge(ONE, AckRoutes(epoch=0))
-    assert draining.released(10.0 + ACK_TIMEOUT_S) == (), "the other node's plane may act on the old leader's table"
+    assert draining.released(10.0 + ACK_TIMEOUT_S) == (), (
+        "the other node's data plane may still use the old leader's table"
+    )
     draining.joined(TWO)
     draining.acknowledge(TWO, AckRoutes(epoch=0))
     assert draining.released(10.0 + ACK_TIMEOUT_S) == (TASK,)

@@ -88,7 +88,7 @@ def test_input_is_accepted_once_in_order_and_only_from_owner() -> None:
     broker, _ = started_session()
     assert broker.is_new(ALICE, exec_input(1))
     broker.apply_input(exec_input(1))
-    assert not broker.is_new(ALICE, exec_input(1)), "a repeated one changes nothing"
+    assert not broker.is_new(ALICE, exec_input(1)), "repeated input must be ignored"
     assert broker.is_new(ALICE, exec_input(2))
     with pytest.raises(InvalidArgument, match="must be at most 2"):
         broker.is_new(ALICE, exec_input(3))

@@ -102,7 +102,7 @@ def test_route_and_overlay_tables_agree_on_forwarded_port() -> None:
     assert task is not None
     address, _, port = backend.entrance.rpartition(":")
     assert address == node.room
-    assert task.entrances == {int(port): 80}, "of all ports only the one that gateways carry"
+    assert task.entrances == {int(port): 80}, "only the port that gateways serve may be forwarded"
     assert int(port) in FORWARDED_PORTS
 
 
@@ -114,7 +114,7 @@ def test_namespace_has_no_address_when_tunnel_runs_in_userspace(tunnel: str) -> 
     assert not node.room
     node, _, _ = build_tables(tunnel_endpoint, encrypted=False)
     assert node is not None
-    assert bool(node.room) is bool(tunnel), "the kernel carries what is not encrypted; an older release does not"
+    assert bool(node.room) is bool(tunnel), "the namespace must have an address only if the kernel forwards its traffic"
 
 
 def test_task_on_engine_network_has_no_forwarded_port() -> None:

@@ -62,7 +62,7 @@ def test_only_acme_ports_get_front_route() -> None:
 def test_service_publishing_port_80_for_same_host_takes_precedence() -> None:
     assert redirects(SHOP, route("shop", 80, http("shop.org"))) == {}
     assert redirects(SHOP, route("other", 80, http("shop.org"))) == {}
-    assert redirects(SHOP, route("raw", 80, IngressConfig())) == {}, "a port that is not HTTP is nobody else's"
+    assert redirects(SHOP, route("raw", 80, IngressConfig())) == {}, "a non-HTTP port must not be shared for redirects"
 
 
 def test_each_tls_port_gets_own_front_route() -> None:
@@ -134,7 +134,7 @@ def test_fronts_are_updated_when_other_services_change_ports() -> None:
     assert table.routes.keys() == {"443/tcp/shop", "80/tcp/shop/443"}
     own = replace(shop, endpoint=service("shop", 80, http("shop.org")).endpoint)
     table.write(update(own, base=table.state.services[shop.id].meta.version), shop, own)
-    assert table.routes.keys() == {"80/tcp/shop"}, "its own port took the front's place"
+    assert table.routes.keys() == {"80/tcp/shop"}, "the service's own port must replace the redirect"
     table.write(remove(table.state.services[shop.id]), own, None)
     assert table.routes == {}
 

@@ -61,7 +61,7 @@ def only_issue(swarm: Swarm, **overrides: object) -> Need:
 def test_healthy_cluster_has_no_issues() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=3)
-    assert issues(swarm) == (), "tasks are on their way"
+    assert issues(swarm) == (), "tasks that are starting are not an issue"
     swarm.settle()
     assert issues(swarm) == ()
 
@@ -88,7 +88,7 @@ def test_failing_service_issue_has_start_time_and_failed_task() -> None:
     assert issue.task == failed.id
     assert f"swarmctl logs {failed.id}" in issue.mend
     swarm.pass_time(60)
-    assert issues(swarm) == (), "it runs again"
+    assert issues(swarm) == (), "no log lines are expected once the task runs again"
 
 
 @pytest.mark.parametrize("state", [TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING])

@@ -70,13 +70,13 @@ def test_job_respects_max_concurrent_until_complete() -> None:
     assert {task.desired_state for task in swarm.tasks()} == {TaskState.COMPLETE}
     swarm.become_leader()
     swarm.pass_time(HOUR)
-    assert len(swarm.tasks()) == 5, "a job that is done stays as it is"
+    assert len(swarm.tasks()) == 5, "a completed job must not create more tasks"
 
 
 def test_planning_large_job_yields_between_batches() -> None:
     swarm = job(3 * BATCH_SIZE, 3 * BATCH_SIZE)
     slices = swarm.planning.loop(Jobs).plan(swarm.planning.pending, [swarm.service().id], swarm.now)
-    assert len(list(slices)) == 1 + 3 + 3, "it pauses before each piece, for what is old and for what is to come"
+    assert len(list(slices)) == 1 + 3 + 3, "planning must yield before each batch of old and new tasks"
 
 
 def test_next_task_starts_when_one_completes() -> None:
@@ -288,7 +288,9 @@ def test_global_job_runs_once_on_every_node_including_new_nodes() -> None:
     swarm.set_node_state("n1", NodeState.UNKNOWN)
     swarm.set_node_state("n1", NodeState.READY)
     swarm.settle()
-    assert [task.node_id for task in running_tasks(swarm)] == ["n4"], "a node that has done its part is left alone"
+    assert [task.node_id for task in running_tasks(swarm)] == ["n4"], (
+        "a node that completed the job must not run it again"
+    )
 
 
 def test_global_job_desired_count_ignores_failed_attempts() -> None:
@@ -382,7 +384,7 @@ def test_scheduled_job_runs_once_per_due_time() -> None:
         assert len(running_tasks(swarm)) == 1
         complete(swarm)
         swarm.now -= 1  # stay a minute past the hour
-    assert sorted({task.job_iteration for task in swarm.tasks()}) == [2, 3], "two runs are kept"
+    assert sorted({task.job_iteration for task in swarm.tasks()}) == [2, 3], "two runs must be retained"
 
 
 def test_due_run_starts_exactly_once_across_leader_changes() -> None:
@@ -399,7 +401,7 @@ def test_due_run_starts_exactly_once_across_leader_changes() -> None:
 def test_next_leader_starts_run_whose_write_was_lost() -> None:
     swarm = scheduled()
     swarm.now += HOUR - 60
-    assert swarm.plan(), "the run is on its way to the store"
+    assert swarm.plan(), "the run must be proposed to the store"
     swarm.become_leader()
     swarm.settle()
     assert current_run(swarm) == 1

@@ -51,7 +51,7 @@ def test_pinned_volume_lists_its_slot_while_task_waits() -> None:
     assert users_by_node(swarm) == {node: ("db.1",)}
     swarm.scale("db", 0)
     swarm.pass_time(60)
-    assert users_by_node(swarm) == {node: ("db.1",)}, "nobody may take it for left over"
+    assert users_by_node(swarm) == {node: ("db.1",)}, "the volume must not appear unused"
 
 
 def test_unpinned_volume_lists_services_with_task_on_its_node() -> None:
@@ -94,7 +94,7 @@ def test_pinning_another_copy_moves_task_on_next_start() -> None:
     reply = pin(swarm, other)
     assert [(each.service, each.slot, each.node, each.follows) for each in reply.others] == [("db", 1, node, True)]
     swarm.pass_time(60)
-    assert [str(task.node_id) for task in swarm.running("db")] == [node], "it was stopped although it runs"
+    assert [str(task.node_id) for task in swarm.running("db")] == [node], "the running task was stopped"
     drain(swarm, node)
     assert [str(task.node_id) for task in swarm.running("db")] == [other]
 
@@ -171,7 +171,7 @@ def test_volume_on_down_node_requires_force_and_tasks_are_rescheduled() -> None:
     swarm.set_node_state(node, NodeState.READY)
     swarm.responsive_nodes.add(NodeId(node))
     swarm.pass_time(60)
-    assert pinned_volume(swarm).node_id == task.node_id, "the copy that came back took over"
+    assert pinned_volume(swarm).node_id == task.node_id, "the pin moved to the returning copy"
     assert set(users_by_node(swarm)) == {node, str(task.node_id)}
 
 

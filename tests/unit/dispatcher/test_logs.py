@@ -100,7 +100,7 @@ def test_unavailable_node_is_reported_missing_without_blocking() -> None:
     assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == (), "once"
     done(broker, "n1", "n3")
     assert broker.is_finished(SUBSCRIPTION_ID)
-    assert len(requests) == 3, "it may come while the others still answer"
+    assert len(requests) == 3, "the node may return while other nodes are still responding"
 
 
 @pytest.mark.parametrize("how", ["stopped", "removed", "error"])
@@ -139,7 +139,7 @@ def test_follow_includes_new_tasks_and_stays_open() -> None:
     assert {task for _, request in requests for task in request.task_ids} == new
     done(broker, "n1", "n2", "n3")
     assert not broker.is_finished(SUBSCRIPTION_ID)
-    assert len(requests) == 2, "each task is asked for once"
+    assert len(requests) == 2, "each task's log must be requested once"
 
 
 def test_reconnected_node_gets_no_request_for_deleted_tasks() -> None:

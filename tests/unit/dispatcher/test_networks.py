@@ -111,7 +111,9 @@ def test_subnets_avoid_node_addresses_and_prefer_distant_ranges() -> None:
     swarm = Swarm(1)
     node = swarm.state.nodes[NodeId("n1")]
     swarm.change_node("n1", status=_replace(node.status, addr="10.0.0.7"))
-    assert swarm.create_network("a").ipam[0].subnet == "10.1.0.0/24", "the name server may be 10.0.0.2, or 10.0.4.2"
+    assert swarm.create_network("a").ipam[0].subnet == "10.1.0.0/24", (
+        "the subnet must avoid likely name servers, such as 10.0.0.2 and 10.0.4.2"
+    )
     set_pools(swarm, "10.0.0.0/22", size=24)
     assert swarm.create_network("b").ipam[0].subnet == "10.0.1.0/24"
 

@@ -154,7 +154,7 @@ def test_long_down_worker_is_removed_and_revoked_when_configured() -> None:
     assert archived(swarm) == ["n1"]
     swarm.become_leader()
     swarm.pass_time(2)
-    assert sorted(swarm.state.nodes) == ["n2", "n3"], "a manager stays"
+    assert sorted(swarm.state.nodes) == ["n2", "n3"], "a manager must not be removed"
     assert swarm.state.cluster is not None
     assert [each.public_key for each in swarm.state.cluster.revoked] == [b"k" * 32]
     assert {task.status.state for task in swarm.tasks() if task.node_id == "n1"} <= {TaskState.ORPHANED}

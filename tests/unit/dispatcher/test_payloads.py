@@ -122,7 +122,7 @@ def test_port_tls_secret_must_exist_and_cannot_be_removed_while_used() -> None:
     with pytest.raises(InvalidArgument, match="private key"):
         rotate_payload(swarm.state, SECRETS, "site", authority.pem, "", "newer", 2.0)
     outcome, users = rotate_payload(swarm.state, SECRETS, "site", pem + b"\n", "", "newer", 2.0)
-    assert users == (), "gateways take it without a new task"
+    assert users == (), "gateways must load the certificate without a new task"
     swarm.write(*outcome.ops)
 
 
@@ -235,7 +235,7 @@ def test_secret_of_rollback_target_is_retained_throughout_update(mode: ServiceMo
     swarm.pass_time(60)
     assert not is_in_use(swarm)
     swarm.update_service("web", a_service_spec(mode=mode, image="v2"))
-    assert not is_in_use(swarm), "this changes no task"
+    assert not is_in_use(swarm), "this update must not change any task"
 
 
 def test_secret_is_retained_for_paused_rollback_target_but_not_failed_spec() -> None:
@@ -249,7 +249,7 @@ def test_secret_is_retained_for_paused_rollback_target_but_not_failed_spec() -> 
     )
     assert is_in_use(swarm)
     swarm.pass_time(60)
-    assert not is_in_use(swarm), "the service went back"
+    assert not is_in_use(swarm), "the secret must be released after the rollback"
     swarm.update_service("web", a_service_spec(task=task_spec_using(secret)))
     swarm.pass_time(60)
     swarm.update_service("web", a_service_spec())
@@ -276,7 +276,7 @@ def test_secret_is_retained_while_tasks_of_older_spec_need_it() -> None:
     (task,) = swarm.tasks()
     swarm.update_service("web", a_service_spec(mode=hourly))
     swarm.settle()
-    assert is_in_use(swarm), "a run under way goes on as it began"
+    assert is_in_use(swarm), "a run in progress must keep its original secret"
     swarm.end_task(task, TaskState.COMPLETE)
     swarm.settle()
     assert not is_in_use(swarm)
@@ -370,7 +370,9 @@ def test_rotation_updates_services_and_eventually_deletes_old_version() -> None:
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.COMPLETED
-    assert [each.number for each in versions_of(swarm.state, SECRETS, created)] == [2, 1], "the way back is kept"
+    assert [each.number for each in versions_of(swarm.state, SECRETS, created)] == [2, 1], (
+        "the version needed for a rollback must be retained"
+    )
     swarm.set_image("web", "v2")
     swarm.pass_time(100)
     assert [each.number for each in versions_of(swarm.state, SECRETS, created)] == [2]
@@ -422,7 +424,9 @@ def test_failed_rotation_rolls_back_all_services() -> None:
     swarm.behavior = lambda task: None
     again, users = rotate(swarm, b"two", "again")
     assert (again.number, users) == (3, ("api", "worker"))
-    assert not is_rejected(again.spec.annotations.labels, b"two"), "somebody wants it all the same"
+    assert not is_rejected(again.spec.annotations.labels, b"two"), (
+        "an explicit retry of the same value must be accepted"
+    )
     swarm.pass_time(200)
     assert secrets_of(swarm, "api", "worker") == {"two"}
 

@@ -82,7 +82,7 @@ def test_planning_pauses_while_many_transactions_are_in_flight() -> None:
     proposals: list[Proposal] = []
     while swarm.planning.due() is not None:
         proposals += swarm.plan()
-    assert len(swarm.planning.pending.tasks) < 10_000, "the store has not answered yet"
+    assert len(swarm.planning.pending.tasks) < 10_000, "planning must pause until the store responds"
     for proposal in proposals:
         swarm.commit(proposal)
     assert swarm.planning.due() is not None

@@ -160,10 +160,10 @@ def test_large_service_removal_deletes_stopped_tasks_before_stopping_rest() -> N
     for proposal in swarm.plan():
         swarm.commit(proposal)
     stopping = {task.node_id for task in swarm.tasks() if task.desired_state is TaskState.REMOVE}
-    assert len(stopping) == 1, "one node after the other hears of all of its tasks"
+    assert len(stopping) == 1, "tasks must be stopped one node at a time"
     swarm.run_agents()
     for proposal in swarm.plan():
         swarm.commit(proposal)
-    assert len(swarm.tasks()) == 2 * KEYS_MAX, "they went in the write that says that they have stopped"
+    assert len(swarm.tasks()) == 2 * KEYS_MAX, "tasks must be deleted in the write that marks them stopped"
     swarm.settle()
     assert swarm.tasks() == []

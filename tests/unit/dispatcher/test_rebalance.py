@@ -186,7 +186,7 @@ def test_manual_rebalance_previews_moves_then_applies_them_gradually() -> None:
     plan = request_rebalance(swarm)
     assert [(move.source, move.target, move.successor) for move in plan.moves] == [("n1", "n2", None)] * 3
     assert len({move.slot for move in plan.moves}) == 3
-    assert len(swarm.tasks()) == 6, "a plan changes nothing"
+    assert len(swarm.tasks()) == 6, "a preview must not change any task"
     first = request_rebalance(swarm, plan=False, at_once=2)
     assert len(first.moves) == 2
     busy = request_rebalance(swarm, plan=False, at_once=2)

@@ -51,7 +51,7 @@ class Harness:
             for proposal in run_to_completion(self.planning.run(now)):
                 if self.reason is not None and "w1" in {op.id for op in proposal.ops}:
                     self.rejected += 1
-                    assert self.rejected < 10, "it is asked again and again"
+                    assert self.rejected < 10, "the write is retried without backoff"
                     conflict = TxConflict(reason=self.reason, table=Table.NODE, id="w1", message="refused")
                     result = TxResult(version=self._store.version, conflict=conflict)
                 else:
@@ -83,10 +83,10 @@ def test_write_rejected_twice_for_same_reason_does_not_block_others(reason: Conf
     harness = Harness(reason)
     harness.run(PERSISTENT_REJECTION_RETRY_S / 2)
     assert harness.managers == ["w2"]
-    assert harness.rejected == 2, "the first time somebody else may have been faster"
+    assert harness.rejected == 2, "the write must be retried once, in case of a concurrent write"
     assert [
         rejection.id for rejection in harness.planning.rejections.at(PERSISTENT_REJECTION_RETRY_S / 2).values()
-    ] == ["w1"], "`why` names it"
+    ] == ["w1"], "`why` must name the affected object"
     harness.reason = None
     harness.run(2 * PERSISTENT_REJECTION_RETRY_S)
     assert harness.managers == ["w1", "w2"]
@@ -105,7 +105,7 @@ def test_node_return_is_recorded_when_down_status_was_not_yet_written() -> None:
     conflict = TxConflict(reason=ConflictReason.TOO_NEW, table=Table.SERVICE, id="written with it", message="refused")
     planning.handle_result(rejected.number, TxResult(version=store.version, conflict=conflict), 0.0)
     assert presence.apply_update(state, ready.id, NodeUpdate(state=NodeState.READY)), (
-        "the older word may still be on its way"
+        "the earlier status may still be in flight"
     )
     (proposal,) = run_to_completion(planning.run(RETRY_S))
     _, changes = store.apply(Transaction(client="test", sequence=1, at=1.0, ops=proposal.ops))
@@ -143,7 +143,7 @@ def test_placement_unsupported_by_older_manager_is_retried_with_backoff() -> Non
     while (due := swarm.planning.due()) is not None and due <= swarm.now:
         for proposal in swarm.plan():
             rejected += 1
-            assert rejected < 10, "it is asked again and again"
+            assert rejected < 10, "the write is retried without backoff"
             conflict = TxConflict(
                 reason=ConflictReason.TOO_NEW, table=Table.TASK, id=proposal.ops[0].id, message="refused"
             )

@@ -91,7 +91,7 @@ def test_scale_down_retains_running_task() -> None:
     survivor = swarm.running()[1]
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
-    assert swarm.running() == [survivor], "its replacement waits"
+    assert swarm.running() == [survivor], "the replacement must wait"
     swarm.scale("web", 1)
     swarm.settle()
     assert swarm.running() == [survivor]
@@ -142,7 +142,7 @@ def test_permanently_ended_slot_counts_as_replica_and_is_not_refilled() -> None:
     assert [task.slot for task in swarm.running()] == [2]
     swarm.scale("web", 1)
     swarm.settle()
-    assert [task.slot for task in swarm.running()] == [2], "the slot that has ended goes first"
+    assert [task.slot for task in swarm.running()] == [2], "the terminated slot must be removed first"
 
 
 def test_service_removal_deletes_tasks_and_spec_versions() -> None:
@@ -152,7 +152,7 @@ def test_service_removal_deletes_tasks_and_spec_versions() -> None:
     swarm.remove_service("web")
     swarm.settle(agents=False)
     assert {task.desired_state for task in swarm.tasks()} == {TaskState.REMOVE}
-    assert swarm.state.specs_of(service.id), "a template stays while a task refers to it"
+    assert swarm.state.specs_of(service.id), "a template must be retained while a task refers to it"
     swarm.settle()
     assert swarm.tasks() == []
     assert not swarm.state.specs_of(service.id)
@@ -166,7 +166,7 @@ def test_large_service_is_created_in_batches_without_blocking_others() -> None:
         len(decode_packed(op.object)) for proposal in proposals for op in proposal.ops if op.action is Action.TASKS
     ]
     assert sum(sizes) == CREATED_MAX
-    assert max(sizes) < CREATED_MAX, "a transaction is what every manager applies in one go"
+    assert max(sizes) < CREATED_MAX, "transactions must be small, because managers apply each in one step"
     swarm.create_service(name="small", replicas=1)
     swarm.plan()
     assert [task.service_id for task in swarm.planning.pending.tasks.values()].count(swarm.service("small").id) == 1

@@ -27,7 +27,7 @@ def test_condition_any_replaces_ended_task_after_delay(state: TaskState) -> None
     swarm.settle()
     old, new = swarm.tasks()
     assert (old.desired_state, new.desired_state) == (TaskState.SHUTDOWN, TaskState.READY)
-    assert new.status.state is TaskState.READY, "the node prepares it meanwhile"
+    assert new.status.state is TaskState.READY, "the node must prepare the replacement during the delay"
     swarm.pass_time(4.9)
     assert swarm.running() == []
     swarm.pass_time(0.2)
@@ -45,7 +45,7 @@ def test_short_history_does_not_shorten_restart_delay(history: int) -> None:
         assert swarm.running() == []
         swarm.become_leader()
         swarm.pass_time(0.2)
-        assert len(swarm.running()) == len(swarm.tasks()) == 1, "and what has ended goes in the end"
+        assert len(swarm.running()) == len(swarm.tasks()) == 1, "terminated tasks must eventually be deleted"
 
 
 def test_on_failure_does_not_restart_completed_task_until_spec_changes() -> None:
@@ -58,7 +58,7 @@ def test_on_failure_does_not_restart_completed_task_until_spec_changes() -> None
     assert swarm.running() == []
     swarm.update_service("web", swarm.service().spec)
     swarm.pass_time(100)
-    assert swarm.running() == [], "an update that changes nothing starts nothing"
+    assert swarm.running() == [], "an update without changes must not start a task"
     swarm.set_image("web", "v2")
     swarm.pass_time(100)
     assert swarm.images(swarm.running()) == ["v2"]
@@ -123,7 +123,7 @@ def test_drained_or_lost_node_does_not_consume_attempt(is_down: bool) -> None:
     assert len(swarm.tasks()) == 3
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.pass_time(60)
-    assert swarm.running() == [], "failures count on through all of this"
+    assert swarm.running() == [], "earlier failures must still count as attempts"
 
 
 def test_node_power_loss_does_not_consume_attempt() -> None:
@@ -161,7 +161,7 @@ def test_task_failing_during_preparation_waits_for_own_delay_first() -> None:
     swarm.settle()
     swarm.end_task(swarm.tasks()[-1], TaskState.REJECTED)
     swarm.pass_time(5)
-    assert len(swarm.tasks()) == 2, "a tight loop"
+    assert len(swarm.tasks()) == 2, "the task restarts in a tight loop"
     swarm.pass_time(5.1)
     assert len(swarm.tasks()) == 3
 
@@ -243,7 +243,7 @@ def test_new_leader_restarts_task_after_failure_during_election() -> None:
     swarm.pass_time(1.9)
     assert len(swarm.running()) == 1
     swarm.pass_time(0.2)
-    assert len(swarm.running()) == 2, "the delay went on through the change of leader"
+    assert len(swarm.running()) == 2, "the restart delay must continue across the leader change"
 
 
 def fail_and_measure(swarm: Swarm) -> float:
@@ -271,7 +271,7 @@ def test_backoff_survives_leader_change_and_resets_after_long_run() -> None:
     swarm.become_leader()
     assert fail_and_measure(swarm) == pytest.approx(4, abs=0.01)
     swarm.pass_time(61)
-    assert fail_and_measure(swarm) == pytest.approx(8, abs=0.01), "this task was itself the fourth try"
+    assert fail_and_measure(swarm) == pytest.approx(8, abs=0.01), "this task was the fourth attempt"
     assert fail_and_measure(swarm) == pytest.approx(1, abs=0.01)
 
 
@@ -354,7 +354,7 @@ def test_reused_slot_starts_after_previous_task_stops(mode: ServiceMode) -> None
             swarm.change_node(old.node_id, spec=NodeSpec())
     swarm.pass_time(20)
     (new,) = swarm.tasks(where=lambda task: task.id != old.id)
-    assert new.desired_state is TaskState.READY, "the old task may run still"
+    assert new.desired_state is TaskState.READY, "the old task may still be running"
     swarm.responsive_nodes.add(old.node_id)
     swarm.settle()
     assert swarm.state.tasks[new.id].status.state is TaskState.RUNNING

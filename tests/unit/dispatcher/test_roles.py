@@ -145,7 +145,7 @@ def test_joining_manager_is_demoted_after_raft_confirms_non_membership() -> None
     harness.write(create(Node(id=NodeId("m2"), spec=NodeSpec(desired_role=Role.MANAGER), role=Role.MANAGER)))
     harness.set_desired_role("m2", Role.WORKER)
     harness.settle()
-    assert harness.role("m2") is Role.MANAGER, "it may be counted at any moment"
+    assert harness.role("m2") is Role.MANAGER, "the node may become a Raft member at any moment"
     assert harness.leaving == ("m2",)
     harness.leave("m2")
     assert harness.role("m2") is Role.WORKER

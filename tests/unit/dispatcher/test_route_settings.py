@@ -135,7 +135,9 @@ def test_only_running_tasks_of_published_services_are_routed() -> None:
 def test_mesh_traffic_is_encrypted_unless_cluster_selects_plain() -> None:
     harness = Harness(IngressConfig())
     assert {backend.is_private for backend in harness.route().backends} == {True}
-    assert {backend.via for backend in harness.route().backends} == {""}, "nobody has said yet where its gateway is"
+    assert {backend.via for backend in harness.route().backends} == {""}, (
+        "the node hasn't reported its gateway address yet"
+    )
     harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
     assert harness.builder.refresh(harness.state) is not None
     assert {backend.is_private for backend in harness.route().backends} == {False}
@@ -155,7 +157,7 @@ def test_new_gateway_is_added_to_routes_of_local_tasks() -> None:
     assert harness.builder.refresh(harness.state) is not None
     assert {backend.task_id: backend.via for backend in harness.route().backends} == {"t1": "127.0.0.1:4711", "t2": ""}
     harness.builder.mesh_opened(harness.state, NodeId("n1"), 4711)
-    assert harness.builder.refresh(harness.state) is None, "nothing is new"
+    assert harness.builder.refresh(harness.state) is None, "a refresh without changes must produce no table"
 
 
 def make_secret(number: int, data: bytes, name: str = "site") -> Secret:
@@ -174,7 +176,7 @@ def test_gateways_receive_newest_certificate_version() -> None:
     assert harness.builder.refresh(harness.state) is not None
     assert harness.route().certificate == b"two"
     harness.write(create(make_secret(1, b"x", name="other")))
-    assert harness.builder.refresh(harness.state) is None, "it is nobody's certificate"
+    assert harness.builder.refresh(harness.state) is None, "a secret that no port uses must not change the table"
 
 
 def test_certificate_is_sent_only_to_nodes_serving_port() -> None:

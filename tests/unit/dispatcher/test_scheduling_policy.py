@@ -190,7 +190,7 @@ def test_pending_task_is_retried_only_after_relevant_change() -> None:
         service.spec.annotations.name: (service.id, service.spec_version)
         for service in (large, small, swarm.service("misplaced"))
     }
-    assert woken_by("n1") == set(), "a task that ends there helps neither"
+    assert woken_by("n1") == set(), "a task that exits on n1 must not wake either pending task"
     swarm.add_node("n3", memory_bytes=32 * GIB)
     assert woken_by("n3") == {"large"}
 

@@ -60,14 +60,16 @@ def test_duplicate_node_identity_is_distinguished_from_process_restart() -> None
     registry.register(N, NO_SESSION, SessionId("b"), 1, "started anew, or a copy")
     assert not registry.has_duplicate_host(N, 1)
     for second in (2, 3):
-        assert not registry.has_duplicate_host(N, second), "a dead process may have called once, before it was killed"
+        assert not registry.has_duplicate_host(N, second), "a single call may come from a process that was since killed"
         with pytest.raises(FailedPrecondition, match="two machines have the identity"):
             registry.register(N, SessionId("a"), SessionId("c"), second, "original")
     registry.heartbeat(N, SessionId("b"), 4)
     assert registry.has_duplicate_host(N, 4)
     assert not registry.has_duplicate_host(N, 3 + DUPLICATE_WINDOW_S)
     assert registry.expired(100) == [N]
-    assert registry.register(N, NO_SESSION, SessionId("d"), 101, "original") == "d", "the other one is gone"
+    assert registry.register(N, NO_SESSION, SessionId("d"), 101, "original") == "d", (
+        "registration must succeed once the duplicate is gone"
+    )
 
 
 def test_heartbeat_requires_registration_and_matching_session() -> None:
@@ -109,7 +111,7 @@ def test_shorter_period_applies_from_next_heartbeat() -> None:
     registry = make_sessions(5.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     registry.period_s = 0.5
-    assert registry.expired(10) == [], "it was told to beat within five seconds"
+    assert registry.expired(10) == [], "the node must keep its earlier five-second period"
     assert registry.heartbeat(N, SessionId("a"), 10) < 1
     assert registry.expired(12) == [N]
 

@@ -116,7 +116,7 @@ def test_waiting_replacement_takes_slot_name_after_predecessor_ends() -> None:
     swarm.put("one", RUNNING)
     swarm.put("two", READY, READY)
     swarm.put("one", RUNNING, SHUTDOWN)
-    assert swarm.named == ["one"], "it still answers"
+    assert swarm.named == ["one"], "the old task must keep the name while it is running"
     swarm.put("one", SHUTDOWN, SHUTDOWN)
     assert swarm.named == ["two"]
 

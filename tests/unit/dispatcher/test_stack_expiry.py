@@ -282,7 +282,7 @@ def test_removal_has_no_effect_when_expiry_changes_concurrently() -> None:
     swarm = harness.swarm
     swarm.now += 3 * DAY_S + 1
     proposals = swarm.plan()
-    assert proposals, "the leader is about to remove the copy"
+    assert proposals, "the leader must be about to remove the preview environment"
     harness.end(swarm.now + DAY_S)
     swarm.settle()
     assert {f"{PREVIEW}_db", f"{PREVIEW}_web"} <= harness.existing_names

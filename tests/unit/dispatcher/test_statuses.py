@@ -82,7 +82,7 @@ def test_status_lost_with_leader_is_reported_to_next_leader() -> None:
     swarm.report(node, [running])
     swarm.become_leader()
     swarm.settle(agents=False)
-    assert swarm.tasks()[0].status.state is TaskState.ASSIGNED, "nobody had stored it"
-    assert swarm.report(node, [running]) == [task.id], "an agent says everything again when it registers"
+    assert swarm.tasks()[0].status.state is TaskState.ASSIGNED, "the status must not have been stored"
+    assert swarm.report(node, [running]) == [task.id], "an agent must report all statuses again when it registers"
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.RUNNING

@@ -74,7 +74,7 @@ def test_update_respects_parallelism(parallelism: int) -> None:
     swarm.set_image("web", "v2", UpdateConfig(parallelism=parallelism))
     swarm.settle()
     assert swarm.images(swarm.running()) == ["v2"] * 4
-    assert state_of(swarm) is UpdateState.UPDATING, "it is watched for a while"
+    assert state_of(swarm) is UpdateState.UPDATING, "the update must still be in its monitoring period"
     swarm.pass_time(5.1)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert min(running_counts) == 4 - (parallelism or 4)
@@ -129,7 +129,7 @@ def test_start_first_stops_old_task_after_new_task_runs() -> None:
     swarm.on_events.append(lambda events: running_counts.append(len({task.slot for task in swarm.running()})))
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST, parallelism=2))
     swarm.pass_time(20)
-    assert min(running_counts) == 3, "a slot was empty for a while"
+    assert min(running_counts) == 3, "a slot was temporarily empty"
     assert swarm.images(swarm.running()) == ["v2"] * 3
     assert state_of(swarm) is UpdateState.COMPLETED
 
@@ -426,7 +426,7 @@ def test_large_parallel_update_yields_to_other_work(order: UpdateOrder) -> None:
     swarm = make_cluster(3 * BATCH_SIZE, nodes=3)
     swarm.set_image("web", "v2", UpdateConfig(parallelism=0, order=order))
     progress = Progress(swarm.planning.pending, swarm.service())
-    assert len(list(progress.refresh(swarm.now))) == 3, "it pauses before each piece"
+    assert len(list(progress.refresh(swarm.now))) == 3, "the refresh must yield before each batch"
     swarm.plan()
     assert len(swarm.planning.pending.tasks) == 3 * BATCH_SIZE + STARTED_SLOTS_MAX
     swarm.settle()
@@ -476,7 +476,7 @@ def test_unused_spec_versions_are_deleted_with_task_history() -> None:
     for image in ("v2", "v3"):
         swarm.set_image("web", image)
         swarm.pass_time(30)
-    assert set(swarm.state.specs_of(swarm.service().id)) == {2, 3}, "the current one and the one before stay"
+    assert set(swarm.state.specs_of(swarm.service().id)) == {2, 3}, "the current and previous versions must be retained"
 
 
 def test_rollback_succeeds_while_old_tasks_are_being_deleted() -> None:
@@ -791,7 +791,7 @@ def test_failed_start_first_task_retries_after_delay_with_short_history(
     swarm.behavior = failing("v2", swarm)
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST, max_failure_ratio=0.25))
     swarm.settle()
-    assert swarm.images(swarm.tasks()).count("v2") == 2, "one that is to be tried again holds no other up"
+    assert swarm.images(swarm.tasks()).count("v2") == 2, "a slot that awaits a retry must not block other slots"
     assert state_of(swarm) is UpdateState.PAUSED
     assert swarm.images(swarm.running()) == ["v1"] * 4
 
@@ -806,7 +806,7 @@ def test_finished_update_does_not_restart(history: int) -> None:
     swarm.set_image("web", "v2", config)
     swarm.pass_time(100)
     assert state_of(swarm) is UpdateState.COMPLETED
-    assert swarm.images(swarm.running()) == ["v1"] * 2, "what ran is kept"
+    assert swarm.images(swarm.running()) == ["v1"] * 2, "the running tasks must be kept"
     before = [task.id for task in swarm.tasks()]
     swarm.become_leader()
     swarm.pass_time(1000)

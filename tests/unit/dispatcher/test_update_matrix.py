@@ -78,4 +78,6 @@ def test_update_outcome_is_independent_of_leader_changes(
         assert images.count("v1") == (REPLICAS - expected if old_task_survives else 0)
     changing_leaders = run(mode, order, parallelism, action, failing, changes=True)
     assert changing_leaders[0] is state
-    assert changing_leaders == single_leader or action is FailureAction.PAUSE, "where it pauses depends on when"
+    assert changing_leaders == single_leader or action is FailureAction.PAUSE, (
+        "only a paused update may depend on timing"
+    )

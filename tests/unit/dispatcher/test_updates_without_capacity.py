@@ -134,11 +134,11 @@ def test_parallel_replacements_are_limited_by_capacity() -> None:
     running_counts = track_running_counts(swarm)
     change(swarm, make_task_spec(9), parallelism=0)
     swarm.pass_time(120)
-    assert min(running_counts) == 4, "one new task would take the room of two old ones"
+    assert min(running_counts) == 4, "one new task must not displace two old tasks"
     assert "insufficient resources" in update_message(swarm)
     swarm.add_node("n3")
     swarm.pass_time(120)
-    assert len(swarm.running()) == 4, "the new node takes one, and what it leaves behind is room for none"
+    assert len(swarm.running()) == 4, "the new node fits one task, and the freed capacity fits none"
     for name in ("n4", "n5"):
         swarm.add_node(name)
     swarm.pass_time(120)

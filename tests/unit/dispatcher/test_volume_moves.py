@@ -98,7 +98,7 @@ def resume_agents(swarm: Swarm) -> None:
 
 def test_final_copy_waits_for_task_shutdown_and_task_waits_for_copy() -> None:
     swarm, node, target = start_migration()
-    assert copy_task(swarm).node_id is None, "somebody may write still"
+    assert copy_task(swarm).node_id is None, "the copy must wait while a task may be writing"
     finish_database_shutdown(swarm)
     assert copy_task(swarm).node_id == node
     [after] = active_tasks(swarm)
@@ -108,7 +108,7 @@ def test_final_copy_waits_for_task_shutdown_and_task_waits_for_copy() -> None:
     assert (pinned_volume(swarm).node_id, pinned_volume(swarm).move) == (target, None)
     resume_agents(swarm)
     assert [task.node_id for task in swarm.running("db")] == [target]
-    assert {service.name for service in swarm.state.services.values()} == {"db"}, "what moved it has gone"
+    assert {service.name for service in swarm.state.services.values()} == {"db"}, "the move job must be removed"
 
 
 def test_failed_copy_restarts_task_on_source_node() -> None:
@@ -118,7 +118,7 @@ def test_failed_copy_restarts_task_on_source_node() -> None:
     assert (pinned_volume(swarm).node_id, pinned_volume(swarm).move) == (node, None)
     resume_agents(swarm)
     assert [task.node_id for task in swarm.running("db")] == [node]
-    assert pinned_volume(swarm).node_id == node, "the same job never moves it later"
+    assert pinned_volume(swarm).node_id == node, "the failed job must not move the volume later"
 
 
 def test_target_failure_aborts_migration_despite_later_copy_completion() -> None:

@@ -94,7 +94,9 @@ def test_renamed_stack_notice_mentions_unused_data() -> None:
     swarm.pass_time(5)
     [task] = swarm.running("shop_db")
     again = with_volume("store_db", source="store_data")
-    assert not any("no service uses" in notice for notice in notices_for(swarm, again)), "it is in use"
+    assert not any("no service uses" in notice for notice in notices_for(swarm, again)), (
+        "a volume in use must not be reported as unused"
+    )
     swarm.remove_service("shop_db")
     swarm.pass_time(60)
     assert any(f"; no service uses shop_data on {task.node_id} (" in notice for notice in notices_for(swarm, again))

@@ -213,7 +213,9 @@ def test_enabling_pin_on_cache_pins_it_to_current_node() -> None:
     swarm.update_service("web", with_volume("web", keep="yes"))
     swarm.pass_time(5)
     assert pinned_volume(swarm).node_id == task.node_id
-    assert [each.id for each in swarm.running("web")] == [task.id], "a word alone restarts nothing"
+    assert [each.id for each in swarm.running("web")] == [task.id], (
+        "changing only the pin option must not restart the task"
+    )
 
 
 @pytest.mark.parametrize("setting", ["order", "cluster"])
@@ -321,7 +323,7 @@ def test_nothing_is_pinned_until_every_node_has_reported() -> None:
     assert second != first
     swarm.responsive_nodes.add(unreported)
     swarm.pass_time(5)
-    assert swarm.state.pinned_volume(DATA) is None, "two nodes have data, and nobody knows which is the right one"
+    assert swarm.state.pinned_volume(DATA) is None, "the volume must not be pinned when two nodes have data"
     assert len([volume for volume in swarm.state.local_volumes.values() if volume.name == "data"]) == 2
 
 

@@ -94,7 +94,7 @@ def test_exclusive_volume_passes_to_next_task_after_first_ends() -> None:
     (first,) = swarm.running()
     swarm.become_leader()
     swarm.settle()
-    assert swarm.running() == [first], "a new leader knows who has it"
+    assert swarm.running() == [first], "a new leader must know which task has the volume"
     swarm.end_task(first, TaskState.FAILED)
     swarm.settle()
     (second,) = swarm.running()
@@ -202,7 +202,7 @@ def test_single_node_volume_attaches_only_after_previous_node_detaches() -> None
     assert moved.node_id not in {None, task.node_id}
     states = {each.node_id: each.state for each in swarm.state.volumes[name].publications}
     assert states[task.node_id] is PublicationState.PENDING_NODE_UNPUBLISH
-    assert step() is None, "the old node may still write to it"
+    assert step() is None, "the old node may still write to the volume"
     let_go = with_node_unpublished(swarm.state.volumes[name], task.node_id)
     assert let_go is not None
     swarm.write(update(let_go))

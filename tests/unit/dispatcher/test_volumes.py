@@ -146,7 +146,7 @@ def test_node_is_assigned_published_volumes_and_notified_of_removal() -> None:
     assert (after.volumes, after.removed_volumes) == ((), ("v",))
     late = AssignmentsBuilder(N1, state).next_message(state)
     assert late is not None
-    assert late.removed_volumes == ("v",), "an agent that registers anew hears it as well"
+    assert late.removed_volumes == ("v",), "an agent that registers again must also be notified"
 
 
 def test_node_receives_current_volume_secrets_until_unpublished() -> None:
@@ -197,7 +197,9 @@ def test_publications_follow_task_assignments() -> None:
     unused = stored(
         volume(publication_on(N1, PublicationState.PUBLISHED), publication_on(N2, PublicationState.PENDING_PUBLISH))
     )
-    assert {each.state for each in planned(unused)} == {PublicationState.PENDING_UNPUBLISH}, "these nodes are gone"
+    assert {each.state for each in planned(unused)} == {PublicationState.PENDING_UNPUBLISH}, (
+        "the volume must be unpublished from removed nodes"
+    )
 
 
 def test_tasks_are_stopped_when_volume_is_drained() -> None:

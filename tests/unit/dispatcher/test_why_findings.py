@@ -381,7 +381,9 @@ def test_task_waiting_for_pinned_node_has_remedy() -> None:
     assert (finding.mend, finding.volume) == (f"run `swarmctl node activate {node}`, or {MOVE_REMEDY}", "data")
     assert finding.is_idle
     assert finding.needs_user
-    assert [each.volume for each in findings(swarm, node)] == ["", "data"], "the node names who waits for it"
+    assert [each.volume for each in findings(swarm, node)] == ["", "data"], (
+        "the node's findings must name the waiting volume"
+    )
     drain(swarm, node, activate=True)
     assert findings(swarm, "db") == findings(swarm, node) == ()
 
@@ -393,7 +395,7 @@ def test_task_on_unreachable_pinned_node_has_volume_finding() -> None:
     finding = only_finding(swarm, "db")
     assert finding.waits_for == f"node {node}, which has its volume data and is down"
     assert finding.since == swarm.state.nodes[NodeId(node)].status.since
-    assert not finding.needs_user, "a machine that starts anew comes back by itself"
+    assert not finding.needs_user, "a rebooting host returns without user action"
     assert f"start {node} again" in finding.mend
     assert f"`swarmctl volume rm --force --node {node} data` to start db on another node" in finding.mend
     assert [each.volume for each in findings(swarm, node)] == ["", "data"]
@@ -424,7 +426,7 @@ def test_volume_problem_lists_waiting_tasks() -> None:
     swarm.lose_node(node)
     swarm.pass_time(60)
     [problem] = volume_problems(swarm.state)
-    assert problem.tasks == ("db.1",), "its task still stands as running there"
+    assert problem.tasks == ("db.1",), "the task on the unreachable node must be listed"
     assert problem.since == swarm.state.nodes[NodeId(node)].status.since
     swarm.remove_service("db")
     swarm.pass_time(60)

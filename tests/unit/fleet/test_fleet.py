@@ -117,7 +117,7 @@ def test_index_is_freed_without_cycle_collection() -> None:
     fleet.put(a_node("n1"))
     last = weakref.ref(fleet)
     del fleet
-    assert last() is None, "it waits for the collector of cycles, which hardly ever comes"
+    assert last() is None, "the index is part of a reference cycle"
 
 
 def test_tasks_of_one_group_on_one_node_share_ledger_entry() -> None:

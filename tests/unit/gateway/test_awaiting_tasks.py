@@ -75,7 +75,9 @@ def test_waiting_and_new_clients_are_rejected_after_timeout(monkeypatch) -> None
     assert {client.outcome for client in clients} == {"refused"}
     late = Client(queue, published, loop.now)
     late.dial()
-    assert (late.outcome, late.dial_count) == ("refused", 1), "the port's tasks are old"
+    assert (late.outcome, late.dial_count) == ("refused", 1), (
+        "the client must not wait, because the port's tasks are not new"
+    )
     published.pool.replace([Target("new", "127.0.0.1", 2)], loop.now)
     late = Client(queue, published, loop.now)
     late.dial()

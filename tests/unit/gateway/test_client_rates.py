@@ -18,7 +18,9 @@ def test_burst_is_limited_and_wait_time_is_exact() -> None:
         return rates.wait_s(client, service, now, per_s=2, burst=3)
 
     assert [request_wait_s(100.0) for _ in range(5)] == [0, 0, 0, 0.5, 0.5]
-    assert request_wait_s(100.0, "192.0.2.2") == request_wait_s(100.0, service="api") == 0, "others have done nothing"
+    assert request_wait_s(100.0, "192.0.2.2") == request_wait_s(100.0, service="api") == 0, (
+        "other clients and services must not be limited"
+    )
     assert request_wait_s(100.5) == 0
     assert request_wait_s(100.5) == 0.5
 

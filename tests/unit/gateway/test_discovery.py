@@ -159,7 +159,7 @@ def test_invalid_label_excludes_only_its_own_service(label: str, value: str) -> 
     wrong = route("wrong", task("a"), traefik__enable="true", **plugin, **{f"traefik.http.{label}": value})
     good = route("good", task("b"), traefik__enable="true")
     assert list(traefik(wrong, good)["services"]) == ["good"]
-    assert traefik_document([wrong]) == b"{}", "Traefik takes this as nothing, but an empty section as an error"
+    assert traefik_document([wrong]) == b"{}", "the document must be empty, because Traefik rejects an empty section"
 
 
 def test_special_characters_survive_traefik_yaml_parsing() -> None:
@@ -185,8 +185,8 @@ def test_traefik_port_label_selects_http_port() -> None:
 
     assert ports("80") == "http://10.0.0.1:20080"
     assert ports("9100") == "http://10.0.0.1:29100"
-    assert ports("17100") == "http://10.0.0.1:29100", "the published number is understood as well"
-    assert ports("1") == "http://10.0.0.1:20080", "the lowest, as Traefik does"
+    assert ports("17100") == "http://10.0.0.1:29100", "the published port number must also be accepted"
+    assert ports("1") == "http://10.0.0.1:20080", "the lowest port must be the default, as in Traefik"
 
 
 def test_metrics_are_reported_by_service_port_and_task() -> None:

@@ -121,7 +121,7 @@ def harness() -> Harness:
 def test_pipelined_requests_are_served_in_order_over_one_backend_connection(harness: Harness) -> None:
     harness.client_sends(GET + GET)
     assert harness.task_receives().count(b"GET / ") == 1
-    assert not harness.exchanges.wants_client_data(), "the next one waits, and nothing is read behind it"
+    assert not harness.exchanges.wants_client_data(), "reading must pause while the next request waits"
     harness.task_sends(OK)
     assert harness.task_receives().count(b"GET / ") == 1
     harness.task_sends(OK)
@@ -136,7 +136,7 @@ def test_partial_request_head_times_out(harness: Harness) -> None:
     assert harness.exchanges.has_no_request_yet
     harness.exchanges.time_out_head()
     assert harness.client_receives().startswith(b"HTTP/1.1 408 ")
-    assert harness.state is State.LINGERING, "it was still talking"
+    assert harness.state is State.LINGERING, "the connection must linger, because the client was still sending"
 
 
 def test_complete_request_head_does_not_time_out(harness: Harness) -> None:
@@ -151,11 +151,11 @@ def test_response_before_full_body_is_forwarded_and_closes_connection(harness: H
     assert harness.state is State.FORWARDING_RESPONSE
     harness.task_receives()
     harness.client_sends(b"c")
-    assert harness.task_receives() == b"c", "the body goes on meanwhile"
+    assert harness.task_receives() == b"c", "the request body must still be forwarded"
     harness.task_sends(b"ay")
     received = harness.client_receives()
     assert received.endswith(b"connection: close\r\n\r\nokay")
-    assert harness.state is State.LINGERING, "or the kernel would take the answer back"
+    assert harness.state is State.LINGERING, "the connection must linger, or a reset could discard the response"
     assert harness.target.open == 0
 
 
@@ -185,7 +185,7 @@ def test_accepted_upgrade_hands_off_both_connections(harness: Harness) -> None:
     assert harness.take_actions()[-1] == Switch(harness.target)
     assert (harness.state, harness.target.open) == (State.SWITCHED, 1)
     harness.exchanges.abort()
-    assert harness.take_actions() == [], "it is not ours any more"
+    assert harness.take_actions() == [], "an upgraded connection must cause no further actions"
 
 
 def test_unrequested_upgrade_closes_task_connection(harness: Harness) -> None:
@@ -229,7 +229,7 @@ def test_truncated_response_is_not_treated_as_complete(harness: Harness) -> None
     assert harness.state is State.CLOSED
     log, end = harness.take_actions()[-2:]
     assert log == Log(200, "", 4, broke_off=True)
-    assert end is Act.CLOSE_CLIENT, "the length tells"
+    assert end is Act.CLOSE_CLIENT, "Content-Length lets the client detect the truncation"
 
 
 def test_truncated_chunked_response_resets_http10_client(harness: Harness) -> None:
@@ -266,7 +266,7 @@ def test_data_after_response_is_discarded(harness: Harness) -> None:
     assert task is not None
     task.reader.data = OK + OK
     assert harness.exchanges.apply_task_data(harness.now)
-    assert harness.exchanges.task is None, "at once, before the next request could be sent there"
+    assert harness.exchanges.task is None, "the connection must be dropped before another request can use it"
     assert harness.client_receives() == OK.replace(b"Content-Length", b"content-length")
 
 

@@ -30,9 +30,9 @@ def forwarded_headers(
     """Return the client identification headers that a task receives."""
     client_info = ForwardingHeaders(client, scheme="http", local_address=local_address, port=8080, is_trusted=trusted)
     prefix, *lines = client_info.header_lines(headers).split(b"\r\n")
-    assert not prefix, "each line brings its beginning"
+    assert not prefix, "each header line must start with its own CRLF"
     pairs = [line.split(b": ", 1) for line in lines]
-    assert len({name for name, _ in pairs}) == len(pairs), "nothing is said twice"
+    assert len({name for name, _ in pairs}) == len(pairs), "no header may be repeated"
     return dict(pairs)
 
 
@@ -51,7 +51,7 @@ def test_task_receives_forwarding_headers() -> None:
 
 def test_ipv6_address_is_quoted_in_forwarded_header() -> None:
     assert forwarded_headers("2001:db8::7")[b"forwarded"].startswith(b'for="[2001:db8::7]";')
-    assert forwarded_headers("fe80::7%eth0") == forwarded_headers("fe80::7"), "the name of an interface is not told"
+    assert forwarded_headers("fe80::7%eth0") == forwarded_headers("fe80::7"), "the IPv6 zone ID must be omitted"
 
 
 PROXY_HEADERS = {
@@ -71,12 +71,12 @@ def test_forwarding_headers_from_trusted_balancer_are_extended() -> None:
     assert received[b"x-forwarded-for"] == b"203.0.113.9, 192.0.2.7"
     assert received[b"x-forwarded-proto"] == b"https"
     assert received[b"forwarded"].startswith(b"for=203.0.113.9, for=192.0.2.7;")
-    assert received[b"x-real-ip"] == b"203.0.113.9", "whom the balancer named last"
+    assert received[b"x-real-ip"] == b"203.0.113.9", "X-Real-IP must be the last address that the balancer listed"
     assert (
         forwarded_headers(headers={**PROXY_HEADERS, b"x-forwarded-user": b"ann"}, trusted=True)[b"x-forwarded-user"]
         == b"ann"
     )
-    assert forwarded_headers(trusted=True) == forwarded_headers(), "it need not say anything"
+    assert forwarded_headers(trusted=True) == forwarded_headers(), "a trusted balancer may omit the forwarding headers"
 
 
 def test_missing_host_header_defaults_to_local_address() -> None:
@@ -104,7 +104,9 @@ def test_task_hsts_header_takes_precedence() -> None:
 def test_upgrade_requires_connection_and_upgrade_headers() -> None:
     allowed = [b"websocket", b"tcp"]
     assert requested_upgrade({b"connection": b"keep-alive, Upgrade", b"upgrade": b"WebSocket"}, allowed) == b"WebSocket"
-    assert requested_upgrade({b"upgrade": b"websocket"}, allowed) == b"", "Connection has to say so"
+    assert requested_upgrade({b"upgrade": b"websocket"}, allowed) == b"", (
+        "the Connection header must request the upgrade"
+    )
     assert requested_upgrade({b"connection": b"upgrade"}, allowed) == b""
 
 

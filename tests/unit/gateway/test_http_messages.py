@@ -194,4 +194,4 @@ def test_response_fast_path_applies_only_to_plain_responses(before: bytes, after
     odd = reader(PLAIN.replace(before, after))
     assert odd.data != PLAIN
     assert not odd.simple_response()
-    assert odd.data == PLAIN.replace(before, after), "nothing was taken"
+    assert odd.data == PLAIN.replace(before, after), "no data may be consumed"

@@ -61,7 +61,7 @@ def test_rules_match_only_gateway_listen_addresses() -> None:
         "meta nfproto ipv4 ip daddr { 10.0.0.7, 10.0.0.8 } fib daddr type local"
     ]
     assert rules(port(task("a")), hosts=("fd00::7",)) == []
-    assert rules(port(task("a")), hosts=()) == [], "another program has the port, or the node needs it"
+    assert rules(port(task("a")), hosts=()) == [], "a port without listen addresses must have no rules"
 
 
 def test_rules_ignore_table_order_and_sanitize_table_name() -> None:

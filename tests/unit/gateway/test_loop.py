@@ -16,7 +16,7 @@ def test_self_rescheduling_timer_fires_once_per_turn() -> None:
 
     def ring() -> None:
         fired.append(loop.now)
-        assert len(fired) < 10, "the turn does not end"
+        assert len(fired) < 10, "the loop iteration never ends"
         loop.call_later(0.0, ring)
 
     loop.call_later(0.0, ring)

@@ -73,7 +73,9 @@ def test_viewer_sees_names_but_no_values(obj: Any) -> None:
         assert SENSITIVE.encode() not in redacted
         assert b"shop" in redacted
         assert redact_for(UserRole.ADMIN, response) == response
-    assert redact_for(UserRole.OPERATOR, responses[-1]) == responses[-1], "who deploys changes what he has read"
+    assert redact_for(UserRole.OPERATOR, responses[-1]) == responses[-1], (
+        "operators must see the values that they update"
+    )
 
 
 @pytest.mark.parametrize("role", [UserRole.VIEWER, UserRole.OPERATOR])
@@ -98,7 +100,7 @@ def test_alerts_are_not_redacted_because_addresses_are_secrets() -> None:
 
 def test_response_types_without_sensitive_fields_skip_redaction() -> None:
     assert needs_no_redaction(UserRole.OPERATOR, TaskList)
-    assert needs_no_redaction(UserRole.VIEWER, LogBatch), "what tasks write is shown"
+    assert needs_no_redaction(UserRole.VIEWER, LogBatch), "task logs must not be redacted"
     assert not needs_no_redaction(UserRole.VIEWER, TaskList)
     for method in METHODS:
         if method.name in MINIMUM_ROLE:

@@ -97,8 +97,8 @@ def test_every_node_message_is_clamped_to_record_limit() -> None:
             except InvalidArgument:
                 continue  # rejected by the message's own validation
             fit = bounded(message, NOW)
-            assert bounded(fit, NOW) == fit, "once is enough"
-            assert decode(method.request, encode(fit)) == fit, "no number became one that is not equal to itself"
+            assert bounded(fit, NOW) == fit, "clamping must be idempotent"
+            assert decode(method.request, encode(fit)) == fit, "no number may become NaN"
             assert len(encode(fitted(fit))) <= RECORD_BYTES_MAX, method.name
 
 

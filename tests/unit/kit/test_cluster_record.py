@@ -41,7 +41,7 @@ def test_ten_thousand_revocations_fit_by_evicting_certificate_orders() -> None:
     cluster = Cluster(id=ClusterId("c"), spec=FULL_SETTINGS, certificate_orders=orders())
     before = replace(cluster, revoked=tuple(map(removed, range(1_000))))
     assert with_revocation(before, removed(1_000), NOW).certificate_orders == cluster.certificate_orders, (
-        "both have room"
+        "the revocations and the orders must both fit"
     )
     before = replace(cluster, revoked=tuple(map(removed, range(9_999))))
     after = with_revocation(before, removed(9_999), NOW)

@@ -52,7 +52,7 @@ def test_diagnostic_socket_responds_when_event_loop_hangs(
         patient.cancel()
 
     asyncio.run(scenario())
-    assert responses, "it answered while it hung"
+    assert responses, "the socket must respond while the event loop hangs"
     assert bool(responses[0]) == bool(expected)
     for fragment in expected:
         assert fragment in responses[0]

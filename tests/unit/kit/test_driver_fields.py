@@ -74,5 +74,5 @@ def test_cluster_volume_is_supported_wherever_bind_mount_is() -> None:
     assert paths("process", ContainerSpec(command=COMMAND, mounts=mounts)) == []
     task = TaskSpec(driver="docker", container=sandboxed)
     assert "container.mounts[0].type" in unsupported_fields(task, task.container), (
-        "one that was not brought cannot be mounted"
+        "a volume that wasn't published can't be mounted"
     )

@@ -57,7 +57,7 @@ def test_valid_certificate_identifies_caller(authority: Authority, me: Identity)
     )
     assert found == expected
     assert 0 < found.certified_at < NOW
-    assert me.check(certificate, key.public, now=NOW) == expected, "from memory this time"
+    assert me.check(certificate, key.public, now=NOW) == expected, "the cached result must be the same"
     assert Identity.key_in(certificate) == key.public
 
 
@@ -69,7 +69,7 @@ def test_certificate_validity_period_is_checked_every_time(authority: Authority,
     assert "expired" in str(late)
     assert "not valid yet" in str(early)
     assert me.check(certificate, key.public, now=NOW - 3 * DAY_S, grace_s=3 * DAY_S).node_id
-    assert {type(late), type(early)} == {Unavailable}, "a node that is refused for good ends, and clocks may be wrong"
+    assert {type(late), type(early)} == {Unavailable}, "the error must be retryable, because clocks may be wrong"
 
 
 def test_certificate_key_is_checked_every_time(authority: Authority, me: Identity) -> None:

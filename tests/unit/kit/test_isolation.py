@@ -39,5 +39,5 @@ def test_default_isolation_is_stored_and_existing_value_is_preserved(
 def test_isolation_default_applies_only_to_process_driver() -> None:
     assert with_default_isolation(spec("default", "docker"), None) == spec("default", "docker")
     assert with_default_isolation(spec("default"), spec("default", "docker")) == spec(PROCESS_ISOLATION), (
-        "it has never run as a process"
+        "the spec has never used the process driver"
     )

@@ -43,7 +43,7 @@ def test_text_log_line_has_time_process_and_event() -> None:
     assert third.endswith("CRITICAL agent n1 tasks: unexpected error")
     assert trace[0] == "Traceback (most recent call last):"
     assert trace[-1] == "RuntimeError: broken"
-    assert "hunter2" not in "".join(trace), "no values of variables"
+    assert "hunter2" not in "".join(trace), "the traceback must not contain variable values"
 
 
 def test_json_log_has_one_object_per_line() -> None:
@@ -74,7 +74,7 @@ def test_journal_is_detected_from_journal_stream_variable(monkeypatch: pytest.Mo
     monkeypatch.setenv("JOURNAL_STREAM", f"{ours.st_dev}:{ours.st_ino}")
     assert log.is_journal()
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")
-    assert not log.is_journal(), "a shell below a unit that writes elsewhere"
+    assert not log.is_journal(), "a process that writes elsewhere must not be treated as using the journal"
 
 
 def test_concurrent_forks_do_not_lose_duplicate_or_interleave_lines() -> None:
@@ -111,7 +111,9 @@ def test_log_file_rotates_by_size_with_limited_history(tmp_path: Path) -> None:
     log_files = sorted(tmp_path.iterdir(), key=lambda each: each.read_text())
     assert len(log_files) == 3
     assert all(each.stat().st_size <= 1000 for each in log_files)
-    assert lines.endswith("".join(each.read_text() for each in log_files)), "the last lines, each once"
+    assert lines.endswith("".join(each.read_text() for each in log_files)), (
+        "the files must contain the last lines exactly once"
+    )
 
 
 def test_log_file_rotates_by_age(tmp_path: Path) -> None:

@@ -22,5 +22,5 @@ print(before, held())
 def test_memory_trim_releases_fragmented_free_memory() -> None:
     output = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True).stdout
     before, after = map(int, output.split())
-    assert before > CHUNKS * CHUNK_BYTES / 2, "the C library keeps what lies between"
+    assert before > CHUNKS * CHUNK_BYTES / 2, "the C library must retain the fragmented memory before the trim"
     assert after < CHUNKS * CHUNK_BYTES / 4

@@ -45,7 +45,7 @@ def test_new_install_gets_separate_release_snapshot(site: Path) -> None:
         FIRST,
         SECOND,
     ]
-    assert take_snapshot(site) == second, "a restart finds it there"
+    assert take_snapshot(site) == second, "a restart must reuse the snapshot"
 
 
 def test_only_two_newest_release_snapshots_are_retained(site: Path) -> None:

@@ -48,7 +48,7 @@ def test_route_table_round_trips_through_chunks(routes: int, parts: int) -> None
     assert arrived == [original, original]
     assert len(sent) == pytest.approx(2 * parts, abs=2)
     assert all(len(data) < 2 * PART_BYTES for data in sent)
-    assert sum(b"/path" in data for data in sent) == 2, "what is no list is said once"
+    assert sum(b"/path" in data for data in sent) == 2, "fields that aren't lists must be sent only once"
 
 
 def test_route_with_more_backends_than_one_frame_is_delivered() -> None:

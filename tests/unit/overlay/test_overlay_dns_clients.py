@@ -57,7 +57,7 @@ def test_one_task_cannot_exhaust_dns_capacity() -> None:
     assert _has_capacity(taken, "b", 512)
     _release(taken, "a")
     assert _has_capacity(taken, "a", 512)
-    assert not _has_capacity(Counter({"a": 60, "b": 4}), "c", 64), "all of it is taken"
+    assert not _has_capacity(Counter({"a": 60, "b": 4}), "c", 64), "all capacity is in use"
 
 
 def response_code(server: NameServer, name: str, client_address: str) -> int:
@@ -70,8 +70,8 @@ def test_dns_query_waits_for_first_table_from_leader(known: KnownNetworks) -> No
     joined_only.join(JoinNetworks(task_id=TASK.id, networks=(JoinedNetwork(network=INNER, addresses=("10.0.0.10",)),)))
     early, unknown_client = resolve(server, "web", "10.0.0.10"), resolve(server, "web", "10.0.0.77")
     server.apply(joined_only.names())
-    assert not early, "the agent has told of the task that asks, and of no other"
-    assert not unknown_client, "it may be told of yet"
+    assert not early, "the query must wait, because only the querying task is known"
+    assert not unknown_client, "the query must wait, because the client may still be reported"
     server.apply(known.names())
     assert [responses[3] & 15 for responses in early] == [dns.NOERROR]
     assert [responses[3] & 15 for responses in unknown_client] == [dns.REFUSED]

@@ -90,7 +90,7 @@ def test_firewall_that_drops_forwarding_is_reported_with_required_rules() -> Non
     (plain, remedy), (dynamic, other) = found()
     assert (plain, dynamic) == ("firewall chain inet filter forward", "firewall chain inet firewalld filter_FORWARD")
     assert "firewall-cmd" in other
-    assert [each for each, _ in found(remedy.partition(";")[0])] == [dynamic], "these rules are enough"
+    assert [each for each, _ in found(remedy.partition(";")[0])] == [dynamic], "the suggested rules must be sufficient"
     ours = f"nft -f - <<'END'\n{blocked_forwarding_rules(('lo', 'other'))}\nEND"
     assert found(ours)[0] == (
         "this host forwards packets for its tasks, but still not between lo, other; to use it as a router, set net.ipv4.ip_forward=1 in /etc/sysctl.d, run `nft delete table ip swarmbus_forward`, and restart the node",

@@ -117,7 +117,7 @@ class DryKernel:
             if not is_remote(device):
                 found[address] = device
             elif device != TUNNEL:
-                assert self.is_open, "it leads nowhere"
+                assert self.is_open, "the route uses a device that isn't open"
                 found[address] = device
             elif key in self.ends:
                 found[address] = (key, self.ends[key])
@@ -128,7 +128,7 @@ class DryKernel:
             self._do(part.name, getattr(step, part.name))
             self.current_namespace_address = namespace_address
             now = self.reached()
-            assert {each: now.get(each) for each in unchanged} == unchanged, f"lost at {part.name}"
+            assert {each: now.get(each) for each in unchanged} == unchanged, f"routes were lost at {part.name}"
 
     def _do(self, name: str, value: object) -> None:
         if name == "new_networks":
@@ -255,7 +255,7 @@ def test_kernel_state_converges_without_interrupting_unchanged_tasks(seed: int) 
         kernel.apply(step, unchanged, wanted.namespace_address)
         assert kernel.kernel_state() == wanted
         kernel.apply(step, unchanged, wanted.namespace_address)
-        assert kernel.kernel_state() == wanted, "a change may be repeated"
+        assert kernel.kernel_state() == wanted, "applying a change twice must be harmless"
         assert not change(wanted, wanted)
         held = wanted
 
@@ -279,13 +279,17 @@ def test_routes_survive_new_leader_that_lacks_node_info() -> None:
     known.apply(table(*rows, fresh, node(ME)))
     wanted = known.wanted(held)
     assert (wanted.ends, wanted.balanced) == (held.ends, held.balanced)
-    assert wanted.allowed["10.0.0.13"] == node(FAR).public_key, "its new tasks are where the others are"
+    assert wanted.allowed["10.0.0.13"] == node(FAR).public_key, (
+        "a node's new tasks must use the same route as its other tasks"
+    )
 
     reborn = KnownNetworks(ME)
-    assert without_removals(reborn.wanted(held), held) == held, "before it hears from anybody"
+    assert without_removals(reborn.wanted(held), held) == held, (
+        "a restarted process must keep the state before any update arrives"
+    )
     reborn.apply(table(*rows, node(ME)))
     wanted = reborn.wanted(replace_networks(held))
-    assert (wanted.ends, wanted.routes) == (held.ends, held.routes), "a process that began anew asks the kernel"
+    assert (wanted.ends, wanted.routes) == (held.ends, held.routes), "a restarted process must read the kernel state"
 
 
 def replace_networks(held: KernelState) -> KernelState:
@@ -312,7 +316,7 @@ def test_local_task_keeps_route_until_agent_reports_it() -> None:
     known.apply(table(*NETWORKS, mine))
     assert known.wanted(KernelState()).routes == {"10.0.0.10": port_of(NETWORKS[0].id)}
     alone = KernelState(routes={"10.0.0.10": "t1device"})
-    assert known.wanted(alone).routes == alone.routes, "on a device of its own"
+    assert known.wanted(alone).routes == alone.routes, "the task must keep the route to its own device"
 
 
 def test_task_reported_by_agent_is_routed_without_leader() -> None:
@@ -326,7 +330,7 @@ def test_task_reported_by_agent_is_routed_without_leader() -> None:
     known.apply(table(*NETWORKS, mine))
     assert known.has_task_in_table(mine.id)
     known.apply(table(removed=(mine.id,), full=False, epoch=2))
-    assert known.has_tasks, "the leader is done with it, its agent is not"
+    assert known.has_tasks, "the task must remain until the agent removes it too"
     known.leave(mine.id)
     assert not known.has_tasks
 
@@ -352,11 +356,13 @@ def test_unencrypted_path_is_used_only_when_both_nodes_accept_it() -> None:
     plain = tuple(replace(each, encrypted=False) for each in NETWORKS)
     known.apply(table(*plain, node(ME), node(NEAR, plain_port=4246), node(FAR), *rows))
     step = change(held, held := known.wanted(held))
-    assert (step.opens, step.routes) == (True, {}), "this node takes them first, and then says so"
+    assert (step.opens, step.routes) == (True, {}), "the node must accept unencrypted packets before advertising that"
     known.apply(table(*plain, node(ME, plain_port=4246), node(NEAR, plain_port=4246), node(FAR), *rows))
     step = change(held, held := known.wanted(held))
-    assert step.routes == {"10.0.0.11": unencrypted_route("addr-near")}, "the other node is an older one"
-    assert not step.redirected, "who speaks over UDP stays with his task"
+    assert step.routes == {"10.0.0.11": unencrypted_route("addr-near")}, (
+        "the route to a node with an older release must stay encrypted"
+    )
+    assert not step.redirected, "UDP clients must stay with their task"
     reborn = KnownNetworks(ME)
     assert without_removals(reborn.wanted(held), held) == held
     known.apply(table(*NETWORKS, node(ME), node(NEAR), node(FAR), *rows))
@@ -393,7 +399,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
     assert {
         address: held.routes[address] for address in (NAMESPACE_ADDRESSES[NEAR], NAMESPACE_ADDRESSES[FAR])
     } == dict.fromkeys((NAMESPACE_ADDRESSES[NEAR], NAMESPACE_ADDRESSES[FAR]), TUNNEL), (
-        "also to a node without a task on any of the networks"
+        "a node without tasks on these networks must also have a route"
     )
     assert held.allowed[NAMESPACE_ADDRESSES[NEAR]] == node(NEAR).public_key
 
@@ -405,7 +411,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
             node(FAR, namespace_address=NAMESPACE_ADDRESSES[FAR]),
         )
     )
-    assert known.wanted(held) == held, "a new leader has yet to hear from them"
+    assert known.wanted(held) == held, "routes must be kept until nodes report to the new leader"
     known.apply(
         table(
             *rows,
@@ -414,7 +420,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
         )
     )
     wanted = known.wanted(held)
-    assert NAMESPACE_ADDRESSES[NEAR] not in wanted.routes, "it was removed"
+    assert NAMESPACE_ADDRESSES[NEAR] not in wanted.routes, "a removed node must have no route"
     assert not change(held, wanted).gone_networks
 
 
@@ -428,7 +434,7 @@ def test_colliding_namespace_addresses_are_not_routed() -> None:
     known.apply(table(*NETWORKS, mine, other, node(ME, namespace_address=NAMESPACE_ADDRESSES[ME]), *both))
     wanted = known.wanted(KernelState())
     assert NAMESPACE_ADDRESSES[NEAR] not in wanted.routes
-    assert not wanted.forwarded_ports, "two tasks have the same"
+    assert not wanted.forwarded_ports, "a port that two tasks claim must not be forwarded"
     taken = OverlayNetwork(id=NetworkId("taken"), subnets=(replace(NETWORKS[0].subnets[0], subnet="240.0.0.0/24"),))
     known.apply(
         table(

@@ -107,7 +107,7 @@ def test_name_can_be_qualified_with_network() -> None:
     assert resolve("tasks.web.shop_back") == (0, {"10.0.0.11", "10.0.0.12"})
     assert resolve("web.1.t1.swarmbus-back") == (0, {"10.0.0.11"})
     assert resolve("web.1.shop_back") == (0, {"10.0.0.11"})
-    assert resolve("web.shop_back", on=(FRONT,)) is None, "it is not on that network"
+    assert resolve("web.shop_back", on=(FRONT,)) is None, "the name must not resolve outside that network"
     assert resolve("nobody.shop_back") is None
     assert may_be_cluster_name(("web", "shop_back"), [NETWORKS[BACK]])
     assert not may_be_cluster_name(("web", "example"), NETWORKS.values())
@@ -156,7 +156,9 @@ def test_reverse_lookup_of_cluster_address_is_not_forwarded() -> None:
     assert resolve("2.0.0.10.in-addr.arpa", dns.PTR) == (0, {"web"})
     assert resolve(ip_address("fd05::12").reverse_pointer, dns.PTR) == (0, {"web.2.t2"})
     assert resolve("99.0.0.10.in-addr.arpa", dns.PTR) == (dns.NXDOMAIN, set())
-    assert resolve("11.1.0.10.in-addr.arpa", dns.PTR) == (dns.NXDOMAIN, set()), "a network that the asker is not on"
+    assert resolve("11.1.0.10.in-addr.arpa", dns.PTR) == (dns.NXDOMAIN, set()), (
+        "an address on a network that the client is not on must not resolve"
+    )
     assert resolve("1.1.168.192.in-addr.arpa", dns.PTR) is None
 
 

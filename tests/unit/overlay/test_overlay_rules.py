@@ -97,7 +97,9 @@ def test_host_rules_reload_and_remove_individually(space: tuple[str, ...]) -> No
         )
         load(space, nftables_rules.port_rules("swarmbus_n", {}))
         assert f"chain {nftables_rules.port_of(network.id)} " in ruleset(space)
-        assert ("reject" in ruleset(space)) is network.internal, "who may not leave hears so at once"
+        assert ("reject" in ruleset(space)) is network.internal, (
+            "traffic that leaves an internal network must be rejected immediately"
+        )
         load(space, nftables_rules.remove_node_rules("swarmbus_n", network))
         load(space, nftables_rules.remove_node_rules("swarmbus_n", network))
         assert f"chain {nftables_rules.port_of(network.id)} " not in ruleset(space)

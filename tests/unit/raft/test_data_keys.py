@@ -42,7 +42,7 @@ def test_key_file_is_encrypted_from_creation_with_autolock(tmp_path: Path) -> No
     assert is_sealed(path.read_bytes())
     assert key.newest not in path.read_bytes()
     assert load_key_file(path, source, UNLOCK).newest == key.newest
-    assert load_key_file(path, source, NEXT, UNLOCK).newest == key.newest, "the key before the newest is tried as well"
+    assert load_key_file(path, source, NEXT, UNLOCK).newest == key.newest, "the previous unlock key must also be tried"
     for wrong in ((), (NEXT,)):
         before = path.read_bytes()
         with pytest.raises(FailedPrecondition):
@@ -54,11 +54,11 @@ def test_data_key_rotates_only_when_autolock_is_enabled_on_plaintext_key(tmp_pat
     path, source = tmp_path / "data.key", entropy()
     key = load_key_file(path, source)
     exposed_key = key.newest
-    assert key.seal_under(UNLOCK), "there is a new data key"
+    assert key.seal_under(UNLOCK), "a new data key must be generated"
     assert key.older == (exposed_key,)
     sealed = key.newest
-    assert not key.seal_under(NEXT), "another unlock key only seals anew"
-    assert not key.seal_under(b""), "nor does unlocking make one"
+    assert not key.seal_under(NEXT), "a new unlock key must only re-encrypt the data key"
+    assert not key.seal_under(b""), "disabling autolock must not generate a data key"
     assert (key.newest, key.older) == (sealed, (exposed_key,))
     again = load_key_file(path, source)
     assert (again.newest, again.older) == (sealed, (exposed_key,))

@@ -527,7 +527,7 @@ def test_h14_only_electable_member_learns_higher_term(group: Group) -> None:
     later.close()
     group.start("a")
     group.start("b")
-    assert group.leader().me == "a", "c, which b has voted for, may never come back"
+    assert group.leader().me == "a", "a must be elected, because c, which b voted for, may never return"
 
 
 def test_h14_simultaneous_candidates_elect_leader_in_first_election(group: Group) -> None:
@@ -558,7 +558,7 @@ def test_h15_transaction_retried_on_new_leader_applies_once(group: Group) -> Non
     follower = next(member for member in group.members.values() if member is not second)
     group.until(lambda: "once" in names(follower))
     follower.proposing.propose(once, again.append)
-    assert again == [*first, *first], "who has lost his leader asks the member that he knows"
+    assert again == [*first, *first], "a retry on another member must return the original results"
 
 
 # -- H16

@@ -79,7 +79,9 @@ def test_forced_cluster_has_one_member_and_marks_others_removed() -> None:
     alone = configuration.after(change(ChangeKind.ONLY, "b"))
     assert alone.ids == ids("b")
     assert set(alone.removed) == {"a", "c"}
-    assert not any(gone.may_return for gone in alone.removed.values()), "they may know more than the one that is left"
+    assert not any(gone.may_return for gone in alone.removed.values()), (
+        "removed members may have newer entries than the remaining member"
+    )
 
 
 def test_removal_requires_reachable_quorum_of_remaining_members() -> None:

@@ -57,7 +57,7 @@ def test_entry_recovered_after_kill_survives_power_failure(tmp_path: Path) -> No
     with pytest.raises(ProcessDied):
         log.sync()
     restarted = _open(tmp_path, disk)
-    assert restarted.entries.last == 2, "the page cache still has what was written"
+    assert restarted.entries.last == 2, "the page cache must still have the written entry"
     restarted.append(Entry(NO_OP, 3, 0))
     restarted.sync()
     disk.lose_power()

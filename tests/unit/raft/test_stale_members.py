@@ -69,13 +69,13 @@ def test_stale_member_cannot_form_quorum_without_member_that_has_lost_writes(
     group.kill("a")
     group.start("b")
     group.start("c")
-    assert stays_leaderless(group), "c never had the write, and b has it no more"
+    assert stays_leaderless(group), "c never had the write, and b has lost it"
     assert group.members["b"].state_name == "older"
     group.start("a")
     group.leader()
     group.run(1)
     assert all("acknowledged" in names(member) for member in group.members.values())
-    assert group.members["b"].state_name != "older", "everybody has voted, so nobody knows more than the leader"
+    assert group.members["b"].state_name != "older", "all members voted, so none has newer state than the leader"
 
 
 def test_two_members_elect_leader_when_neither_is_stale(tmp_path: Path, clock: ManualClock) -> None:
@@ -122,8 +122,8 @@ def test_candidate_detects_stale_voter_from_other_voter(tmp_path: Path, clock: M
     group.cut |= {("b", "e"), ("e", "b")}
     for name in "bde":
         group.start(name)
-    assert stays_leaderless(group), "e knows that b has met it since, and d asks both for their votes"
-    assert group.members["b"].state_name != "older", "nobody could tell it"
+    assert stays_leaderless(group), "e has newer contact with b, and d requests votes from both"
+    assert group.members["b"].state_name != "older", "no member could have detected that b is stale"
 
 
 def test_group_recovers_when_all_members_are_restored(tmp_path: Path, clock: ManualClock) -> None:
@@ -144,7 +144,9 @@ def test_group_recovers_when_all_members_are_restored(tmp_path: Path, clock: Man
         assert {"before", "later", "after-a", "after-b"} <= names(member)
         assert member.state_name in {"leader", "follower"}
     restart(group, leader.me)
-    assert all(member.state_name != "older" for member in group.members.values()), "they are whole for good"
+    assert all(member.state_name != "older" for member in group.members.values()), (
+        "no member may remain marked as stale"
+    )
 
 
 def test_member_with_writes_lost_by_others_reports_remedy(tmp_path: Path, clock: ManualClock) -> None:
@@ -308,12 +310,12 @@ def test_delayed_hello_from_dead_process_is_not_treated_as_duplicate() -> None:
 
     assert not receive_hello("first", 1)
     assert not receive_hello("second", 10)
-    assert not receive_hello("first", 12, late_s=5), "a network was cut until now"
+    assert not receive_hello("first", 12, late_s=5), "a Hello delayed by a partition is not a duplicate"
     assert not receive_hello("second", 12.1)
     assert receive_hello("first", 12.2)
     assert not receive_hello("second", 12.2 + DUPLICATE_TIMEOUT_S)
     assert receive_hello("first", 100, paused_s=3600), (
-        "a machine that was paused goes on beside the one that replaced it"
+        "a paused host that resumes alongside its replacement is a duplicate"
     )
 
 
@@ -324,7 +326,9 @@ def test_handshake_counters_persist_per_incarnation(tmp_path: Path) -> None:
     assert CounterFile(tmp_path, "me").counters.memory((1, 1), (1, 1)).meetings["them"].written == 1
     assert not CounterFile(tmp_path, "another").counters.memory((1, 1), (1, 1)).meetings
     (tmp_path / "meetings").write_bytes(b"\0\0\0")
-    assert not CounterFile(tmp_path, "me").counters.memory((1, 1), (1, 1)).meetings, "the others will find that out"
+    assert not CounterFile(tmp_path, "me").counters.memory((1, 1), (1, 1)).meetings, (
+        "a new incarnation must start without handshake counters"
+    )
 
 
 def test_handshake_counter_is_sent_only_after_sync() -> None:
@@ -354,4 +358,4 @@ def test_membership_changes_during_absence_do_not_mark_members_stale(tmp_path: P
     term = group.leader().term
     group.start("c")
     group.run(1)
-    assert group.leader().term == term, "there was no reason to elect anybody"
+    assert group.leader().term == term, "no election may have occurred"

@@ -66,7 +66,7 @@ def test_response_does_not_wait_for_sync_of_later_writes(tmp_path: Path, monkeyp
     leader = group.leader()
     first = group.propose(leader)
     leader.turn()
-    assert not first, "nobody else has it yet"
+    assert not first, "no other member has the entry yet"
     follower = next(name for name in "abc" if name != leader.me)
     group.deliver(leader.me, follower)
     group.members[follower].turn()
@@ -76,7 +76,7 @@ def test_response_does_not_wait_for_sync_of_later_writes(tmp_path: Path, monkeyp
     second = group.propose(leader)
     syncs.probe = lambda: (leader.log.dirty, len(first), len(second))
     leader.turn()
-    assert syncs.seen[-1] == (True, 1, 0), "the first is answered when the second is about to be synced"
+    assert syncs.seen[-1] == (True, 1, 0), "the first write must be acknowledged before the second is synced"
     assert not second
     group.close()
 
@@ -99,7 +99,7 @@ def test_follower_acknowledges_before_applying(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(follower.machine, "apply", apply)
     before = follower.log.syncs
     follower.turn()
-    assert acknowledged == [(False, before + 1)], "durable before it is said"
+    assert acknowledged == [(False, before + 1)], "the entry must be durable before it is acknowledged"
     assert all(apply.seen)
     group.close()
 

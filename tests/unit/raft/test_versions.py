@@ -44,7 +44,7 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
 def test_stored_names_from_earlier_releases_are_preserved(release: Path) -> None:
     """Otherwise, a partially upgraded cluster couldn't write anything."""
     lost = set(release.read_text().split("\n")) - {""} - own_vocabulary()
-    assert not lost, "say in raft/core/schema_compatibility.py what these classes were called first"
+    assert not lost, "add the original names of these classes to raft/core/schema_compatibility.py"
 
 
 def set_vocabulary(group: Group, name: str, vocabulary: frozenset[str]) -> None:

@@ -156,7 +156,7 @@ def test_child_invariants_hold_for_random_events() -> None:
             running -= isinstance(event, Exited)
             for action in child.step(now, event):
                 running += isinstance(action, Spawn)
-                assert not (stop_requested and isinstance(action, Spawn)), "started after a stop"
+                assert not (stop_requested and isinstance(action, Spawn)), "a process was started after a stop request"
             assert running in {0, 1}
             assert child.alive == bool(running)
 
@@ -185,10 +185,14 @@ def test_unresponsive_child_is_killed_with_increasing_timeout() -> None:
         assert state_of(child) is ChildState.STARTING
     assert waits[:3] == [UNRESPONSIVE_FIRST_S, 2 * UNRESPONSIVE_FIRST_S, 4 * UNRESPONSIVE_FIRST_S]
     assert waits[-1] == UNRESPONSIVE_MAX_S
-    assert hang(child, now + 3600)[0] == UNRESPONSIVE_MAX_S, "it hung last time, whenever that was"
+    assert hang(child, now + 3600)[0] == UNRESPONSIVE_MAX_S, (
+        "the timeout must stay at its maximum after a previous hang"
+    )
     child.step(now + 9000, Exited(code=1))
     child.step(child.deadline() or now + 9000, Timer())
-    assert hang(child, now + 9100)[0] == UNRESPONSIVE_FIRST_S, "it lived long and died otherwise"
+    assert hang(child, now + 9100)[0] == UNRESPONSIVE_FIRST_S, (
+        "the timeout must reset after a long run and a different failure"
+    )
 
 
 def test_unresponsive_timeout_restarts_after_host_pause() -> None:
@@ -214,7 +218,7 @@ def test_transient_error_does_not_stop_node_after_child_has_served(code: ExitCod
     child = after(new_child(), (0, Start()), (1, Ready()))
     assert [type(action) for action in child.step(STEADY_S + 1, Exited(code=code))] == [LogExit, Spawn]
     assert [type(action) for action in child.step(STEADY_S + 2, Exited(code=code))] == [LogExit], (
-        "with a pause from then on"
+        "later restarts must be delayed"
     )
     final = after(new_child(), (0, Start()), (1, Ready())).step(9, Exited(code=ExitCode.STORE_DAMAGED))
     assert [type(action) for action in final] == [FailNode]

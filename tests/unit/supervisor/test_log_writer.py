@@ -39,9 +39,9 @@ def test_lines_logged_during_writer_restart_are_not_lost(tmp_path: Path, monkeyp
             processes[0].send_signal(signal.SIGKILL)
             os.write(2, b"while it was away\n")
             await eventually(lambda: "while it was away" in file.read_text(), 20.0)
-            assert len(processes) == 2, "one at a time, and not in a hurry"
+            assert len(processes) == 2, "writers must restart one at a time, with a delay"
         finally:
             writer.close()
 
     run_async(scenario())
-    assert processes[1].wait(scaled(10)) == 0, "nobody is left to write"
+    assert processes[1].wait(scaled(10)) == 0, "the writer must exit when its input is closed"

@@ -84,7 +84,7 @@ def test_urgent_renewal_backoff_is_capped_and_reset_by_new_request() -> None:
     assert pauses[0] <= URGENT_FIRST_S
     assert URGENT_MAX_S / 2 <= pauses[-1] <= URGENT_MAX_S
     renewal.set_desired(Role.MANAGER, rotate=False, now=NOW)
-    assert due_in(renewal) > 1, "hearing the same again is nothing new"
+    assert due_in(renewal) > 1, "a repeated request must not reset the backoff"
     renewal.set_desired(Role.MANAGER, rotate=True, now=NOW)
     assert due_in(renewal) == 0
 

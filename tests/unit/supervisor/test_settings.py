@@ -107,7 +107,7 @@ def test_existing_node_keeps_original_default_mesh_port(tmp_path: Path) -> None:
     (tmp_path / "certificates").mkdir()
     (tmp_path / "certificates" / "swarm-node.crt").touch()
     (tmp_path / "state.json").write_text('{"managers": []}')
-    assert default_mesh_port(settings) == 0, "firewalls were opened for any free port"
+    assert default_mesh_port(settings) == 0, "an existing node must keep using any free port"
     save_managers(tmp_path / "state.json", (), MESH_PORT)
     assert default_mesh_port(settings) == MESH_PORT
 

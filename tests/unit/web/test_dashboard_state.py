@@ -71,7 +71,7 @@ def test_restarting_task_reports_previous_failures() -> None:
     runs = task("c", TaskState.RUNNING, attempt=2, ago=STEADY_S)
     assert reasons(runs, SECOND, FIRST)["c"] == ""
     replacement = replace(waits, attempt=0)
-    assert reasons(replacement, SECOND, FIRST)["c"] == "", "it replaces the old one for another reason"
+    assert reasons(replacement, SECOND, FIRST)["c"] == "", "a replacement for another reason must show no failure"
 
 
 UNPLACED = "no suitable node (insufficient memory on 2 nodes)"

@@ -64,7 +64,7 @@ def test_huge_duration_fits_in_int64_nanoseconds() -> None:
     for seconds in (duration_s("9999999999h", "delay"), 1e12, inf):
         assert nanoseconds(seconds) < 2**63
     longest = duration_s("9999999999h", "delay")
-    assert nanoseconds(longest) == longest * 1e9, "it comes back as it was"
+    assert nanoseconds(longest) == longest * 1e9, "the longest duration must round-trip"
 
 
 def test_api_version_is_parsed_from_path() -> None:
@@ -115,9 +115,11 @@ def test_log_line_is_encoded_as_docker_frame() -> None:
     assert log_bytes(line, timestamps=True, details={}, tty=True) == (
         b"2023-11-14T22:13:20.000000000Z com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t"
         b" hi\r\n"
-    ), "a terminal ends its lines so"
+    ), "TTY lines must end with CRLF"
     partial_line = replace(line, data=b"h", unfinished=True)
-    assert log_bytes(partial_line, timestamps=False, details=None, tty=False).endswith(b"h"), "the line goes on"
+    assert log_bytes(partial_line, timestamps=False, details=None, tty=False).endswith(b"h"), (
+        "a partial line must not end with a newline"
+    )
 
 
 def test_log_details_follow_log_driver_options() -> None:

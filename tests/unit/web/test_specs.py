@@ -221,8 +221,8 @@ def test_ingress_options_stay_with_their_port() -> None:
         return [each.ingress.tls_secret for each in read_service(document, old).endpoint.ports]
 
     assert after(80, 443) == ["", "site"]
-    assert after(80, 443, 8080) == ["", "site", ""], "one more is a plain one"
-    assert after(80, 8443) == ["", "site"], "one that moves is the same"
+    assert after(80, 443, 8080) == ["", "site", ""], "an added port must have no ingress options"
+    assert after(80, 8443) == ["", "site"], "a changed port must keep its ingress options"
 
 
 def test_runtime_is_omitted_for_non_docker_drivers() -> None:

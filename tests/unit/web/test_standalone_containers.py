@@ -71,7 +71,7 @@ def test_engine_request_uses_allocated_network_and_address() -> None:
     addresses = {"IPv4Address": "10.0.0.5", "IPv6Address": "fd05::5"}
     assert endpoint == ("swarmbus-n1", {"Aliases": [], "IPAMConfig": addresses})
     assert made["Labels"] == {"swarmbus.guest.id": "t1"}
-    assert body["HostConfig"] == {"NetworkMode": "shop"}, "what was asked stays as it was"
+    assert body["HostConfig"] == {"NetworkMode": "shop"}, "the requested HostConfig must be unchanged"
 
 
 def test_engine_dns_is_used_when_container_has_engine_networks() -> None:
@@ -115,7 +115,7 @@ def test_container_inspect_shows_cluster_network_names() -> None:
         engine_network_name("lan", ENGINE_NETWORKS),
     ) == ("swarmbus-n1", "swarmbus-n1", "")
     assert task_if_last_network("swarmbus-n1", inspected) == "t1"
-    assert task_if_last_network("swarmbus-n2", inspected) is None, "it has another place"
+    assert task_if_last_network("swarmbus-n2", inspected) is None, "the container is still attached to another network"
 
 
 def test_compose_reconnect_reuses_allocated_address() -> None:
