@@ -91,7 +91,7 @@ class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
         async with asyncio.timeout(patience.left_s), aclosing(watch.watch(self.connection, request)) as changes:
             change = await anext(changes)
         if change.version != version:
-            raise NotFound("the result of that transaction is no longer available")
+            raise NotFound("the write was applied, but its result is no longer available")
         return cast("ObjectT", change.object)
 
     async def remove(self, ref: str, method: Call[OrderT, Empty], order: Callable[[ObjectT], OrderT]) -> ObjectT:

@@ -25,7 +25,7 @@ async def pinned_key(context: Context, name: str) -> VolumeKey:
         raise NotFound(f"no node has a volume {name!r}: run `swarmctl volume ls` to list volumes")
     if len(keys) > 1:
         raise FailedPrecondition(
-            f"Docker and the node both have a volume {name!r}: specify docker/{name} or node/{name}"
+            f"both a Docker volume and a node volume are named {name!r}: specify docker/{name} or node/{name}"
         )
     if not any(entry.volume.kept for entry in found):
         raise FailedPrecondition(

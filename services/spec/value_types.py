@@ -89,7 +89,9 @@ def _swap(value: str, path: str) -> int:
 
 
 def _unsupported(*_: object) -> Any:
-    raise AssertionError("a complex value requires a function in each input format")
+    raise AssertionError(
+        "internal error: this value type has no generic parser, so each input format must provide its own"
+    )
 
 
 TEXT = Kind(parse=_unchanged, read=Body.text, write=str)

@@ -227,7 +227,7 @@ GATEWAY_REJECTS: Mapping[str, Rule] = {
     "invalid request target": lambda data, message: (
         not bytes(str(message.first[1]), "ascii").startswith((b"b'/", b"b'*'"))
     ),
-    "invalid chunk size": lambda data, message: bool(_ODD_CHUNK.search(data)),
+    "invalid chunk size in HTTP body": lambda data, message: bool(_ODD_CHUNK.search(data)),
 }
 """Rules for messages that h11 accepts and the gateway rejects."""
 H11_REJECTS: Mapping[str, Rule] = {

@@ -62,7 +62,7 @@ def test_certificate_renewal_keeps_sessions_and_raft_connections(swarm: Swarm) -
     assert all(expires_at(node) > CLOCK.wall() for node in nodes)
     assert ready(first) == {"n1", "n2", "n3"}
     assert [len(log_lines(node, "agent registered a session")) for node in nodes] == before
-    assert not [line for node in nodes for line in log_lines(node, "raft peer lost")]
+    assert not [line for node in nodes for line in log_lines(node, "lost connection to raft peer")]
     assert first.swarmctl("node", "ls").count("Reachable") == 1
 
 

@@ -215,7 +215,7 @@ def test_second_move_replaces_first(cluster: MoveCluster) -> None:
         cluster.leader.swarmctl("service", "rm", "move-data-to", "move-data-copy")
     done = move_result.result()
     assert done.returncode == 1, done.stdout
-    assert "another client canceled this move or started a new one" in done.stderr
+    assert "another client canceled this volume move or started a new one" in done.stderr
     assert "db continues to run on that node" in done.stderr
     cluster.check()
 

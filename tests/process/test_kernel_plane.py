@@ -277,7 +277,7 @@ def test_gateway_serves_port_and_reports_reason_when_nft_is_missing(
             assert (await reader.readline()).startswith(b"one ")
             writer.close()
             kernel = running.plane.kernel
-            assert kernel.failure in {"the nft program is not installed", "needs root"}
+            assert kernel.failure in {"the nft program is not installed", "forwarding ports with nftables needs root"}
             assert kernel.ports == ()
             await running.show(route(port, task.backend(), ingress=IngressConfig(transparent=True)))
             assert kernel.failure == "", "the failure must clear when no port needs nft"

@@ -70,7 +70,10 @@ def sessions(nodes: list[SwarmNode]) -> list[int]:
 
 def lost_connection_lines(nodes: list[SwarmNode]) -> list[str]:
     return [
-        line for node in nodes for line in node.lines if "agent lost its session" in line or "raft peer lost" in line
+        line
+        for node in nodes
+        for line in node.lines
+        if "agent lost its session" in line or "lost connection to raft peer" in line
     ]
 
 

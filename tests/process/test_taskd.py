@@ -161,7 +161,7 @@ def test_failed_start_leaks_no_descriptor() -> None:
         harness.client._log_file.mkdir(parents=True)  # prevents any process from starting
         before = os.listdir("/proc/self/fd")
         for _ in range(3):
-            with pytest.raises(Unavailable, match="cannot start taskd"):
+            with pytest.raises(Unavailable, match=r"cannot start the task process monitor \(taskd\)"):
                 await harness.client.start(harness.shell("one", "true"))
         assert len(os.listdir("/proc/self/fd")) == len(before)
         harness.client._log_file.rmdir()
@@ -238,7 +238,7 @@ def test_invalid_spec_is_rejected_with_reason() -> None:
         for spec, reason in (
             (TaskSpec("../escape", ("true",)), "not a task id"),
             (TaskSpec("empty", ()), "command is empty"),
-            (TaskSpec("relative", ("true",), directory="here"), "not absolute"),
+            (TaskSpec("relative", ("true",), directory="here"), "not an absolute path"),
             (TaskSpec("nul", ("a\0b",)), "NUL"),
             (TaskSpec("nameless", ("true",), env=("=value",)), "environment"),
         ):

@@ -165,14 +165,14 @@ def test_restore_test_starts_service_on_backup_and_detects_corruption(
     assert "the check passed" in output
     code, output = run_restore_test(manager, "--check", "echo no such table; false")
     assert code == 1
-    assert "the check exited with code 1: no such table" in output
+    assert "the restore test's check command exited with code 1: no such table" in output
     for pack in (backups / "data" / "data").glob("*/*"):
         content = bytearray(pack.read_bytes())
         content[len(content) // 3] ^= 1
         pack.write_bytes(content)
     code, output = run_restore_test(manager, "--read-all")
     assert code == 1
-    assert "the repository is damaged" in output
+    assert "the backup repository is damaged" in output
     assert (manager.swarmctl("service", "ls", "-q"), manager.swarmctl("volume", "ls", "-q")) == known
     assert "bad: " in manager.swarmctl("service", "inspect", "backup-data", "--format", "{{json .Spec.Labels}}")
     assert log_of(worker) == log, "the restore test must not affect the service"

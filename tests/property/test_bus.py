@@ -191,7 +191,7 @@ def test_inbox_detects_sender_that_exceeds_credit() -> None:
     inbox: Inbox[bytes] = Inbox(1000, lambda credit: None, bytes)
     for _ in range(7):
         inbox.put(b"x" * 100)
-    with pytest.raises(InvalidArgument, match="exceeded its credit"):
+    with pytest.raises(InvalidArgument, match="more items than its flow control credit"):
         inbox.put(b"x")
 
 

@@ -291,7 +291,11 @@ def test_task_waits_for_late_secret(tmp_path: Path) -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(make_task(), specs=(make_spec(container=ContainerSpec(secrets=(reference,))),))
             await eventually(
-                lambda: any(s.error == "secret token not delivered yet" for s in dispatcher.history.get(ONE, ()))
+                lambda: any(
+                    s.error
+                    == "the task is waiting for the manager to send its dependencies: secret token not delivered yet"
+                    for s in dispatcher.history.get(ONE, ())
+                )
             )
             secret = Secret(id=SecretId("secret"), spec=SecretSpec(annotations=Annotations(name="token"), data=b"x"))
             dispatcher.assign(secrets=(secret,))

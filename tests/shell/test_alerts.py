@@ -130,7 +130,7 @@ def test_failed_receiver_is_retried_without_blocking_others() -> None:
             await swarm.pass_time(300)
             assert (len(good.requests), len(bad.requests)) == (1, 4), "expected retries after 30, 60, and 120 seconds"
             state = await swarm.client.alerts.get("bad")
-            assert state.problem == "the receiver returned status 404: no_service"
+            assert state.problem == "the alert receiver returned status 404: no_service"
             with pytest.raises(FailedPrecondition, match="no_service") as caught:
                 await swarm.sender.test("bad")
             assert TOKEN not in str(caught.value)
@@ -263,7 +263,9 @@ def test_alert_ignores_foreign_secret_with_same_name() -> None:
             await swarm.client.secrets.remove("alert-ops")
             address = f"http://127.0.0.1:{receiver.port}/".encode()
             await swarm.client.secrets.create(SecretSpec(annotations=Annotations(name="alert-ops"), data=address))
-            with pytest.raises(FailedPrecondition, match="the secret alert-ops that holds its address does not exist"):
+            with pytest.raises(
+                FailedPrecondition, match="the secret alert-ops that holds the alert's address does not exist"
+            ):
                 await swarm.sender.test("ops")
             assert receiver.requests == []
 
@@ -342,7 +344,7 @@ def test_error_response_does_not_leak_receiver_address() -> None:
             )
             with pytest.raises(DeliveryFailed) as caught:
                 await send_alert(f"http://otto:pa55@127.0.0.1:{receiver.port}/in/{TOKEN}?key=a%20b%2Bc")
-            assert str(caught.value) == "the receiver returned status 404: Cannot POST /in/…?key=…, or key … of …"
+            assert str(caught.value) == "the alert receiver returned status 404: Cannot POST /in/…?key=…, or key … of …"
 
     run_async(scenario())
 

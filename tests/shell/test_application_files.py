@@ -194,7 +194,7 @@ def test_node_gets_python_for_its_architecture(images: Images, tmp_path: Path) -
             "a node must not download other architectures' chunks"
         )
     with pytest.raises(
-        Rejected, match=f"shop-web:1 is for {NATIVE_ARCH} and {FOREIGN_ARCH}, and this node has riscv64"
+        Rejected, match=f"shop-web:1 is built for {NATIVE_ARCH} and {FOREIGN_ARCH}, and this node has riscv64"
     ):
         programs(tmp_path / "other", machine="riscv64").get(name, ignore_progress)
     assert not (tmp_path / "other").exists(), "the failure must occur before any download"
@@ -203,9 +203,9 @@ def test_node_gets_python_for_its_architecture(images: Images, tmp_path: Path) -
 def test_incompatible_python_is_rejected_with_reason(images: Images, tmp_path: Path) -> None:
     app = make_app_dir(tmp_path, run="one")
     for architecture, loader, why in (
-        (FOREIGN_ARCH, b"", f"is for {FOREIGN_ARCH}, and this node has {NATIVE_ARCH}"),
-        (NATIVE_ARCH, b"/lib/ld-musl-any.so.1", "is for musl, and this node has glibc"),
-        (NATIVE_ARCH, b"/lib/no-such-file.so", "is for glibc, and /lib/no-such-file.so is not on this node"),
+        (FOREIGN_ARCH, b"", f"is built for {FOREIGN_ARCH}, and this node has {NATIVE_ARCH}"),
+        (NATIVE_ARCH, b"/lib/ld-musl-any.so.1", "is built for musl, and this node has glibc"),
+        (NATIVE_ARCH, b"/lib/no-such-file.so", "is built for glibc, and /lib/no-such-file.so is not on this node"),
     ):
         made = python(tmp_path / f"{architecture}{len(loader)}", architecture, loader)
         name = images.upload(app, {architecture: made})

@@ -217,11 +217,11 @@ def test_damage_fails_every_run_until_a_full_check_passes(job: Job, monkeypatch:
     intact = pack.read_bytes()
     pack.chmod(0o600)
     pack.write_bytes(intact[:1000] + bytes(100) + intact[1100:])
-    with pytest.raises(DataLoss, match="the repository is damaged"):
+    with pytest.raises(DataLoss, match="the backup repository is damaged"):
         restic.check(job.repository("n3"))
-    with pytest.raises(DataLoss, match="the repository is damaged"):
+    with pytest.raises(DataLoss, match="the backup repository is damaged"):
         job.save("--keep-last=1")
-    assert "the repository is damaged" in job.message()
+    assert "the backup repository is damaged" in job.message()
     assert old <= job.stored_ids()
     monkeypatch.setenv("SWARMBUS_SECRETS_DIR", str(job.base_dir / "secrets"))
     monkeypatch.setenv(CACHE, str(job.base_dir / "cache-n4"))
@@ -229,7 +229,7 @@ def test_damage_fails_every_run_until_a_full_check_passes(job: Job, monkeypatch:
     monkeypatch.setenv(TESTED_VOLUME, "data")
     fill = (Path(sys.executable).with_name("swarmctl"), *FILL[1:], "data", "n2:/backups", str(job.store.server_port))
     restore_test = subprocess.run(fill, capture_output=True, text=True, check=False)
-    assert (restore_test.returncode, "the repository is damaged" in restore_test.stderr) == (1, True)
+    assert (restore_test.returncode, "the backup repository is damaged" in restore_test.stderr) == (1, True)
     pack.write_bytes(intact)
     made = job.save("--keep-last=1")
     assert job.stored_ids() == {made.id}
@@ -242,7 +242,7 @@ def test_weekly_check_is_repeated_after_it_fails(job: Job) -> None:
     pack = max((job.stored / "data").glob("*/*"), key=lambda path: path.stat().st_size)
     pack.write_bytes(pack.read_bytes() + b"extra")  # every check notices a wrong size
     for _ in range(2):
-        with pytest.raises(DataLoss, match="the repository is damaged"):
+        with pytest.raises(DataLoss, match="the backup repository is damaged"):
             job.save(weeks_later=1)
 
 

@@ -138,7 +138,7 @@ def test_certificate_with_mismatched_key_is_rejected() -> None:
         async with world() as on:
             thief = on.authority.worker("thief")
             thief.certificate = on.authority.manager("manager-2").certificate
-            await assert_rejected(on, thief, Unauthenticated, "for another key")
+            await assert_rejected(on, thief, Unauthenticated, "for a different key")
 
     run_async(check())
 

@@ -232,7 +232,7 @@ def test_unsupported_protocol_version_is_rejected() -> None:
         async with listening() as (authority, manager, listener, _):
             peer = RawPeer(manager, authority.worker(), listener.endpoint)
             peer.socket.send(encode_frame(frames.Hello(7, 9, authority.worker().certificate)))
-            assert b"no common version" in await peer.read()
+            assert b"no RPC protocol version in common" in await peer.read()
             await peer.wait_closed()
             peer.close()
 

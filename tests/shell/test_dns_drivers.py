@@ -38,7 +38,7 @@ def test_dns_driver_without_output_needs_no_delay(tmp_path: Path) -> None:
     ("script", "why"),
     [
         ("echo not my zone >&2; exit 1", "zone set: not my zone"),
-        ("echo soon", "zone set: printed 'soon', which is not a number of seconds"),
+        ("echo soon", "DNS driver zone set: printed 'soon', which is not a number of seconds"),
     ],
 )
 def test_failed_dns_driver_leaves_no_record(tmp_path: Path, script: str, why: str) -> None:

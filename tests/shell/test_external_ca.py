@@ -165,7 +165,7 @@ def test_external_cas_are_tried_in_order_with_timeout(tmp_path: Path, authority:
                 "no response within",
                 "longer than",
                 "does not follow",
-                "another key",
+                "a different key",
             ):
                 assert fragment in str(failure.value)
             await hung.wait()

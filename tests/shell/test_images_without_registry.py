@@ -322,7 +322,7 @@ def test_archive_with_multiple_images_is_rejected(tmp_path: Path) -> None:
     """It is ambiguous which image to use."""
     images = [*json.loads(contents("c.json")), *json.loads(contents("c.json"))]
     saved = archive({"c.json": b"{}", "manifest.json": json.dumps(images).encode()})
-    with pytest.raises(InvalidArgument, match="it has 2 images; save a single image by its tag"):
+    with pytest.raises(InvalidArgument, match="the archive has 2 images; save a single image by its tag"):
         load_archive(Store(tmp_path), saved, 0.0)
 
 

@@ -77,7 +77,7 @@ def test_slow_reader_times_out_without_blocking_others(tmp_path: Path) -> None:
             assert await on.connection.call(ECHO, Word(number=1)) == Word(number=1)
             await eventually(lambda: on.handlers.feeds_closed == 1)
             assert on.handlers.produced < 20, "the handler must not produce more than the buffers can hold"
-            with pytest.raises(DeadlineExceeded, match=r"the caller read no part of test\.list"):
+            with pytest.raises(DeadlineExceeded, match=r"the caller didn't read any of the response to test\.list"):
                 async for _ in parts:
                     pass
 
@@ -131,5 +131,5 @@ def test_blocking_call_accepts_multipart_response(tmp_path: Path) -> None:
 
 
 def test_response_ending_before_first_part_is_retryable() -> None:
-    with pytest.raises(Unavailable, match="ended before its first part"):
+    with pytest.raises(Unavailable, match="ended before any data arrived"):
         join_parts(iter(()))

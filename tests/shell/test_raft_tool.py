@@ -275,7 +275,7 @@ def test_status_json_round_trips_as_recover_input(tmp_path: Path, capsys: pytest
 
 def test_raft_tool_reports_node_that_was_never_manager(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(("status", "--state-dir", str(tmp_path))) == ExitCode.LOCKED
-    assert "contains no store" in capsys.readouterr().err
+    assert "contains no Raft store" in capsys.readouterr().err
 
 
 @pytest.mark.process

@@ -71,8 +71,11 @@ def test_secret_driver_receives_task_details_and_returns_secret(tmp_path: Path) 
     ("script", "message"),
     [
         ("echo hush; echo vault is sealed >&2; exit 1", "secret token: vault get: vault is sealed"),
-        ("true", "secret token: vault returned 0 bytes"),
-        ("head -c 600000 /dev/zero", "secret token: vault returned 600000 bytes"),
+        ("true", "secret token: driver vault returned 0 bytes, but a secret must have 1 to 511999 bytes"),
+        (
+            "head -c 600000 /dev/zero",
+            "secret token: driver vault returned 600000 bytes, but a secret must have 1 to 511999 bytes",
+        ),
         ("head -c 9000000 /dev/zero", "secret token: vault get returned more than 1048576 bytes"),
     ],
 )

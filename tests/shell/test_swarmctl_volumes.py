@@ -142,7 +142,7 @@ def test_docker_and_node_volumes_with_same_name_get_prefixes(served: ServedSocke
     add(served, "beta", "data")
     add(served, "beta", "data", engine="")
     assert run_cli(capsys, "volume", "ls", "--local", "-q") == "node/data\ndocker/data\n"
-    assert "Docker and the node both have" in run_cli(
+    assert "both a Docker volume and a node volume are named" in run_cli(
         capsys, "volume", "rm", "--on", "beta", "data", code=Outcome.FAILED
     )
     assert run_cli(capsys, "volume", "rm", "--force", "--on", "beta", "docker/data") == "docker/data\n"

@@ -183,7 +183,7 @@ class MemoryBus:
     async def listen_remote(self, host: str, port: int, table: Table, *, grace_s: float = 0.0) -> MemoryListener:
         """Listen on an address that all hosts can reach."""
         if not self.identity.role:
-            raise FailedPrecondition("only a node with a certificate can listen")
+            raise FailedPrecondition("cannot listen for cluster connections: this node has no certificate")
         name = format_address(host, port or self.network.free_port())
         return self._listen(name, name, table, local=False, trusted=False)
 
@@ -275,7 +275,7 @@ class MemoryListener:
     def accept(self, dialer: MemoryBus, caller: Caller, server: Caller) -> Connection:
         """Create both ends of a connection."""
         if caller.public_key and caller.public_key in self._revoked:
-            raise Unauthenticated("the key is revoked")
+            raise Unauthenticated("the peer's public key is revoked")
         limits = limits_for(caller, self.bus.limits)
         self.connections.check_capacity(caller)
         pair = _Pair(self.bus.network, dialer, self.bus)
@@ -304,7 +304,7 @@ class MemoryListener:
     def revoke(self, public_key: bytes) -> None:
         """Reject this key from now on, and close its connections."""
         self._revoked.add(public_key)
-        self.cut(public_key, Unauthenticated("the key is revoked"))
+        self.cut(public_key, Unauthenticated("the peer's public key is revoked"))
 
     def demote(self, node_id: str) -> None:
         """See ``api.Listener``."""

@@ -48,7 +48,7 @@ def load_archive(store: Store, stream: IO[bytes], now: float) -> str:
         with tarfile.open(fileobj=stream, mode="r|*") as archive:
             for count, member in enumerate(archive):
                 if count >= MEMBERS_MAX:
-                    raise _invalid_archive(f"it has more than {MEMBERS_MAX} files")
+                    raise _invalid_archive(f"the image archive has more than {MEMBERS_MAX} files")
                 if member.issym() and DIGEST.fullmatch(member.linkname):
                     digests[member.name] = member.linkname if store.find(member.linkname) else ""
                 elif member.issym():  # This link points to an identical layer that appeared earlier in the archive.
@@ -68,9 +68,9 @@ def load_archive(store: Store, stream: IO[bytes], now: float) -> str:
         images = json.loads(contents)
         parts = [(digests[image["Config"]], [digests[name] for name in image["Layers"]]) for image in images]
     except (ValueError, KeyError, TypeError) as error:
-        raise _invalid_archive(f"its {_CONTENTS} does not describe an image in the archive") from error
+        raise _invalid_archive(f"the {_CONTENTS} file does not describe an image in the archive") from error
     if len(parts) != 1:
-        raise _invalid_archive(f"it has {len(parts)} images; save a single image by its tag")
+        raise _invalid_archive(f"the archive has {len(parts)} images; save a single image by its tag")
     return _store_manifest(store, *parts[0])
 
 
@@ -192,7 +192,7 @@ def _store_manifest(store: Store, config: str, layers: list[str]) -> str:
 def _descriptor(store: Store, digest: str, media_type: str) -> dict[str, str | int]:
     path = store.find(digest) if DIGEST.fullmatch(digest) else None
     if path is None:
-        raise _invalid_archive("a layer or the image configuration is missing")
+        raise _invalid_archive("a layer or the image configuration is missing from the archive")
     if media_type == _LAYER:
         with path.open("rb") as file:
             media_type += _COMPRESSION_SUFFIXES.get(file.read(2), "")

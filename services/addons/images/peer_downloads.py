@@ -104,7 +104,7 @@ class Download:
         while start < end:
             with self._changed:
                 if not self._changed.wait_for(partial(self._has_data_after, start), READ_TIMEOUT_S) or self.failure:
-                    raise Unavailable("the download stalled or failed")
+                    raise Unavailable("cannot read an image blob from other nodes: the download stalled or failed")
                 available = min(self.bytes_received, end)
             chunk = os.pread(self.file, min(READ_BYTES, available - start), start)
             start += len(chunk)
@@ -144,7 +144,10 @@ class Downloads:
             if existing is not None:
                 return existing
             if len(self._active) >= DOWNLOADS_MAX:
-                raise ResourceExhausted(f"{DOWNLOADS_MAX} image blobs are already being downloaded")
+                raise ResourceExhausted(
+                    f"{DOWNLOADS_MAX} image blobs are already being downloaded, "
+                    "which is the limit on concurrent downloads"
+                )
             download = self._active[digest] = Download(self._store.create_temp_file())
         threading.Thread(target=self._download, args=(digest, download), daemon=True).start()
         return download
@@ -156,7 +159,7 @@ class Downloads:
         with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:
             list(pool.map(self._ensure_blob, parts))
         if not all(map(self._store.find, parts)):
-            raise StoreFull(f"not enough disk space for all blobs of {digest}")
+            raise StoreFull(f"not enough disk space for all blobs of image {digest}")
 
     def _ensure_blob(self, digest: str) -> Path:
         if not DIGEST.fullmatch(digest):
@@ -166,7 +169,7 @@ class Downloads:
             self.get_or_start(digest).wait(whole=True)
             path = self._store.find(digest)
         if path is None:
-            raise ResourceExhausted(f"{digest} was just evicted to free disk space")
+            raise ResourceExhausted(f"image blob {digest} was just evicted to free disk space")
         return path
 
     def _download(self, digest: str, download: Download) -> None:
@@ -195,7 +198,7 @@ class Downloads:
                 if f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}" == digest:
                     return
             download.update(bytes_received=0)
-        raise Unavailable(f"the content that other nodes sent does not match {digest}")
+        raise Unavailable(f"the content that other nodes sent does not match the digest {digest}")
 
     def _fetch_all(self, digest: str, download: Download) -> None:
         last_found_at = last_progress_at = self.clock.monotonic()
@@ -210,9 +213,9 @@ class Downloads:
             if is_known:
                 last_found_at = now
             if now - last_found_at > NOT_FOUND_TIMEOUT_S:
-                raise NotFound(f"no node has {digest}: push the image again")
+                raise NotFound(f"no node has image data {digest}: push the image again")
             if now - last_progress_at > STALL_TIMEOUT_S:
-                raise Unavailable(f"timed out waiting for the nodes that have {digest}")
+                raise Unavailable(f"timed out waiting for the nodes that have image data {digest}")
             threading.Event().wait(pause * self._rng.uniform(0.5, 1.0))
             pause = min(PAUSE_LONGEST_S, pause * 1.5)
 

@@ -92,7 +92,9 @@ class ImageServer(LoopbackServer):
                 self._cooldown_until.clear()
                 in_cooldown = False
             if (in_cooldown or self._uploads[digest] >= limit) and content.size > SMALL_BYTES:
-                raise ResourceExhausted("other nodes are downloading this blob")
+                raise ResourceExhausted(
+                    f"cannot serve image blob {digest} now: too many other nodes are downloading it"
+                )
             self._uploads[digest] += 1
         try:
             yield
@@ -174,7 +176,7 @@ class _Handler(Handler):
         content = self._local_content(digest)
         start, _ = self.requested_range(content.size)
         if content.bytes_available <= start:
-            raise NotFound("this node has no more data for the blob")
+            raise NotFound(f"this node doesn't have the requested byte range of image blob {digest}")
         with self.server.upload_slot(
             digest, content, _parse_failed_attempts(self.headers.get(FAILED_ATTEMPTS_HEADER, ""))
         ):
@@ -190,7 +192,7 @@ class _Handler(Handler):
         manifest = path.read_bytes()
         if f"sha256:{hashlib.sha256(manifest).hexdigest()}" != digest:
             self.server.store.drop(path)
-            raise Unavailable(f"{digest} is corrupt on this node")
+            raise Unavailable(f"image blob {digest} is corrupt on this node")
         self.reply(HTTPStatus.OK, manifest, {"Content-Type": MANIFEST, "Docker-Content-Digest": digest})
 
     def _local_content(self, digest: str) -> Content:
@@ -201,7 +203,7 @@ class _Handler(Handler):
             size = path.stat().st_size
             return Content(size, size, None)
         if download is None or download.size is None:
-            raise NotFound(f"{digest} is not on this node")
+            raise NotFound(f"image blob {digest} is not on this node")
         return Content(download.size, download.bytes_received, download)
 
     def _get_or_download(self, digest: str, *, whole: bool) -> Content:
@@ -218,7 +220,7 @@ class _Handler(Handler):
     def _send(self, digest: str, content: Content) -> None:
         start, end = self.requested_range(content.size)
         if start >= end and content.size:
-            raise NotFound(f"{digest} has {content.size} bytes")
+            raise NotFound(f"the requested byte range is invalid: image blob {digest} has {content.size} bytes")
         # If the data becomes unavailable, end the response early. The client resumes the download from another node.
         with suppress(Unavailable):
             self.stream(content.size, partial(self._read_chunks, digest, content), {"Docker-Content-Digest": digest})
@@ -229,7 +231,7 @@ class _Handler(Handler):
             return
         path = self.server.store.find(digest)
         if path is None:
-            raise Unavailable(f"{digest} was just evicted to free disk space")
+            raise Unavailable(f"image blob {digest} was just evicted to free disk space")
         found, is_whole = hashlib.sha256(), start == 0 and end == content.size
         with path.open("rb") as file:
             file.seek(start)
@@ -238,7 +240,7 @@ class _Handler(Handler):
                 found.update(chunk)
                 if start >= end and is_whole and f"sha256:{found.hexdigest()}" != digest:
                     self.server.store.drop(path)
-                    raise Unavailable(f"{digest} is corrupt on this node")
+                    raise Unavailable(f"image blob {digest} is corrupt on this node")
                 yield chunk
 
     def _send_error(self, status: HTTPStatus, code: str, error: SwarmError) -> None:

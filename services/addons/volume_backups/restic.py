@@ -304,7 +304,9 @@ class Repository:
             listing = self.list_all()
             accepted = _find(listing.backups, pending_id)
         if accepted is None:
-            raise DataLoss(f"the repository does not have snapshot {pending_id[:8]}, which restic has just stored")
+            raise DataLoss(
+                f"the backup repository does not have snapshot {pending_id[:8]}, which restic has just stored"
+            )
         return accepted, listing
 
     def delete_snapshots(self, snapshots: Sequence[Snapshot]) -> None:
@@ -347,7 +349,7 @@ class Repository:
             elif not process.code and read_all:
                 self.delete_snapshots(self.list_all().damage_markers)
         if process.code:
-            raise DataLoss(f"the repository is damaged: {process.summarize_errors()}")
+            raise DataLoss(f"the backup repository is damaged: {process.summarize_errors()}")
 
 
 def preflight(repository: Repository) -> None:
@@ -374,7 +376,7 @@ def save(repository: Repository, directory: Path, keep: Sequence[str], now: floa
             with suppress(SwarmError):
                 repository.run("forget", "-q", pending.id)
             more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
-            raise FailedPrecondition(f"cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
+            raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
         snapshot, listing = repository.accept(pending.id)
         saved_volume = msgspec.structs.replace(pending, id=snapshot.id[:8], at=snapshot.at)
         _write_result(listing.backups, saved_volume)
@@ -402,7 +404,9 @@ def _maintain(
             is_checked = True
         except (FailedPrecondition, Unavailable) as error:
             if is_damaged:
-                raise DataLoss(f"the repository was found damaged, and cannot be checked again: {error}") from None
+                raise DataLoss(
+                    f"the backup repository was found damaged, and cannot be checked again: {error}"
+                ) from None
             yield f"the integrity check did not finish: {error}"
     if listing.is_partial:
         # Delete nothing. If restic skipped a marker, the backup that it marks as complete would look like an incomplete
@@ -439,7 +443,7 @@ def _write_result(backups: Sequence[Snapshot], saved_volume: SavedVolume) -> Non
         for each in backups
     ]
     if saved_volume not in saved:
-        raise DataLoss(f"the repository does not have snapshot {saved_volume.id}, which restic has just stored")
+        raise DataLoss(f"the backup repository does not have snapshot {saved_volume.id}, which restic has just stored")
     write_atomic(Path(os.environ[RESULT]), msgspec.json.encode(saved[-REPORTED_BACKUPS_MAX:]))
 
 

@@ -55,7 +55,7 @@ def find(repository: Repository, selection: Selection) -> Snapshot:
     if not found:
         raise NotFound(f"cannot restore {selection}: repository {repository.name} has no such complete backup")
     if len(named := [each.id[:8] for each in found if selection.names(each.id)]) > 1:
-        raise FailedPrecondition(f"{selection} could mean {' or '.join(named)}: use the whole ID")
+        raise FailedPrecondition(f"the backup ID {selection} could mean {' or '.join(named)}: use the whole ID")
     return found[-1]
 
 

@@ -87,10 +87,12 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
                 reconnects += 1
                 deadline = clock.monotonic() + CONNECT_TIMEOUT_S
             if reconnects > (0 if is_last else RECONNECTS_MAX) or clock.monotonic() > deadline:
-                raise FailedPrecondition(f"the destination node closed the connection: {error}") from None
+                raise FailedPrecondition(
+                    f"cannot move the volume: the destination node closed the connection: {error}"
+                ) from None
             threading.Event().wait(CHECK_INTERVAL_S)
         except TimeoutError:
-            raise FailedPrecondition("the destination node stopped responding") from None
+            raise FailedPrecondition("cannot move the volume: the destination node stopped responding") from None
         else:
             return
 
@@ -141,7 +143,7 @@ def receive(port: int, *, replaces: bool) -> None:
                 try:
                     link, _ = listener.accept()
                 except TimeoutError:
-                    raise FailedPrecondition("timed out waiting for the sender") from None
+                    raise FailedPrecondition("timed out waiting for the sender of the volume to connect") from None
                 with link:
                     serve_connection(receiver, link)
     finally:

@@ -210,11 +210,13 @@ def receive_frame(stream: BinaryIO) -> Frame:
     """Return the next frame. Raises ConnectionError if the peer has disconnected, and DataLoss for an invalid frame."""
     size = int.from_bytes(read_exactly(stream, 4), "big")
     if size > FRAME_BYTES_MAX:
-        raise DataLoss(f"the peer sent a frame of {size} bytes, and the limit is {FRAME_BYTES_MAX}")
+        raise DataLoss(
+            f"the other node in the volume move sent a frame of {size} bytes, and the limit is {FRAME_BYTES_MAX}"
+        )
     try:
         frame: Frame = _DECODER.decode(read_exactly(stream, size))
     except msgspec.MsgspecError as error:
-        raise DataLoss(f"the peer sent an invalid frame: {error}") from None
+        raise DataLoss(f"the other node in the volume move sent an invalid frame: {error}") from None
     return frame
 
 
@@ -228,7 +230,7 @@ def receive_message(stream: BinaryIO) -> Frame:
 def read_exactly(stream: BinaryIO, size: int) -> bytes:
     data = stream.read(size)
     if len(data) < size:
-        raise ConnectionResetError("the peer closed the connection")
+        raise ConnectionResetError("the peer closed the connection during the volume move")
     return data
 
 

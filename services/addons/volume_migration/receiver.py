@@ -129,10 +129,10 @@ class Receiver:
                 # Flush now, so that less data remains to be flushed while the volume's tasks are stopped.
                 staging.sync()
         if not entries:
-            raise DataLoss("the last pass has no entries")
+            raise DataLoss("cannot verify the moved volume: the final copy pass listed no files or directories")
         staging.sync()
         if difference := find_difference(staging.tree, entries, with_content=True):
-            raise DataLoss(f"verification failed: {difference}")
+            raise DataLoss(f"volume copy verification failed: {difference}")
         _reply(stream, Ready())
         if not isinstance(frame := receive_message(stream), Commit):
             raise _unexpected(frame)
@@ -148,13 +148,13 @@ class Receiver:
         if self._replaces or not os.path.lexists(destination):
             return
         if not stat.S_ISDIR(destination.lstat().st_mode) or any(destination.iterdir()):
-            raise FailedPrecondition(f"volume {destination.name} already exists")
+            raise FailedPrecondition(f"volume {destination.name} already exists on the destination node")
 
     def _check_rehearsal(self, staging: Staging, entries: list[Entry], needed_bytes: int) -> None:
         difference = find_difference(staging.tree, entries, with_content=False)
         staging.remove_tree()
         if difference:
-            raise FailedPrecondition(f"the file system cannot store an exact copy: {difference}")
+            raise FailedPrecondition(f"the file system cannot store an exact copy of the volume: {difference}")
         needed_bytes, available_bytes = int(needed_bytes * SPACE_FACTOR), staging.available_bytes()
         if needed_bytes > available_bytes:
             hint = "; you can remove the old copy there" if self._replaces else ""
@@ -251,7 +251,7 @@ def _reply(stream: BinaryIO, frame: Frame) -> None:
 
 
 def _unexpected(frame: Frame) -> DataLoss:
-    return DataLoss(f"the sender sent an unexpected {type(frame).__name__} frame")
+    return DataLoss(f"the volume's source node sent an unexpected {type(frame).__name__} frame")
 
 
 @contextmanager

@@ -255,7 +255,7 @@ class Sender:
                 case Refused(reason):
                     raise FailedPrecondition(reason)
                 case other:
-                    raise DataLoss(f"the receiver sent an unexpected {type(other).__name__} frame")
+                    raise DataLoss(f"the node that receives the volume sent an unexpected {type(other).__name__} frame")
 
     @contextmanager
     def _receiver_errors(self) -> Iterator[None]:

@@ -190,21 +190,21 @@ class TreeBuilder:
         else:
             is_valid = entry.depth == 0 and stat.S_ISDIR(entry.mode) and not entry.same_as
         if not is_valid:
-            raise DataLoss(f"the sender named a path outside the volume: {quote_path(entry.name)}")
+            raise DataLoss(f"the source node named a path outside the volume: {quote_path(entry.name)}")
 
     def _create_leaf(self, parent: int, create: Create) -> int:
         """Create anything but a directory, and return an O_PATH descriptor for it."""
         entry, kind = create.entry, stat.S_IFMT(create.entry.mode)
         if create.file is not None:
             if kind != stat.S_IFREG or self._files.pop(create.file, None) is None:
-                raise DataLoss(f"the sender didn't send the content of {quote_path(entry.name)}")
+                raise DataLoss(f"the volume's source node didn't send the content of {quote_path(entry.name)}")
             os.rename(_content_path(create.file), entry.name, src_dir_fd=self._staging, dst_dir_fd=parent)
         elif kind == stat.S_IFLNK:
             os.symlink(entry.link_target, entry.name, dir_fd=parent)
         elif kind in _NODE_TYPES:
             os.mknod(entry.name, kind | 0o600, entry.device_number, dir_fd=parent)
         else:
-            raise DataLoss(f"the sender sent an unknown file type for {quote_path(entry.name)}")
+            raise DataLoss(f"the volume's source node sent an unknown file type for {quote_path(entry.name)}")
         if create.has_links:
             link = f"links/{len(self.entries)}"
             os.link(entry.name, link, src_dir_fd=parent, dst_dir_fd=self._staging, follow_symlinks=False)

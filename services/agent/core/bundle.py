@@ -289,7 +289,9 @@ def _payloads(
     ]
     size = sum(len(spec.data) for _, spec in wanted_secrets) + sum(len(spec.data) for _, _, spec in wanted_configs)
     if size > PAYLOADS_BYTES_MAX:
-        raise TemplateError(f"the secrets and configs have {size:,} bytes, and the limit is {PAYLOADS_BYTES_MAX:,}")
+        raise TemplateError(
+            f"the task's secrets and configs have {size:,} bytes, and the limit is {PAYLOADS_BYTES_MAX:,}"
+        )
     budget = payloads_budget()
     env = dict(entry.partition("=")[::2] for entry in container.env)
     secret_data = {use.target.name: spec.data for use, spec in wanted_secrets}

@@ -177,7 +177,7 @@ def expand(container: ContainerSpec, scope: Scope, budget: Budget | None = None)
         try:
             return fill_known(text, scope, others)
         except TemplateTooLarge as error:
-            raise TemplateError(f"the command: {error.reason}") from None
+            raise TemplateError(f"invalid template in the command: {error.reason}") from None
 
     def expand_variable(line: str) -> str:
         return render(line, scope, f"variable {line.partition('=')[0]}", others)
@@ -273,4 +273,4 @@ def _payload(kind: str, file: str, known: Mapping[str, bytes]) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        raise BadTemplate(f"{kind} {file!r} is not text") from None
+        raise BadTemplate(f"{kind} {file!r} is not text, so a template cannot include it") from None

@@ -163,7 +163,9 @@ class Worker:
         if missing and partial:
             return build_bundle(task, spec, node, partial=True)
         if missing:
-            raise MissingDependency(f"{', '.join(missing)} not delivered yet")
+            raise MissingDependency(
+                f"the task is waiting for the manager to send its dependencies: {', '.join(missing)} not delivered yet"
+            )
         return build_bundle(
             task,
             spec,

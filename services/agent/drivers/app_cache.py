@@ -149,7 +149,7 @@ class AppCache:
         if compiled.loader and not os.path.exists(compiled.loader):
             libc, own = ("musl" if "musl" in compiled.loader else "glibc"), _own_libc()
             why = f"this node has {own}" if libc != own else f"{compiled.loader} is not on this node"
-            raise Rejected(f"{source.display_name} is for {libc}, and {why}")
+            raise Rejected(f"{source.display_name} is built for {libc}, and {why}")
 
     def _are_cached(self, trees: Trees) -> bool:
         """Return whether all of these trees are cached, and if so, mark them as recently used."""
@@ -320,7 +320,7 @@ class _Source:
 
     def architecture_error(self, architectures: str, own: str) -> Rejected:
         """Return the error for a node with a different architecture."""
-        return Rejected(f"{self.display_name} is for {architectures}, and this node has {own}: deploy it again")
+        return Rejected(f"{self.display_name} is built for {architectures}, and this node has {own}: deploy it again")
 
     def parts(self, digest: str, architecture: str) -> list[list[str]]:
         """Return an application's layer digests for an architecture.

@@ -227,7 +227,10 @@ class Engine:
             return
         for earlier in conflicting_networks(network, existing):
             if not await self._drop_network(earlier):
-                raise Temporary("tasks are still stopping on an earlier network with the same addresses")
+                raise Temporary(
+                    "cannot create the network yet: tasks are still stopping on an earlier network with the same "
+                    "addresses"
+                )
         with suppress(AlreadyExists):
             await self._call(lambda client: client.create_network(**config))
 
@@ -550,7 +553,7 @@ def _registry_timeout(timeout_s: float | None) -> Iterator[None]:
     try:
         yield
     except requests.ReadTimeout:
-        raise EngineError(f"the registry did not respond within {timeout_s:g} s") from None
+        raise EngineError(f"the image registry did not respond within {timeout_s:g} s") from None
 
 
 def _explanation(error: APIError) -> str:

@@ -162,7 +162,7 @@ class DockerDriver:
         engine = self._loaded()
         local_image = await engine.find_image(image)
         if local_image is not None and is_local_only(image, local_image):
-            raise Rejected(f"it was built or loaded on node {self._context.hostname} and comes from no registry")
+            raise Rejected(f"the image was built or loaded on node {self._context.hostname} and comes from no registry")
         auth = registry_auth or self._context.credentials.find(image)
         return await engine.resolve_image(image, auth, timeout_s=REGISTRY_TIMEOUT_S)
 

@@ -376,7 +376,7 @@ def _mount(mount: Mount) -> Json:
                 options["Options"] = [entry.split("=", 1) for entry in mount.tmpfs_options.split(",")]
             config["TmpfsOptions"] = options
         case _:
-            raise AssertionError(f"check() must reject {mount.type} mounts")
+            raise AssertionError(f"internal error: validation should have rejected the {mount.type} mount")
     return config
 
 

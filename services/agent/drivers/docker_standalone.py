@@ -75,7 +75,7 @@ class StandaloneController:
                 ) or self._bundle.id in self._engine.removed_standalone_tasks:
                     return Handle(self._bundle.id.encode())
                 if container is None and self._clock.monotonic() >= until:
-                    raise Failed("the container was never created")
+                    raise Failed("the standalone container was never created")
                 await _wait_for_change(changed)
 
     async def inspect(self) -> Observed:

@@ -100,7 +100,7 @@ class DockerController:
         bundle = replace(self._bundle, devices=(*self._bundle.devices, *allocated))
         check(bundle, engine)
         if await self._find_container() is not None:
-            raise AlreadyPrepared("already prepared")
+            raise AlreadyPrepared("the task is already prepared")
         notes = (
             await self._fetch_image(),
             await self._volume_mismatch_note(),
@@ -115,7 +115,7 @@ class DockerController:
                 raise Rejected(
                     f"the name {self._name} is in use by a container that does not belong to this task"
                 ) from error
-            raise AlreadyPrepared("already prepared") from None
+            raise AlreadyPrepared("the task is already prepared") from None
         except (Temporary, Rejected):
             raise
         except (DriverError, NotFound) as error:
@@ -143,7 +143,7 @@ class DockerController:
     async def start(self) -> Handle:
         container = await self._find_container()
         if container is None:
-            raise Failed("the container is gone")
+            raise Failed("the task's container no longer exists")
         handle = Handle(container.id.encode())
         if container.started:
             raise AlreadyStarted(handle)
@@ -284,7 +284,7 @@ class DockerController:
     async def open_exec(self, command: Command) -> ExecSession:
         container = await self._started_container()
         if container.ended:
-            raise TaskGone("the container has exited")
+            raise TaskGone("cannot access the task: the container has exited")
         config = {
             "Cmd": list(command.argv),
             "Env": list(command.env),
@@ -308,7 +308,7 @@ class DockerController:
         """Attach to the container's main process."""
         container = await self._started_container()
         if container.ended:
-            raise TaskGone("the container has exited")
+            raise TaskGone("cannot access the task: the container has exited")
         try:
             attached = await self._engine.attach(container.id, terminal=container.config.tty)
         except Temporary:
@@ -325,7 +325,7 @@ class DockerController:
         try:
             await self._engine.kill(container.id, str(number))
         except AlreadyExists:
-            raise TaskGone("the container has exited") from None
+            raise TaskGone("cannot access the task: the container has exited") from None
 
     async def stats(self) -> Stats:
         container = await self._started_container()
@@ -403,7 +403,7 @@ class DockerController:
         try:
             self._files.write(bundle.id, files, None)
         except OSError as error:
-            raise Rejected(f"cannot write secrets and configs: {error}") from error
+            raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.directory(bundle.id)
         return {payload_path(file.payload): top / file.name for file in files}
 

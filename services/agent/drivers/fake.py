@@ -206,13 +206,13 @@ class FakeController:
     async def prepare(self) -> None:
         script = self._script()
         if self._bundle.id in self._records.records:
-            raise AlreadyPrepared("already prepared")
+            raise AlreadyPrepared("the task is already prepared")
         await asyncio.sleep(script.prepare_delay)
         if script.fail_prepare:
             raise Rejected(script.fail_prepare)
         self._attempts += 1
         if self._attempts <= script.retry_prepare:
-            raise Temporary(f"temporary failure on attempt {self._attempts}", retry_after_s=0.0)
+            raise Temporary(f"simulated temporary failure on attempt {self._attempts}", retry_after_s=0.0)
         if self._volumes_dir is not None:
             mounts = self._bundle.container.mounts
             named = tuple(mount for mount in mounts if mount.type is MountType.VOLUME and is_volume_name(mount.source))

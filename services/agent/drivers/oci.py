@@ -122,7 +122,7 @@ class OciDriver(ProcessDriver):
 
     def _controller(self, task_id: TaskId, bundle: TaskBundle | None) -> OciController:
         if self._runtime is None:
-            raise Rejected("there is no runc or crun on this node")
+            raise Rejected("the oci driver needs a container runtime, but there is no runc or crun on this node")
         controller = OciController(task_id, bundle, self._state)
         controller.runtime = self._runtime
         return controller
@@ -184,7 +184,7 @@ class OciController(ProcessController):
 
     async def signal(self, number: int) -> None:
         if not await self.runtime.kill(self._id, number):
-            raise TaskGone("the container is not running")
+            raise TaskGone("cannot access the task: the container is not running")
 
     async def remove(self) -> None:
         await self.runtime.delete(self._id)
@@ -317,7 +317,7 @@ class OciController(ProcessController):
         try:
             mount_overlay(self._rootfs, overlay)
         except OSError as error:
-            raise Rejected(f"cannot mount an overlay over {lower}: {error.strerror}") from error
+            raise Rejected(f"cannot mount an overlay file system over {lower}: {error.strerror}") from error
 
 
 def _has_data(descriptor: int) -> bool:

@@ -72,9 +72,9 @@ async def run_inside(spec: TaskSpec, task_dir: Path, command: Command, capabilit
         start_record = msgspec.json.decode((task_dir / "pid.json").read_bytes(), type=_StartRecord)
         environment = task_environment(spec)
     except FileNotFoundError:
-        raise TaskGone("the task was not started or has exited") from None
+        raise TaskGone("cannot access the task: it was not started or has exited") from None
     if command.user:
-        raise Failed("a command in a process task runs as the task's user")
+        raise Failed("cannot choose a user for exec: a command in a process task runs as the task's user")
     groups = tuple(f"{base}/{spec.id}" for base, _, _ in start_record.groups)
     enter: tuple[str, ...] = ()
     owner = None
@@ -88,7 +88,7 @@ async def run_inside(spec: TaskSpec, task_dir: Path, command: Command, capabilit
                 enter = (*enter, "setsid", "--ctty")
             owner = open_owner(inside)
         except (FileNotFoundError, ProcessLookupError):
-            raise TaskGone("the task has exited") from None
+            raise TaskGone("cannot run the command: the task has exited") from None
     start = _Start(
         steps=tuple(_steps(spec, groups, "/" if enter else command.dir or spec.directory)),
         wrapper_args=(*ulimit_args(spec), *spec.network, *enter, *_privilege_args(spec)),
@@ -131,7 +131,7 @@ async def _process_inside(spec: TaskSpec, pid: int, groups: tuple[str, ...]) -> 
     while not (inside := sandbox_main_pid(started_by(pid, _processes(spec, groups)))):
         held = read_stat(pid)
         if held is None or held.state in "ZX":
-            raise TaskGone("the task has exited")
+            raise TaskGone("cannot run the command: the task has exited")
         # Poll, because the kernel sends no notification when the sandbox's main process starts.
         await asyncio.sleep(SANDBOX_CHECK_INTERVAL_S)
     return inside

@@ -141,7 +141,7 @@ class ProcessController:
             await asyncio.sleep(0)
         self._admit(bundle)
         if read_prepared(self._directory) is not None:
-            raise AlreadyPrepared("already prepared")
+            raise AlreadyPrepared("the task is already prepared")
         program = await self._fetch_app(bundle)
         ports = self._choose_ports(bundle)
         loop = asyncio.get_running_loop()
@@ -160,7 +160,7 @@ class ProcessController:
                 raise AlreadyStarted(task_handle(await self._client.inspect(self._id)))
         prepared = read_prepared(self._directory)
         if prepared is None:
-            raise Failed("start was called before prepare")
+            raise Failed("cannot start the task: start was called before prepare")
         self._restore_files(prepared)
         spec = self._spec(prepared)
         with as_driver_errors():
@@ -279,7 +279,7 @@ class ProcessController:
         """Run a prepared task's command with additional arguments as a preliminary check, without starting the task."""
         prepared = read_prepared(self._directory)
         if prepared is None:
-            raise Failed("the task is not prepared")
+            raise Failed("the task is not prepared: prepare() must be called first")
         self._restore_files(prepared)
         spec = self._spec(prepared)
         return await run_unstarted(spec, Command(argv=(*spec.command, *arguments)))
@@ -413,7 +413,7 @@ class ProcessController:
             given = (file.with_default_owner(owner) for file in files) if isolation and owner else files
             self._files.write(self._id, given, owner, secret_environment(bundle, numbers))
         except OSError as error:
-            raise Rejected(f"cannot write secrets and configs: {error}") from error
+            raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.directory(self._id)
         paths = {SECRETS_VARIABLE: top / "secrets", CONFIGS_VARIABLE: top / "configs"}
         return {name: str(path) for name, path in paths.items() if path.exists()}

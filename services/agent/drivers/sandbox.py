@@ -129,7 +129,7 @@ def sandbox_command(
     """
     program = _find("bwrap")
     if program is None:
-        raise Rejected("bubblewrap was uninstalled from this node")
+        raise Rejected("cannot create the task's sandbox: bubblewrap was uninstalled from this node")
     expanded = _directories_to_expand(container.mounts)
     covered = [str(path) for path in dict.fromkeys(hidden)]
     args = [program, "--unshare-pid", "--unshare-ipc"]

@@ -147,7 +147,7 @@ def _is_foreign(path: Path) -> bool:
 def _make_private(path: Path, mode: int, owner: tuple[int, int] | None) -> None:
     path.mkdir(exist_ok=True, mode=0o700)
     if _is_foreign(path):
-        raise Rejected(f"{path} belongs to another user")
+        raise Rejected(f"cannot store the task's secrets and configs: {path} belongs to another user")
     if owner is not None:
         os.chown(path, *owner)
     path.chmod(mode)
@@ -194,6 +194,7 @@ def secret_environment(bundle: TaskBundle, numbers: Mapping[str, int]) -> bytes:
             )
         if len(entry) > VARIABLE_BYTES_MAX:
             raise Rejected(
-                f"variable {name}: has {len(entry)} bytes, and the limit is {VARIABLE_BYTES_MAX}; {_USE_FILE_HINT}"
+                f"variable {name}: its entry in the environment has {len(entry)} bytes, "
+                f"and the limit is {VARIABLE_BYTES_MAX}; {_USE_FILE_HINT}"
             )
     return b"".join(entry + b"\0" for entry in entries)

@@ -199,7 +199,7 @@ class TaskdClient:
             try:
                 return await self._request_once(operation, **fields)
             except _ConnectionLost:
-                self._log.warning("connection to taskd lost", operation=operation)
+                self._log.warning("lost connection to the task process monitor (taskd)", operation=operation)
 
     async def _request_once(self, operation: str, **fields: object) -> Json:
         """Send a request once on the current connection."""
@@ -220,11 +220,11 @@ class TaskdClient:
             if self._writer is not None:
                 return
             if self._closed:
-                raise Unavailable("the connection to taskd is closed")
+                raise Unavailable("the connection to the task process monitor (taskd) is closed")
             deadline = self._clock.monotonic() + CONNECT_LIMIT_S
             while not await self._open():
                 if self._clock.monotonic() > deadline:
-                    raise Unavailable(f"taskd did not start in time; see {self._log_file}")
+                    raise Unavailable(f"the task process monitor (taskd) did not start in time; see {self._log_file}")
                 if not await self._start_taskd():
                     # Wait before retrying. The new taskd exited, or a previous taskd that is shutting down still holds
                     # the lock file.
@@ -242,7 +242,7 @@ class TaskdClient:
         try:
             is_current = await self._check_version()
         except _ConnectionLost:
-            self._log.warning("connection to taskd lost", operation="version")
+            self._log.warning("lost connection to the task process monitor (taskd)", operation="version")
             return False
         finally:
             if not is_current:
@@ -257,7 +257,9 @@ class TaskdClient:
         is_current = self.version.build == build_number() and _is_same(self.version.tasks_dir, self.tasks_dir)
         if is_current or self._reexecs >= REEXECS_MAX:
             return True
-        self._log.info("restarting taskd in place to match this release", pid=self.version.pid)
+        self._log.info(
+            "restarting the task process monitor (taskd) in place to match this release", pid=self.version.pid
+        )
         self._reexecs += 1
         paths = {"tasks_dir": str(self.tasks_dir.absolute()), "socket": str(self._socket.absolute())}
         await self._request_once("reexec", executable=sys.executable, main=str(MAIN_FILE), **paths)
@@ -270,7 +272,7 @@ class TaskdClient:
                 for message in unpacker.feed(data):
                     self._on_message(message)
         except (ConnectionError, BadRecord) as error:
-            self._log.warning("failed to read from taskd connection", error=str(error))
+            self._log.warning("failed to read from the task process monitor (taskd)", error=str(error))
         finally:
             if self._writer is writer:
                 self._drop()
@@ -323,10 +325,10 @@ class TaskdClient:
             pid = self._spawn_process(ready_in_child)
         except OSError as error:  # The host lacks the resources to create another process.
             os.close(ready)
-            raise Unavailable(f"cannot start taskd: {error}") from error
+            raise Unavailable(f"cannot start the task process monitor (taskd): {error}") from error
         finally:
             os.close(ready_in_child)
-        self._log.info("taskd started", pid=pid)
+        self._log.info("task process monitor (taskd) started", pid=pid)
         self._reap_on_exit(pid)
         try:
             async with asyncio.timeout(CONNECT_LIMIT_S):

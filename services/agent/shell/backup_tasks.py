@@ -180,7 +180,9 @@ class CopyController:
             ):
                 # Fail immediately, without waiting to run the `after` hook. The `before` hook hasn't run, so there is
                 # nothing to undo.
-                raise Failed(f"before: no running task uses volume {self._copy.name}") from None
+                raise Failed(
+                    f"before: no running task uses volume {self._copy.name}, so the backup hook cannot run"
+                ) from None
             if self._copy.after:
                 write_atomic(self._after_marker, b"")
             if self._copy.before:
@@ -321,7 +323,7 @@ class CopyController:
         """Run a hook in the task that uses the volume, and return its output; raises Failed."""
         found = await self._copies.find_user(self._copy)
         if found is None:
-            raise Failed(f"{name}: no running task uses volume {self._copy.name}")
+            raise Failed(f"{name}: no running task uses volume {self._copy.name}, so the backup hook cannot run")
         user, controller = found
         if not isinstance(controller, SupportsExec):
             raise Failed(f"{name}: the driver of {user} does not support exec")
@@ -329,10 +331,12 @@ class CopyController:
         try:
             code, output = await _run_to_exit(controller.open_exec(Command(argv=shell_command(line))), HOOK_TIMEOUT_S)
         except (SwarmError, OSError, TimeoutError) as error:
-            raise Failed(f"{name}: cannot run the hook in {user}: {error}") from error
+            raise Failed(f"{name}: cannot run the backup hook in {user}: {error}") from error
         if code != 0:
             summary = _one_line(output)
-            raise _HookFailed(f"{name}: exited with code {code} in {user}" + (f": {summary}" if summary else ""))
+            raise _HookFailed(
+                f"{name}: the backup hook exited with code {code} in {user}" + (f": {summary}" if summary else "")
+            )
         return output
 
     async def _run_after_hook(self) -> str:

@@ -92,7 +92,8 @@ class TaskDatabase:
         if layout not in {0, _LAYOUT}:
             connection.close()
             raise DataLoss(
-                f"{self._path} has layout {layout}, but this agent supports layout {_LAYOUT}: a newer version wrote it"
+                f"{self._path} has schema version {layout}, but this agent supports version {_LAYOUT}: "
+                "a newer version wrote it"
             )
         return connection
 

@@ -155,7 +155,7 @@ class Drivers:
                 loaded.recovered = True
             except Exception as error:  # noqa: BLE001 - a bug in one driver must not affect the others
                 reason = str(error) or type(error).__name__
-                self._log.warning("driver failed to list its tasks", driver=loaded.driver.name, reason=reason)
+                self._log.warning("task driver failed to list its tasks", driver=loaded.driver.name, reason=reason)
         return found
 
     async def _load(self, name: str) -> None:
@@ -203,7 +203,9 @@ class Drivers:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await driver.unload()
         except Exception as error:  # noqa: BLE001 - a driver that fails to unload must not affect other drivers
-            self._log.warning("driver failed to unload", driver=driver.name, reason=str(error) or type(error).__name__)
+            self._log.warning(
+                "task driver failed to unload", driver=driver.name, reason=str(error) or type(error).__name__
+            )
 
     async def _watch(self, loaded: _Loaded) -> None:
         """Mark the driver as broken when its background work fails."""
@@ -231,7 +233,7 @@ class Drivers:
     def _report(self, loaded: _Loaded) -> None:
         fingerprint = loaded.fingerprint
         self._log.info(
-            "driver available" if fingerprint.healthy else "driver unavailable",
+            "task driver available" if fingerprint.healthy else "task driver unavailable",
             driver=loaded.driver.name,
             version=fingerprint.version,
             reason=fingerprint.reason,

@@ -50,7 +50,7 @@ async def open_exec_session(controller: Controller, action: messages.Act, node_a
         case messages.ForwardPort(port=port):
             return await Tunnel.open(*await PortLocator(node_addr).locate(port, await controller.inspect()))
         case messages.Measure():
-            raise AssertionError("a statistics request is not an exec session")
+            raise AssertionError("cannot open an exec session for a request that asks only for task statistics")
 
 
 def _to_command(action: messages.RunCommand) -> Command:
@@ -63,7 +63,7 @@ async def _run(controller: Controller, command: Command) -> ExecSession:
     if not isinstance(controller, SupportsExec):
         raise Failed("the driver of this task does not support exec")
     if not command.argv:
-        raise Failed("no command specified")
+        raise Failed("no command specified for the exec session")
     return await controller.open_exec(command)
 
 

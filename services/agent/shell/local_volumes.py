@@ -115,7 +115,7 @@ class LocalVolumes:
         if create:
             path = await engine.make_volume(key.name)
         elif found is None or not (path := found.path):
-            raise Rejected(f"{key.engine} has no volume {key.name} on this node")
+            raise Rejected(f"the {key.engine} engine has no volume {key.name} on this node")
         return _accessible_path(path, key)
 
     async def remove_if_empty(self, key: VolumeKey) -> None:
@@ -312,5 +312,7 @@ class LocalVolumes:
 
 def _accessible_path(path: str, key: VolumeKey) -> Path:
     if not Path(path).is_dir():
-        raise Rejected(f"{key.engine} has volume {key.name} in {path}, which is not accessible on this node")
+        raise Rejected(
+            f"the {key.engine} engine stores volume {key.name} in {path}, which is not accessible on this node"
+        )
     return Path(path)

@@ -107,7 +107,7 @@ class OverlayClient:
             async with asyncio.timeout(START_TIMEOUT_S):
                 connection = await self._connect()
         except TimeoutError:
-            raise Unavailable("the overlay process did not start: see the node's log") from None
+            raise Unavailable("the overlay network process did not start: see the node's log") from None
         if connection is not self._connection:
             self._connection, self._sent = connection, dict.fromkeys(self._sent)
         return connection

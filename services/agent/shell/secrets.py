@@ -74,5 +74,9 @@ class SecretDrivers:
         except (FailedPrecondition, DeadlineExceeded) as error:
             raise Temporary(f"secret {name}: {error}", retry_after_s=RETRY_S) from None
         if not 1 <= len(value) <= SECRET_BYTES_MAX:
-            raise Temporary(f"secret {name}: {driver.name} returned {len(value)} bytes", retry_after_s=RETRY_S)
+            raise Temporary(
+                f"secret {name}: driver {driver.name} returned {len(value)} bytes, "
+                f"but a secret must have 1 to {SECRET_BYTES_MAX} bytes",
+                retry_after_s=RETRY_S,
+            )
         return value

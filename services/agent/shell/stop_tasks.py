@@ -57,14 +57,18 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
         remaining = 0
         for unrecovered in drivers.unrecovered():
             remaining += 1
-            log.error("driver failed to list its tasks", driver=unrecovered.driver.name)
+            log.error("task driver failed to list its tasks", driver=unrecovered.driver.name)
         node = NodeFacts(id=node_id, hostname=settings.hostname, platform=Platform())
         stored = {each.task.id: each for each in _stored_tasks(settings)}
         for each in stored.values():
             problem = drivers.problem(each.spec.task.driver)
             if problem and TaskState.STARTING <= each.status.state <= TaskState.RUNNING:
                 remaining += 1
-                log.error("task may still be running", task=display_name(each.task, each.spec), cause=problem)
+                log.error(
+                    "failed to confirm that task stopped; it may still be running",
+                    task=display_name(each.task, each.spec),
+                    cause=problem,
+                )
         running = [each for task_id, each in tasks.items() if each[1].running and task_id in stored]
         await asyncio.gather(*(_stop(stored[found.task_id], node, driver, found) for driver, found in running))
         for task_id, (driver, found) in sorted(tasks.items()):

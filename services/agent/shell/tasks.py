@@ -349,7 +349,7 @@ class Tasks:
             case Remove(task_id):
                 self._step(self._entries[task_id], Unassigned())
             case Resync():
-                raise AssertionError("a Resync must not reach this point")
+                raise AssertionError("internal error: a Resync action must be handled before task changes are applied")
 
     def _add(
         self,
@@ -509,7 +509,7 @@ class Tasks:
             if other is not entry and TaskState.STARTING <= other.machine.status.state <= TaskState.RUNNING
         )
         if (held := find_resource_holder(entry.task.generic, started)) is not None:
-            raise Temporary(f"{held[0]} is still held by task {held[1]}")
+            raise Temporary(f"cannot start the task yet: generic resource {held[0]} is still held by task {held[1]}")
         if reason := self._other_writer(entry):
             self._blocked.add(entry.task.id)
             raise Temporary(reason)

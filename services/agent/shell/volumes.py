@@ -139,7 +139,7 @@ class Volumes:
         path = response.path or request.target_path
         if not Path(path).is_absolute():
             raise FailedPrecondition(
-                f"volume driver {volume.driver} published at {path!r}, which is not an absolute path"
+                f"volume driver {volume.driver} published the volume at {path!r}, which is not an absolute path"
             )
         return path
 

@@ -485,12 +485,12 @@ def _part(inherited: Json, name: str) -> Json:
 def _number(request: Json, name: str) -> int:
     value = request.get(name, 0)
     if not isinstance(value, int):
-        raise BadRecord(f"{name} is not a number")
+        raise BadRecord(f"the request field {name} is not a number")
     return value
 
 
 def _seconds(request: Json, name: str) -> float:
     value = request.get(name, 0.0)
     if not isinstance(value, int | float) or not 0 <= value < 1e9:
-        raise BadRecord(f"{name} is not a number of seconds")
+        raise BadRecord(f"the request field {name} is not a number of seconds")
     return float(value)

@@ -126,12 +126,12 @@ def spec_from_json(value: object) -> TaskSpec:
     fields = _object(value)
     unknown = fields.keys() - set(TaskSpec._fields)
     if unknown:
-        raise BadRecord(f"unknown fields: {', '.join(sorted(unknown))}")
+        raise BadRecord(f"the process spec has unknown fields: {', '.join(sorted(unknown))}")
     for name in ("command", "env", "scratch", "ulimits", "sandbox", "network"):
         fields[name] = _strings(fields.get(name, []), name)
     for name in ("memory_bytes", "nano_cpus", "pids", "oom_score_adj", "stop_signal", "log_bytes_max", "log_files_max"):
         if not isinstance(fields.get(name, 0), int):
-            raise BadRecord(f"{name} is not a number")
+            raise BadRecord(f"the field {name} is not a number")
     if fields.get("user") is not None:
         user = _object(fields["user"])
         groups = cast("list[int]", user.get("groups", []))
@@ -139,15 +139,15 @@ def spec_from_json(value: object) -> TaskSpec:
     spec = TaskSpec(**fields)  # type: ignore[arg-type]
     check_id(spec.id)
     if not spec.command:
-        raise BadRecord("command is empty")
+        raise BadRecord("the task's command is empty")
     if not spec.directory.startswith("/"):
-        raise BadRecord("directory is not absolute")
+        raise BadRecord("the task's working directory is not an absolute path")
     if any(
         "\0" in text for text in (*spec.command, *spec.env, *spec.ulimits, *spec.sandbox, *spec.network, spec.directory)
     ):
-        raise BadRecord("a string contains a NUL byte")
+        raise BadRecord("a string in the process spec contains a NUL byte")
     if spec.log_files_max < 2 or spec.log_bytes_max < 1024:
-        raise BadRecord("logs need at least two files of 1024 bytes")
+        raise BadRecord("the task's logs need at least two files of 1024 bytes")
     return spec
 
 
@@ -196,16 +196,16 @@ def read_object(text: str | bytes) -> Json:
     try:
         return _object(json.loads(text))
     except ValueError as error:
-        raise BadRecord(f"not JSON: {error}") from None
+        raise BadRecord(f"the task record is not JSON: {error}") from None
 
 
 def _object(value: object) -> Json:
     if not isinstance(value, dict):
-        raise BadRecord("not an object")
+        raise BadRecord("a value in the task record is not a JSON object")
     return dict(cast("Json", value))
 
 
 def _strings(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list | tuple) or not all(isinstance(text, str) for text in value):
-        raise BadRecord(f"{name} is not a list of strings")
+        raise BadRecord(f"the field {name} is not a list of strings")
     return tuple(cast("list[str]", value))

@@ -44,7 +44,9 @@ FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE,
 def pack(message: Json) -> bytes:
     body = json.dumps(message, separators=(",", ":")).encode()
     if len(body) > FRAME_BYTES_MAX:
-        raise BadRecord(f"a message of {len(body)} bytes is over the limit of {FRAME_BYTES_MAX}")
+        raise BadRecord(
+            f"cannot send the message: its size of {len(body)} bytes is over the limit of {FRAME_BYTES_MAX}"
+        )
     return _LENGTH.pack(len(body)) + body
 
 
@@ -61,7 +63,7 @@ class Unpacker:
         while len(self._buffer) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer)
             if length > FRAME_BYTES_MAX:
-                raise BadRecord(f"a frame of {length} bytes is over the limit of {FRAME_BYTES_MAX}")
+                raise BadRecord(f"received a frame whose size of {length} bytes is over the limit of {FRAME_BYTES_MAX}")
             end = _LENGTH.size + length
             if len(self._buffer) < end:
                 break

@@ -65,15 +65,17 @@ class Receivers:
                     return await self._mail(address.removeprefix(MAIL), message, cluster_name, mail, password)
                 return await self._post(kind, address, message, cluster_name)
         except TimeoutError:
-            raise DeliveryFailed(f"the receiver did not respond within {self._attempt_s:g} s") from None
+            raise DeliveryFailed(f"the alert receiver did not respond within {self._attempt_s:g} s") from None
         except ssl.SSLCertVerificationError as error:
-            raise DeliveryFailed(f"the receiver's certificate is not trusted: {error.verify_message}") from None
+            raise DeliveryFailed(f"the alert receiver's certificate is not trusted: {error.verify_message}") from None
         except OSError as error:
-            raise DeliveryFailed(f"the receiver is unreachable: {error.strerror or error}") from None
+            raise DeliveryFailed(f"the alert receiver is unreachable: {error.strerror or error}") from None
         except UnicodeError:
-            raise DeliveryFailed("the address, user name, or password contains unsupported characters") from None
+            raise DeliveryFailed(
+                "the alert's address, user name, or password contains unsupported characters"
+            ) from None
         except ValueError:
-            raise DeliveryFailed("the address is invalid") from None
+            raise DeliveryFailed("cannot send the alert: the address is invalid") from None
 
     async def _post(self, kind: AlertFormat, address: str, message: Message, cluster_name: str) -> str:
         post, url = format_http(kind, message, cluster_name, self._clock.wall()), urlsplit(address)
@@ -87,13 +89,14 @@ class Receivers:
                 "POST", address, context, body=post.body, content_type=post.content_type, more_headers=headers
             )
         except BadResponse:
-            raise DeliveryFailed("the response is not valid HTTP, or the address is invalid") from None
+            raise DeliveryFailed("the alert receiver's response is not valid HTTP, or the address is invalid") from None
         response_text = _without_secrets(" ".join(response.body.decode(errors="replace").split()), address)[
             :RESPONSE_LENGTH_MAX
         ]
         if not 200 <= response.status < 300:
             raise DeliveryFailed(
-                f"the receiver returned status {response.status}" + (f": {response_text}" if response_text else "")
+                f"the alert receiver returned status {response.status}"
+                + (f": {response_text}" if response_text else "")
             )
         return f"{response.status} {response_text}".strip()
 

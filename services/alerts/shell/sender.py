@@ -146,7 +146,7 @@ class AlertSender:
         if not to.address:
             name = address_secret(alert.name)
             raise DeliveryFailed(
-                f"the secret {name} that holds its address does not exist: remove the alert and create it again"
+                f"the secret {name} that holds the alert's address does not exist: remove the alert and create it again"
             )
         return await self._receivers.send(alert.format, to.address, message, to.cluster_name, to.mail, to.password)
 

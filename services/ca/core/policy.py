@@ -68,7 +68,7 @@ def certified_key(cluster: Cluster, public_key: bytes) -> bytes:
     if len(public_key) != PUBLIC_KEY_BYTES:
         raise PermissionDenied("a certificate is issued only for a key that authenticated over the remote API")
     if any(revoked.public_key == public_key for revoked in cluster.revoked):
-        raise PermissionDenied("this key belonged to a node that was removed from the cluster")
+        raise PermissionDenied("this node key belonged to a node that was removed from the cluster")
     return public_key
 
 

@@ -213,7 +213,9 @@ class AcmeClient:
             except AcmeRejected as rejection:
                 if rejection.kind != "badNonce":
                     raise
-        raise AcmeUnavailable("the ACME server rejected all of its own nonces")
+        raise AcmeUnavailable(
+            "the ACME server rejected the request on every retry with badNonce, although it issued the nonces"
+        )
 
     def _sign_request(self, url: str, payload: Mapping[str, object] | None) -> bytes:
         identity: dict[str, object] = {"kid": self._account} if self._account else {"jwk": self._public}
@@ -275,7 +277,7 @@ def _read(response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
     try:
         return msgspec.json.decode(response.body, type=kind)
     except msgspec.DecodeError as error:
-        raise AcmeUnavailable(f"the response is not valid ACME: {error}") from None
+        raise AcmeUnavailable(f"the certificate authority's response is not valid ACME: {error}") from None
 
 
 def _failures(authorization: _Authorization) -> Iterable[str]:

@@ -229,7 +229,7 @@ class CaApp:
             async with asyncio.timeout(self._settings.issue_timeout_s), self._issuance_lock:
                 yield policy.existing_cluster(await self._store.fresh_view())
         except TimeoutError:
-            raise DeadlineExceeded("the certificate was not issued in time") from None
+            raise DeadlineExceeded("timed out waiting for the cluster CA to issue the node certificate") from None
 
     def _sign(self, cluster: Cluster, node_id: NodeId, role: Role, public_key: bytes) -> Signed:
         return self._signer_of(cluster).sign(

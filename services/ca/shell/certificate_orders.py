@@ -312,7 +312,7 @@ class CertificateOrderWorker:
     def _cluster(self) -> Cluster:
         view = self._store.leader_view
         if view is None or view.cluster is None:
-            raise Unavailable("this node is no longer the leader")
+            raise Unavailable("cannot continue the ACME certificate order: this node is no longer the leader")
         return view.cluster
 
     def _current_certificate(self, order: CertificateOrder) -> bytes:

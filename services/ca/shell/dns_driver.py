@@ -56,7 +56,9 @@ class DnsDriver:
             try:
                 await self._run("remove", name, text)
             except SwarmError as error:
-                self._log.warning("failed to remove TXT record", record=name, text=text, cause=str(error))
+                self._log.warning(
+                    "failed to remove TXT record of the ACME DNS challenge", record=name, text=text, cause=str(error)
+                )
 
     async def _run(self, step: str, name: str, text: str) -> bytes:
         program = find_program(self._directory, self._name, "DNS")
@@ -65,5 +67,7 @@ class DnsDriver:
     def _seconds(self, output: bytes) -> int:
         text = output.decode(errors="replace").strip() or "0"
         if not (text.isascii() and text.isdigit() and len(text) <= len(str(VISIBLE_MAX_S))):
-            raise FailedPrecondition(f"{self._name} set: printed {text[:50]!r}, which is not a number of seconds")
+            raise FailedPrecondition(
+                f"DNS driver {self._name} set: printed {text[:50]!r}, which is not a number of seconds"
+            )
         return min(int(text), VISIBLE_MAX_S)

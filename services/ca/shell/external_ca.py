@@ -173,8 +173,8 @@ def _certificate_in(response: bytes) -> bytes:
             return str(parsed["result"]["certificate"]).encode()
         messages = "; ".join(str(error["message"]) for error in parsed["errors"])
     except (ValueError, KeyError, TypeError):
-        raise ExternalCaError("the response does not follow the CFSSL protocol") from None
-    raise ExternalCaError(f"the request was rejected: {messages}")
+        raise ExternalCaError("the external CA's response does not follow the CFSSL protocol") from None
+    raise ExternalCaError(f"the certificate signing request was rejected: {messages}")
 
 
 def _check(root: Root, cluster_id: ClusterId, now: float) -> None:
@@ -182,7 +182,9 @@ def _check(root: Root, cluster_id: ClusterId, now: float) -> None:
     try:
         issuer = issuing_certificate(root)
     except DataLoss:
-        raise ExternalCaError("the returned certificate is for another key than the one in the request") from None
+        raise ExternalCaError(
+            "the returned certificate is for a different key than the one sent to the external CA"
+        ) from None
     if issuer.not_valid_after_utc.timestamp() < now + LIFETIME_MIN_S:
         raise ExternalCaError(
             f"the returned certificate expires within {LIFETIME_MIN_S / 3600:g} hours: the profile needs a longer expiry"

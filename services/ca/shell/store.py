@@ -37,8 +37,8 @@ async def retry_on_conflict(subject: str, attempt: Callable[[], Awaitable[Result
         except TransactionConflict as conflict:
             if conflict.conflict.reason not in CONCURRENT_WRITE_CONFLICTS:
                 raise
-            _LOG.debug("retrying after a write conflict", changed=subject, cause=str(conflict))
-    raise Unavailable(f"{subject} keeps changing: try again")
+            _LOG.debug("retrying cluster store update after a write conflict", changed=subject, cause=str(conflict))
+    raise Unavailable(f"cannot save the update because {subject} keeps changing: try again")
 
 
 class CaStore:

@@ -95,7 +95,7 @@ class _Row(Names):
         try:
             return function(*arguments)
         except (TypeError, ValueError, AttributeError):
-            raise BadTemplate(f"invalid arguments for {name}") from None
+            raise BadTemplate(f"invalid arguments for the template function {name}") from None
 
     def inside(self, value: object) -> Names:
         return _Row({}, value)

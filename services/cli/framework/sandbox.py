@@ -29,7 +29,7 @@ _PROCESS_EVENTS = (
     "subprocess.Popen",
 )
 _LISTING_EVENTS = ("os.listdir", "os.scandir", "glob.glob")
-_FILE_ACCESS_DENIED = "a node does not read its own files for a user: put the content in the stack file"
+_FILE_ACCESS_DENIED = "a node does not read its own files for a user of its HTTP API: put the content in the stack file"
 
 
 def confine() -> None:
@@ -46,11 +46,13 @@ def _hook(directories: tuple[str, ...]) -> Callable[[str, tuple[object, ...]], N
         if event == "open" and not isinstance(details[0], int) and not _is_code(details[0], directories):
             raise PermissionError(errno.EACCES, _FILE_ACCESS_DENIED)
         if event in _PROCESS_EVENTS:
-            raise PermissionDenied("a node does not run builds or commands for a user: specify an image")
+            raise PermissionDenied(
+                "a node does not run builds or commands for a user of its HTTP API: specify an image"
+            )
         if event in _LISTING_EVENTS and not _is_below(details[0], directories):
             raise PermissionError(errno.EACCES, _FILE_ACCESS_DENIED)
         if event == "socket.connect" and isinstance(details[1], tuple):
-            raise PermissionDenied("a node does not connect to other hosts for a user")
+            raise PermissionDenied("a node does not connect to other hosts for a user of its HTTP API")
 
     return hook
 

@@ -42,7 +42,7 @@ async def down(settings: NodeSettings, *, tasks: bool, back_within_s: float, rep
     try:
         identity = look_at_identity(Layout(settings.state_dir).certificates)
     except NotFound:
-        raise Unavailable("no node is running") from None
+        raise Unavailable("cannot stop the node: no node is running") from None
     await clean_up_node(settings, identity, report)
     if running:
         report(f"stopped {describe_tasks(running)}")

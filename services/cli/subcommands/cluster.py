@@ -204,7 +204,7 @@ async def _rotate_root(context: Context, flags: argparse.Namespace) -> None:
         raise UsageError("--abort cannot be combined with a new root", "use only one of them")
     if bool(flags.ca_cert) != bool(flags.ca_key or flags.external_ca) or (flags.ca_key and flags.external_ca):
         hint = "use --ca-cert with either --ca-key or --external-ca, or none of them"
-        raise UsageError("a custom root requires a certificate and either its key or an external CA", hint)
+        raise UsageError("a custom root CA requires a certificate and either its key or an external CA", hint)
     clusters = context.client.clusters
     if flags.abort:
         cluster = await clusters.abort_root_rotation()
@@ -243,7 +243,9 @@ async def _update(context: Context, flags: argparse.Namespace) -> None:
     )
     rotated = flags.rotate_join_token or flags.rotate_unlock_key
     if not any(value is not None for value in settings) and not rotated:
-        raise UsageError("there is nothing to change", "see `swarmctl cluster update --help`")
+        raise UsageError(
+            "there is nothing to change: no update flags were given", "see `swarmctl cluster update --help`"
+        )
     ttl_s, uses = _token_limits(reading, flags)
     old = await context.client.clusters.get(flags.name)
     _with_settings(reading, old.spec, flags)

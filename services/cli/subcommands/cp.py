@@ -37,7 +37,9 @@ def _arguments(parser: Parser) -> None:
 async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
     source, target = _parse_location(flags.source), _parse_location(flags.target)
     if (source[0] == "") == (target[0] == ""):
-        raise UsageError("exactly one of SOURCE and TARGET must be in a task", "use TASK:PATH for that one")
+        raise UsageError(
+            "exactly one of SOURCE and TARGET must be in a task", "write the path in the task as TASK:PATH"
+        )
     if source[0]:
         task = (await find_task(context, source[0])).task.id
         return await _copy_from_task(context, task, source[1], flags.target)

@@ -117,7 +117,7 @@ def _update_arguments(parser: Parser) -> None:
 
 async def _update(context: Context, flags: argparse.Namespace) -> None:
     if flags.availability is None and flags.role is None and not flags.label_add and not flags.label_rm:
-        raise UsageError("there is nothing to change", "see `swarmctl node update --help`")
+        raise UsageError("there is nothing to change: no update flags were given", "see `swarmctl node update --help`")
     reading = ErrorCollector()
     added = dict(reading.all(parsing.pair, flags.label_add, "--label-add"))
     availability = reading.one(parsing.one_of(Availability), flags.availability, "--availability", None)

@@ -40,7 +40,7 @@ def _arguments(parser: Parser) -> None:
 
 async def _run(context: Context, flags: argparse.Namespace) -> None:
     if flags.json and not flags.plan:
-        raise UsageError("--json requires a plan", "add --plan")
+        raise UsageError("--json is supported only for a rebalance plan", "add --plan")
     reading = ErrorCollector()
     parallelism = reading.one(parsing.parse_int, flags.parallelism, "--parallelism", 0)
     delay_s = reading.one(parsing.duration_s, flags.delay, "--delay", 0.0)

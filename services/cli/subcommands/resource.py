@@ -59,7 +59,9 @@ def _update_arguments(parser: Parser) -> None:
 
 async def _update(context: Context, flags: argparse.Namespace) -> None:
     if flags.file is None and not flags.label_add and not flags.label_rm:
-        raise UsageError("there is nothing to change", "see `swarmctl resource update --help`")
+        raise UsageError(
+            "there is nothing to change: no update flags were given", "see `swarmctl resource update --help`"
+        )
     relabel = label_updater(flags)
     payload = None if flags.file is None else read_data(flags.file)
 

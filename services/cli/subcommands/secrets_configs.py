@@ -165,7 +165,9 @@ class PayloadCommands:
 
     async def _update(self, context: Context, flags: argparse.Namespace) -> None:
         if not flags.label_add and not flags.label_rm:
-            raise UsageError("there is nothing to change", f"see `swarmctl {self.noun} update --help`")
+            raise UsageError(
+                "there is nothing to change: no update flags were given", f"see `swarmctl {self.noun} update --help`"
+            )
         relabel = label_updater(flags)
         api = self._client_api(context)
         if isinstance(api, Secrets):

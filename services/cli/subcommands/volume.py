@@ -190,7 +190,7 @@ async def _confirm_removal(context: Context, name: str, node: str) -> bool:
     [entry, *others] = await _find_local(context, name, node)
     if others:
         raise FailedPrecondition(
-            f"Docker and the node both have a volume {name!r}: specify docker/{name} or node/{name}"
+            f"both a Docker volume and a node volume are named {name!r}: specify docker/{name} or node/{name}"
         )
     question = removal_prompt(entry, await _nodes(context), context.clock.wall())
     return context.confirm(question, "volume rm", "permanently deletes data")

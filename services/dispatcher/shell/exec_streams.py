@@ -185,7 +185,7 @@ class ExecStreams:
             await self._reads.reached(result.version)
             if result.conflict is None:
                 return
-        raise Conflict(f"task {task.id} keeps changing: try again")
+        raise Conflict(f"cannot open the exec session because task {task.id} keeps changing: try again")
 
 
 def _user_of(caller: Caller) -> User:

@@ -45,7 +45,9 @@ class Images:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 reply = await reply_future
         except TimeoutError:
-            raise FailedPrecondition(f"node {node} did not respond within {RESPONSE_TIMEOUT_S:g} s") from None
+            raise FailedPrecondition(
+                f"node {node} did not respond to the image lookup within {RESPONSE_TIMEOUT_S:g} s"
+            ) from None
         finally:
             del self._pending[question]
         return resolved_image(reply)
@@ -54,7 +56,7 @@ class Images:
         """Process a node's lookup result. Raises NotFound if the lookup wasn't sent to that node or has timed out."""
         node, reply_future = self._pending.get(reply.question_id, (None, None))
         if reply_future is None or node != context.caller.node_id:
-            raise NotFound(f"no pending image lookup {reply.question_id!r}")
+            raise NotFound(f"received a reply to image lookup {reply.question_id!r}, which is not pending")
         if not reply_future.done():
             reply_future.set_result(reply)
         return Empty()

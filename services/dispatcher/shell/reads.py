@@ -43,7 +43,9 @@ class Reads:
             async with asyncio.timeout(self._timeout_s):
                 await self._replica.wait_version(await asyncio.shield(waited_for))
         except TimeoutError:
-            raise DeadlineExceeded("the store did not confirm the read in time") from None
+            raise DeadlineExceeded(
+                "timed out waiting for the Raft store to confirm that the read is up to date"
+            ) from None
         finally:
             STORE_READ.observe(loop.time() - started_at)
 

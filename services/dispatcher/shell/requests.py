@@ -251,7 +251,7 @@ class Requests:
                 return self._as_written(outcome.obj, result.version)
             if result.conflict.reason not in CONCURRENT_WRITE_CONFLICTS:
                 raise conflict_error(result.conflict)
-        raise FailedPrecondition("the object keeps changing: try again")
+        raise FailedPrecondition("the update conflicted with other writes because the object keeps changing: try again")
 
     async def _propose(self, context: Context, outcome: RequestResult, identity: Identity | None) -> TxResult:
         """Store the writes, and wait until the state reflects the result."""

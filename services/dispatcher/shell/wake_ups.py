@@ -47,7 +47,9 @@ async def wait_for_buffer_space(has_space: asyncio.Event, context: Context, retr
         async with asyncio.timeout(timeout_s):
             await has_space.wait()
     except TimeoutError:
-        raise ResourceExhausted("the reader is too slow: retry the request", Details(retry_ms=retry_ms)) from None
+        raise ResourceExhausted(
+            "the stream's buffer is full because the reader is too slow: retry the request", Details(retry_ms=retry_ms)
+        ) from None
 
 
 class WakeUps:

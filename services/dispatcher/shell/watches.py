@@ -102,7 +102,9 @@ class Watches:
         if not newest or request.version > newest:
             # The client saw the requested version on another manager. It retries after this error, and this manager
             # catches up.
-            raise Unavailable(f"this manager has only reached version {newest}")
+            raise Unavailable(
+                f"cannot watch from the requested version: this manager's store has only reached version {newest}"
+            )
         version = request.version or (await self._version_before(request.since) if request.since else newest)
         async with aclosing(self._follow_after(version)) as pages:
             batches = await anext(pages)

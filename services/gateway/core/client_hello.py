@@ -32,7 +32,7 @@ def server_name(data: bytes) -> str | None:
     hello = _handshake(data)
     if hello is None:
         if len(data) >= HELLO_BYTES_MAX:
-            raise InvalidClientHello("too long")
+            raise InvalidClientHello("the TLS ClientHello is too long")
         return None
     try:
         return _name_in(_extension(hello, _SERVER_NAME))
@@ -61,20 +61,20 @@ def _handshake(data: bytes) -> bytes | None:
     while offset < len(data):
         head = data[offset : offset + 5]
         if head[0] != _HANDSHAKE or (len(head) > 1 and head[1] != 3):
-            raise InvalidClientHello("not TLS")
+            raise InvalidClientHello("the data that the client sent is not TLS")
         if len(head) < 5:
             return None
         length = int.from_bytes(head[3:5], "big")
         if not 0 < length <= _RECORD_BYTES_MAX:
-            raise InvalidClientHello("invalid record length")
+            raise InvalidClientHello("invalid record length in the TLS ClientHello")
         message += data[offset + 5 : offset + 5 + length]
         offset += 5 + length
         if message and message[0] != _CLIENT_HELLO:
-            raise InvalidClientHello("not a ClientHello")
+            raise InvalidClientHello("the first TLS handshake message is not a ClientHello")
         if len(message) >= 4:
             size = int.from_bytes(message[1:4], "big")
             if size > HELLO_BYTES_MAX:
-                raise InvalidClientHello("too long")
+                raise InvalidClientHello("the TLS ClientHello is too long")
             if len(message) >= 4 + size:
                 return message[4 : 4 + size]
     return None
@@ -92,7 +92,7 @@ class _Reader:
 
     def read(self, count: int) -> bytes:
         if self._offset + count > len(self._data):
-            raise IndexError("truncated")
+            raise IndexError("the TLS ClientHello is truncated")
         self._offset += count
         return self._data[self._offset - count : self._offset]
 

@@ -256,7 +256,7 @@ class HttpExchanges:
         client = self.client
         if client.at_eof:
             if client.reader.data:
-                raise BadRequest(400, "incomplete request head")
+                raise BadRequest(400, "incomplete HTTP request headers")
             self.state = CLOSING
         elif client.reader.data:
             self.acts.append(Act.TIME_HEAD)
@@ -312,7 +312,7 @@ class HttpExchanges:
             self._count(len(content), 0)
         elif not reader.is_complete:
             if client.at_eof:
-                raise BadRequest(400, "incomplete request body")
+                raise BadRequest(400, "incomplete HTTP request body")
             return False
         self._may_repeat = False
         if reader.is_complete and request.length == CHUNKED:
@@ -436,7 +436,7 @@ class HttpExchanges:
             self._finish_response(response)
             return True
         if task.at_eof:
-            raise MalformedMessage("incomplete response")
+            raise MalformedMessage("incomplete HTTP response from the task")
         return bool(content)
 
     def _finish_response(self, response: Response) -> None:
@@ -452,7 +452,7 @@ class HttpExchanges:
     def _switch(self, response: Response, request: Request) -> None:
         chosen = requested_upgrade(response.known, [protocol.encode() for protocol in self._settings.upgrades])
         if not chosen or not self._requested_upgrade(request) or not self.client.reader.is_complete:
-            raise MalformedMessage("the client did not request this protocol upgrade")
+            raise MalformedMessage("the task switched protocols, but the client did not request an upgrade")
         self.client.send(response_bytes(response, chunked=False, upgrade=chosen))
         self._log(response.status)
         assert self.target is not None, "a task has responded"

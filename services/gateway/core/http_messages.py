@@ -267,7 +267,7 @@ class Reader:
             self._stage = _SIZE
             return offset + 2
         if end not in {b"", b"\r"}:
-            raise MalformedMessage("chunk is longer than its declared size")
+            raise MalformedMessage("HTTP body chunk is longer than its declared size")
         return offset
 
     def _after_size(self, data: bytes, offset: int) -> int:
@@ -276,7 +276,7 @@ class Reader:
             return offset
         match = _CHUNK_SIZE.fullmatch(data, offset, end)
         if match is None:
-            raise MalformedMessage("invalid chunk size")
+            raise MalformedMessage("invalid chunk size in HTTP body")
         self._left = int(match[1], 16)
         self._stage = _CONTENT if self._left else _TRAILER
         # After the last chunk, don't consume the CRLF, because it may be the first half of the final CRLF CRLF.

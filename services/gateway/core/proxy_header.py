@@ -77,13 +77,13 @@ def _parse_v1(data: bytes) -> Header | None:
     end = data.find(b"\r\n", 0, V1_BYTES_MAX)
     if end < 0:
         if len(data) >= V1_BYTES_MAX:
-            raise InvalidHeader("header line is too long")
+            raise InvalidHeader("the PROXY protocol header line is too long")
         return None
     fields = data[:end].decode("latin-1").split(" ")
     if fields[1:2] == ["UNKNOWN"]:
         return Header(end + 2, None, None)
     if len(fields) != 6 or fields[1] not in {"TCP4", "TCP6"}:
-        raise InvalidHeader("expected PROXY, a family, two addresses, and two ports")
+        raise InvalidHeader("invalid PROXY protocol header: expected PROXY, a family, two addresses, and two ports")
     source, destination = (
         _v1_address(fields[1], host, port) for host, port in ((fields[2], fields[4]), (fields[3], fields[5]))
     )
@@ -94,11 +94,11 @@ def _v1_address(family: str, host: str, port: str) -> Address:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
-        raise InvalidHeader("invalid address") from None
+        raise InvalidHeader("invalid address in the PROXY protocol header") from None
     if address.version != int(family[-1]):
-        raise InvalidHeader("address doesn't match the declared family")
+        raise InvalidHeader("address doesn't match the address family that the PROXY protocol header declares")
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= _PORT_MAX):
-        raise InvalidHeader("invalid port")
+        raise InvalidHeader("invalid port in the PROXY protocol header")
     return Address(_format_address(address), int(port))
 
 
@@ -108,16 +108,16 @@ def _parse_v2(data: bytes) -> Header | None:
     command, family, body_bytes = struct.unpack_from("!BBH", data, len(SIGNATURE))
     length = V2_FIXED_BYTES + body_bytes
     if command not in {_LOCAL, _PROXY}:
-        raise InvalidHeader("unknown version or command")
+        raise InvalidHeader("unknown version or command in the PROXY protocol header")
     if length > HEADER_BYTES_MAX:
-        raise InvalidHeader("header is too long")
+        raise InvalidHeader("the PROXY protocol header is too long")
     if len(data) < length:
         return None
     if command == _LOCAL or family not in {_TCP4, _TCP6}:
         return Header(length, None, None)
     size = 4 if family == _TCP4 else 16
     if body_bytes < 2 * size + 4:
-        raise InvalidHeader("header is too short for its addresses")
+        raise InvalidHeader("the PROXY protocol header is too short for its addresses")
     hosts = data[V2_FIXED_BYTES : V2_FIXED_BYTES + 2 * size]
     ports = struct.unpack_from("!HH", data, V2_FIXED_BYTES + 2 * size)
     source, destination = (

@@ -48,7 +48,7 @@ class Channel:
         assert isinstance(message, WITH_SOCKET) == (listener is not None), "exactly these lines carry a socket"
         line = memoryview(encode(message))
         if self._outbox_bytes + len(line) > OUTBOX_BYTES_MAX:
-            raise ChannelLost("peer is not reading")
+            raise ChannelLost("the control channel's send buffer is full: the peer is not reading")
         self._outbox_bytes += len(line)
         # Use os.dup(), because socket.dup() would put every copy of the socket in blocking mode.
         duplicate_fd = os.dup(listener.fileno()) if listener is not None else None
@@ -81,14 +81,14 @@ class Channel:
         data = self._read()
         self._inbox += data
         if len(self._inbox) > LINE_BYTES_MAX:
-            raise ChannelLost("line is too long")
+            raise ChannelLost("a line received on the control channel is too long")
         if b"\n" not in data:
             return []
         *lines, self._inbox = self._inbox.split(b"\n")
         try:
             return [self._with_socket(decode(bytes(line))) for line in lines]
         except MalformedLine as error:
-            raise ChannelLost(f"malformed line: {error}") from error
+            raise ChannelLost(f"the control channel received a malformed line: {error}") from error
 
     def close(self) -> None:
         """Close the connection and all file descriptors that are still queued. Safe to call more than once."""
@@ -117,12 +117,12 @@ class Channel:
         if flags & socket.MSG_CTRUNC:
             raise ChannelLost("received file descriptors were dropped: too many open files")
         if not data:
-            raise ChannelLost("closed by peer")
+            raise ChannelLost("the control channel was closed by peer")
         return data
 
     def _with_socket(self, message: Message) -> tuple[Message, socket.socket | None]:
         if not isinstance(message, WITH_SOCKET):
             return message, None
         if not self._descriptors:
-            raise ChannelLost(f"{message.name}: the socket is missing")
+            raise ChannelLost(f"the control message for {message.name} arrived without its socket")
         return message, socket.socket(fileno=self._descriptors.popleft())

@@ -128,9 +128,11 @@ class Mesh:
     def wrap_outgoing(self, sock: socket.socket, target: Target) -> FramedTls:
         """Start TLS with the gateway of a task's node. Raises OSError if that is impossible or the node was removed."""
         if self._client is None:
-            raise OSError(errno.ENOTCONN, "this node has no certificate for other gateways yet")
+            raise OSError(
+                errno.ENOTCONN, "this node has no routing mesh certificate yet, so it cannot connect to other nodes"
+            )
         if target.node_id in self._removed:
-            raise OSError(errno.EHOSTUNREACH, "the node was removed from the cluster")
+            raise OSError(errno.EHOSTUNREACH, "the target task's node was removed from the cluster")
         self.calls += 1
         session = self._sessions.get(target.via)
         return self._framed(
@@ -142,7 +144,9 @@ class Mesh:
     def wrap_incoming(self, sock: socket.socket) -> FramedTls:
         """Start TLS on an incoming gateway connection. Raises OSError if this node has no identity yet."""
         if self._server is None:
-            raise OSError(errno.ENOTCONN, "this node has no certificate for other gateways yet")
+            raise OSError(
+                errno.ENOTCONN, "this node has no routing mesh certificate yet, so it cannot connect to other nodes"
+            )
         return self._framed(self._server.wrap_socket(sock, server_side=True, do_handshake_on_connect=False))
 
     def save_session(self, target: Target, tls: FramedTls) -> None:
@@ -177,13 +181,13 @@ def decode_preface(data: bytes) -> Preface:
         key, task_id, source, destination = json.loads(data)
         (host, port), (to_host, to_port) = source, destination
     except (TypeError, RecursionError) as error:
-        raise ValueError("invalid gateway preface") from error
+        raise ValueError("the peer gateway sent an invalid connection header") from error
     fields = (key, task_id, host, to_host)
     if not all(isinstance(field, str) for field in fields) or not all(type(n) is int for n in (port, to_port)):
-        raise ValueError("invalid gateway preface")
+        raise ValueError("the peer gateway sent an invalid connection header")
     if key != DATAGRAMS:  # A connection that carries UDP datagrams has only placeholder addresses.
         for address in (host, to_host):
             ipaddress.ip_address(address)
         if not (0 <= port <= PORT_MAX and 0 <= to_port <= PORT_MAX):
-            raise ValueError("port number is out of range")
+            raise ValueError("a port number in the peer gateway's connection header is out of range")
     return Preface(key, task_id, Address(host, port), Address(to_host, to_port))

@@ -110,7 +110,7 @@ class PendingConnection:
                 self._tls.handshake()
                 self._handshake_done = True
                 if not self._connections.mesh.is_cluster_member(self._tls.peer_names):
-                    raise ConnectionRefusedError("not a node of this cluster")
+                    raise ConnectionRefusedError("the routing mesh peer is not a node of this cluster")
                 self._tls.reuse = self._listener.release
             if not self._is_drained:
                 self._tls.reset_for_reuse(self._buffer)

@@ -28,7 +28,7 @@ def sockets_in(path: str, host: str, count: int) -> list[socket.socket]:
     namespace_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if _LIBC.setns(namespace_fd, _CLONE_NEWNET) != 0:
-            raise OSError(ctypes.get_errno(), f"cannot enter {path}")
+            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {path}")
         try:
             return [new_socket(host) for _ in range(count)]
         finally:

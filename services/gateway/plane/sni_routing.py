@@ -116,12 +116,12 @@ class TlsHandshake:
             return True
         service = self.published.virtual_hosts.owner_of_name(name)
         if service is None:
-            raise ConnectionRefusedError("no service matches this server name")
+            raise ConnectionRefusedError("no service matches this TLS server name (SNI)")
         if not service.settings.tls_ends:
             self._pass_through(service)
             return False
         if not isinstance(service.certificate, ssl.SSLContext):
-            raise ConnectionRefusedError("the service has no certificate")
+            raise ConnectionRefusedError("the requested service has no TLS certificate")
         self._service = service
         self._tls = TlsStream(self._client, service.certificate)
         return True
@@ -135,7 +135,7 @@ class TlsHandshake:
 
     def _wait_for_more(self) -> None:
         if self._at_eof:
-            raise ConnectionResetError("client disconnected during the handshake")
+            raise ConnectionResetError("client disconnected during the TLS handshake")
 
     def _pass_through(self, service: PublishedPort) -> None:
         """Pass the encrypted connection through to a service."""

@@ -145,7 +145,7 @@ class GatewayApp:
         else:
             back_within_s = shutdown.back_within_s if shutdown else 0.0
             self._log.info(
-                "gateway is stopping; data plane workers keep serving published ports",
+                "gateway is stopping; its proxy worker processes keep serving published ports",
                 alone_s=back_within_s or self._settings.plane_orphan_s,
             )
             await self._plane.detach(back_within_s)

@@ -74,7 +74,7 @@ def _prepare(directory: Path) -> None:
     if not directory.exists():
         make_directory(directory)
     if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
-        raise PermissionError(f"{directory} belongs to another user")
+        raise PermissionError(f"the control socket's directory {directory} belongs to another user")
 
 
 def _points_to(link: Path, control_socket: str) -> bool:

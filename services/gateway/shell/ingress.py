@@ -127,7 +127,7 @@ class Ingress:
                 connection = await link.connection()
                 await self._watch_and_confirm(connection, link.succeeded)
             except SwarmError as error:
-                self._log.debug("lost the stream of route table updates", cause=str(error))
+                self._log.debug("lost the stream of ingress route table updates from the leader", cause=str(error))
                 if connection is not None:
                     await link.report(connection, error)
                 if self._has_table:
@@ -190,10 +190,17 @@ class Ingress:
                 async for update in updates:
                     change = self.table.apply(update)
                     if isinstance(change, Gap):
-                        self._log.warning("missed a route table update", expected=change.expected, got=change.got)
+                        self._log.warning(
+                            "missed an ingress route table update from the leader",
+                            expected=change.expected,
+                            got=change.got,
+                        )
                         break
                     self._log.debug(
-                        "route table received", epoch=change.epoch, full=change.full, routes=len(self.table.routes)
+                        "ingress route table received",
+                        epoch=change.epoch,
+                        full=change.full,
+                        routes=len(self.table.routes),
                     )
                     self._revoked(self.table.revoked)
                     assert self._plane is not None, "the data plane is set before the first table arrives"

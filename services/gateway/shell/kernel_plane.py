@@ -110,7 +110,7 @@ class KernelPlane:
         self._listing, self.ports = "", ()
         try:
             if os.geteuid() != 0:
-                raise ProgramFailed("needs root")
+                raise ProgramFailed("forwarding ports with nftables needs root")
             await system_commands.run("nft", "-f", "-", input_text=script)
             self._script = script
             self._is_used = is_requested
@@ -129,7 +129,9 @@ class KernelPlane:
     async def _fall_back(self, error: ProgramFailed, *, is_requested: bool) -> None:
         self._script = ""
         if is_requested and self.failure != str(error):
-            self._log.warning("kernel data plane unavailable, falling back to the gateway", cause=str(error))
+            self._log.warning(
+                "nftables port forwarding unavailable, falling back to the userspace proxy", cause=str(error)
+            )
         self.failure = str(error) if is_requested else ""
         if is_requested and self._is_used:
             with contextlib.suppress(ProgramFailed):
@@ -137,7 +139,7 @@ class KernelPlane:
 
     def _clear_failure(self) -> None:
         if self.failure:
-            self._log.info("kernel data plane recovered")
+            self._log.info("nftables port forwarding recovered")
         self.failure = ""
 
     async def _refresh(self) -> None:

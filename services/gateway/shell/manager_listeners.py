@@ -94,7 +94,9 @@ class ManagerListeners:
         self._owner.spawn("roles", self._disconnect_demoted(self._listener))
         self._owner.spawn("users", self._users.disconnect_revoked(self._listener))
         self._log.info(
-            "manager is listening", remote_api=self._listener.endpoint, join_door=self._join_endpoint.endpoint
+            "manager is listening for connections",
+            remote_api=self._listener.endpoint,
+            join_door=self._join_endpoint.endpoint,
         )
 
     def facts_changed(self) -> None:

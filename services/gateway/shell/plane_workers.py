@@ -305,7 +305,7 @@ class PlaneWorkers:
                 if faults := self.problems.apply(number, message):
                     log_lines = plane_process.last_log_lines(self._links[number].path)
                     self._log.error(
-                        "connections dropped because of an internal error", count=faults, last_words=log_lines
+                        "proxied connections dropped because of an internal error", count=faults, last_words=log_lines
                     )
                 self._refresh_problems()
             case _:

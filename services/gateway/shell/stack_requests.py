@@ -132,7 +132,7 @@ class StackRequests:
         except SwarmError:
             return
         if not bounds.own_services.keys().isdisjoint(each.id for each in now.others):
-            raise Unavailable("a service was moved out of your stacks: try again")
+            raise Unavailable("a service was moved out of the stacks that you can access during the request: try again")
 
     def _with_new_deadline(self, request: Request) -> Request:
         """Return a copy of a stream's request with a new deadline, for the gateway's own queries.

@@ -86,7 +86,8 @@ class TransparentProxyRules:
                     continue
                 if self.failure != str(error):
                     self._log.warning(
-                        "transparent proxying unavailable, tasks see the node's address", cause=str(error)
+                        "transparent proxying unavailable, tasks see the node's address instead of the client's",
+                        cause=str(error),
                     )
                 self._set_mark(0, str(error))
             await asyncio.sleep(REFRESH_S)
@@ -94,7 +95,7 @@ class TransparentProxyRules:
     async def _refresh(self) -> None:
         """Verify the rules, and install them if they are missing or changed. Raises ProgramFailed."""
         if os.geteuid() != 0:
-            raise ProgramFailed("needs root")
+            raise ProgramFailed("transparent proxying needs root")
         with contextlib.suppress(ProgramFailed):
             if self._expected_listing and await self._list_rules() == self._expected_listing:
                 return

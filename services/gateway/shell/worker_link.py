@@ -153,7 +153,10 @@ class WorkerLink:
                             self._owner.holding(self._number, name, listener)
                         case Held():
                             if version != BUILD:
-                                self._log.info("retiring data plane worker from another release", version=version)
+                                self._log.info(
+                                    "draining proxy worker process that runs a different swarmbus release",
+                                    version=version,
+                                )
                                 channel.send(Retire(RETIREMENT_S))
                                 return False
                             self.up.set()
@@ -180,7 +183,7 @@ class WorkerLink:
                 return
             if self._missed_checks >= HEALTH_CHECKS:
                 plane_process.kill(self.path, self.pid or plane_process.peer_pid(channel.sock))
-                raise WorkerHung("the worker stopped responding")
+                raise WorkerHung("the gateway's proxy worker process stopped responding")
             now = clock()
             # Don't count the check if it is very late: this process was paused, and the worker may have been paused
             # too.

@@ -31,7 +31,7 @@ class AcceptedConnections:
     def check_capacity(self, caller: Caller) -> None:
         """Raise ResourceExhausted if the caller is anonymous and the limit for anonymous peers is reached."""
         if is_anonymous(caller) and self._anonymous >= self._limits.anonymous_peers_max:
-            raise ResourceExhausted("too many peers without a certificate")
+            raise ResourceExhausted("connection rejected: too many peers without a certificate are connected")
 
     def add(self, connection: ServerConnection) -> None:
         """Track a connection until it is lost."""

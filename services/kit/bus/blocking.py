@@ -190,7 +190,7 @@ class BlockingConnection:
             with suppress(zmq.Again):  # Read first, to deliver frames that arrived before a disconnect.
                 data: bytes = self._socket.recv(zmq.DONTWAIT)
                 if self._socket.getsockopt(zmq.RCVMORE):
-                    raise InvalidArgument("unexpected multipart message")
+                    raise InvalidArgument("the peer sent an unexpected multipart ZeroMQ message")
                 return data
             if self._monitor in ready:  # After the handshake, any monitor event means a disconnect.
                 raise Unavailable(_CLOSED)

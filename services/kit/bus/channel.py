@@ -77,7 +77,7 @@ class Channel:
         self._silent_intervals = 0
         try:
             if len(data) > self.limits.frame_bytes_max:
-                raise InvalidArgument(f"frame is too large: {len(data)} bytes")
+                raise InvalidArgument(f"the RPC frame is too large: {len(data)} bytes")
             frame = decode_frame(data)
             if isinstance(frame, frames.Batch):
                 self._on_batch(frame)
@@ -230,7 +230,7 @@ class Channel:
 
     def _on_frame(self, frame: frames.Frame) -> None:
         """Handle a frame that belongs to a call. Raises InvalidArgument if it is invalid on this end."""
-        raise InvalidArgument(f"unexpected {type(frame).__name__} frame")
+        raise InvalidArgument(f"the RPC peer sent an unexpected {type(frame).__name__} frame")
 
     def _drain(self, error: SwarmError) -> None:
         """Handle the peer's request to start no new calls."""

@@ -252,7 +252,7 @@ class Connection(Channel):
         deadline has passed.
         """
         if timeout_s is not None and timeout_s <= 0:
-            raise DeadlineExceeded(f"no time left for {name}")
+            raise DeadlineExceeded(f"cannot send the request {name}: its deadline has already passed")
         if self._lost.done():
             raise Unavailable(self._lost.result().message)
         available = self.limits.outbox_bytes_max - len(body)

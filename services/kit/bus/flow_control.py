@@ -67,7 +67,7 @@ class Inbox(Generic[ItemT]):
     def put(self, body: bytes) -> None:
         """Queue an item. Raises InvalidArgument if the sender exceeds its credit."""
         if self._held >= self._window:
-            raise InvalidArgument("the stream's sender exceeded its credit")
+            raise InvalidArgument("the stream's sender sent more items than its flow control credit allows")
         self._held += cost(body)
         self._items.append(body)
         self._wake()

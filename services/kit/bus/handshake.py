@@ -17,9 +17,11 @@ def read_hello(data: bytes) -> frames.Hello:
     """Parse the HELLO frame that a client must send first. Raises SwarmError if it is invalid or incompatible."""
     hello = decode_frame(data)
     if not isinstance(hello, frames.Hello):
-        raise InvalidArgument("the first frame must be a HELLO")
+        raise InvalidArgument("invalid RPC handshake: the first frame must be a HELLO")
     if not hello.version_low <= frames.VERSION <= hello.version_high:
-        raise FailedPrecondition(f"no common version: this side supports version {frames.VERSION}")
+        raise FailedPrecondition(
+            f"the peers have no RPC protocol version in common: this process supports version {frames.VERSION}"
+        )
     return hello
 
 
@@ -41,7 +43,7 @@ def read_welcome(data: bytes, display_address: str) -> frames.Welcome:
     if isinstance(frame, frames.Goaway):
         raise from_wire(frame.code, frame.reason)
     if not isinstance(frame, frames.Welcome) or frame.version != frames.VERSION:
-        raise InvalidArgument(f"{display_address} did not respond to HELLO with WELCOME")
+        raise InvalidArgument(f"{display_address} failed the RPC handshake: it did not respond to HELLO with WELCOME")
     return frame
 
 

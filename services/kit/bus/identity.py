@@ -121,7 +121,7 @@ class Identity:
             self._checked[digest] = certified
         caller = certified.caller
         if caller.public_key != public_key:
-            raise Unauthenticated("the certificate is for another key")
+            raise Unauthenticated("the node certificate was issued for a different key than the one presented")
         if now > certified.not_after + grace_s:
             raise Unavailable(
                 f"the certificate of {caller.node_id} has expired: check that the clocks are synchronized"
@@ -131,7 +131,7 @@ class Identity:
                 f"the certificate of {caller.node_id} is not valid yet: check that the clocks are synchronized"
             )
         if self.cluster_id and caller.cluster_id != self.cluster_id:
-            raise PermissionDenied(f"{caller.node_id} belongs to another cluster")
+            raise PermissionDenied(f"node {caller.node_id} belongs to another cluster")
         return caller
 
     @staticmethod
@@ -141,7 +141,7 @@ class Identity:
         try:
             return _public_key(leaf)
         except _PARSE_ERRORS as error:
-            raise Unauthenticated(f"the certificate cannot be read: {error}") from None
+            raise Unauthenticated(f"the node certificate cannot be read: {error}") from None
 
     @staticmethod
     def not_before_of(certificate: bytes) -> float:
@@ -230,14 +230,14 @@ def _load_key(path: Path, unlock_keys: tuple[bytes, ...]) -> NodeKey:
     try:
         return load_key(path, unlock_keys)
     except FileNotFoundError:
-        raise NotFound(f"{path} is missing") from None
+        raise NotFound(f"the node identity file {path} is missing") from None
 
 
 def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise NotFound(f"{path} is missing") from None
+        raise NotFound(f"the node identity file {path} is missing") from None
 
 
 def _read_pem(pem: bytes, description: str) -> list[x509.Certificate]:
@@ -253,9 +253,9 @@ def _read_peer(pem: bytes) -> list[x509.Certificate]:
             warnings.simplefilter("error")  # Also reject a certificate whose parsing only causes a warning.
             certificates = x509.load_pem_x509_certificates(pem)
     except (*_PARSE_ERRORS, Warning):
-        raise Unauthenticated("the certificate cannot be read") from None
+        raise Unauthenticated("the node certificate cannot be read") from None
     if len(certificates) > CERTIFICATES_MAX:
-        raise Unauthenticated("too many certificates in one chain")
+        raise Unauthenticated("the node's certificate chain has too many certificates")
     return certificates
 
 
@@ -277,7 +277,7 @@ def _verify(chain: list[x509.Certificate], roots: Sequence[x509.Certificate]) ->
             certified_at=leaf.not_valid_before_utc.timestamp(),
         )
     except _PARSE_ERRORS as error:
-        raise Unauthenticated(f"the certificate cannot be read: {error}") from None
+        raise Unauthenticated(f"the node certificate cannot be read: {error}") from None
     if not caller.node_id or not caller.role or not caller.cluster_id:
         raise Unauthenticated("the certificate must specify a node, role, and cluster")
     return _Certified(

@@ -58,7 +58,7 @@ def _claim(path: Path, mode: int) -> socket.socket:
     try:
         directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
-        raise _unusable(path, f"its directory cannot be used: {error.strerror}") from None
+        raise _unusable(path, f"the socket's directory cannot be used: {error.strerror}") from None
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)
         _remove_stale(path)

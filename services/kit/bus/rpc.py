@@ -226,5 +226,5 @@ def _check_role(entry: Entry, caller: Caller) -> None:
     if ANYONE in entry.roles or (caller.role and caller.role in entry.roles):
         return
     if not caller.role:
-        raise Unauthenticated(f"{entry.name} needs a node certificate")
-    raise PermissionDenied(f"{entry.name} is not allowed for the role {caller.role}")
+        raise Unauthenticated(f"the method {entry.name} needs a node certificate")
+    raise PermissionDenied(f"the method {entry.name} is not allowed for the role {caller.role}")

@@ -162,7 +162,7 @@ class ServerConnection(Channel):
 
     def _on_request(self, request: frames.Request) -> None:
         if request.id in self._requests:
-            raise InvalidArgument("the request ID is already in use")
+            raise InvalidArgument("the request ID is already in use on this connection")
         try:
             remaining_s = request.timeout_ms / 1000 if request.timeout_ms else None
             entry, context = self._admit(request.method, request.meta, remaining_s)
@@ -180,7 +180,9 @@ class ServerConnection(Channel):
     def _start(self, request: frames.Request, entry: Entry, context: Context) -> None:
         in_parts = isinstance(entry, CallEntry) and entry.parts is not None and request.window > 0
         if isinstance(entry, CastEntry) or (isinstance(entry, FeedEntry) or in_parts) is not (request.window > 0):
-            raise InvalidArgument(f"{entry.name} was invoked as the wrong kind of method (call, stream, or cast)")
+            raise InvalidArgument(
+                f"{entry.name} was invoked as the wrong kind of method (call, stream, or one-way message)"
+            )
         self._check_capacity(is_call=not isinstance(entry, FeedEntry))
         work = self._requests[request.id] = _ActiveRequest(request.id, request.window, entry)
         self._streams += not work.is_call
@@ -201,7 +203,9 @@ class ServerConnection(Channel):
         """
         limit, retry = self.limits.calls_max, Details(retry_ms=RETRY_MS)
         if is_call and len(self._requests) - self._streams >= limit:
-            raise ResourceExhausted(f"{limit} calls are already in progress", retry)
+            raise ResourceExhausted(
+                f"too many concurrent requests: {limit} calls are already in progress on this connection", retry
+            )
         if not is_call and self._streams >= limit:
             hint = "stop some watches or log streams, or use another manager"
             raise ResourceExhausted(f"{limit} streams are already open: {hint}", retry)
@@ -333,7 +337,9 @@ class ServerConnection(Channel):
                 await work.window.wait_for_credit()
                 await self._wait_uncongested()
         except TimeoutError:
-            raise DeadlineExceeded(f"the caller read no part of {name} for {timeout_s:g} s") from None
+            raise DeadlineExceeded(
+                f"the caller didn't read any of the response to {name} for {timeout_s:g} s"
+            ) from None
 
     def _on_cast(self, frame: frames.CastFrame) -> None:
         try:
@@ -341,13 +347,13 @@ class ServerConnection(Channel):
             if known is None:
                 entry, context = self._admit(frame.method, frame.meta, None)
                 if not isinstance(entry, CastEntry):
-                    raise InvalidArgument(f"{entry.name} is not a cast")
+                    raise InvalidArgument(f"the method {entry.name} does not accept one-way messages")
                 known = entry, context
                 if not frame.meta:
                     self._casts[frame.method] = known
             known[0].take(known[1], frame.body)
         except SwarmError as error:
-            _log.debug("one-way message rejected", method=frame.method, peer=self.peer.node_id, reason=str(error))
+            _log.debug("one-way RPC message rejected", method=frame.method, peer=self.peer.node_id, reason=str(error))
         except Exception as error:  # noqa: BLE001 - this message has no reply, so a bug in its handler can only be logged
             self._on_bug(frame.method, error)
 

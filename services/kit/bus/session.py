@@ -143,7 +143,7 @@ class ManagerLink:
         peer = leader or self._select()
         if peer is None:
             self._count_failure()
-            self.problem = Unavailable("no manager is known")
+            self.problem = Unavailable("no manager is known: this node has no manager address")
             return
         try:
             host, port = parse_address(peer.addr)
@@ -181,7 +181,9 @@ class ManagerLink:
         else:
             self._unresponsive.add(peer.node_id)
             self._remotes.observe(peer.node_id, FAILED)
-        _log.debug("attempt to use manager failed", manager=peer.node_id, addr=peer.addr, reason=str(error))
+        _log.debug(
+            "failed to establish a session with manager", manager=peer.node_id, addr=peer.addr, reason=str(error)
+        )
 
     def _count_failure(self) -> None:
         self._failures += 1

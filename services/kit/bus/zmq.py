@@ -48,7 +48,7 @@ class ZmqBus:
     def identity(self) -> Identity:
         """This process's network identity. Raises FailedPrecondition if it has none yet."""
         if self._identity is None:
-            raise FailedPrecondition("this process has no identity yet")
+            raise FailedPrecondition("cannot use the cluster network: this process has no node key and certificate yet")
         return self._identity
 
     def set_identity(self, identity: Identity) -> None:
@@ -86,7 +86,7 @@ class ZmqBus:
         from swarmbus.kit.bus.zmq_socket import resolve
 
         if not self.identity.certificate:
-            raise FailedPrecondition("only a node with a certificate can listen")
+            raise FailedPrecondition("cannot listen for cluster connections: this node has no certificate")
         ip = (await resolve(host, port))[0]
         admission = Admission(lambda: self.identity, self._clock, grace_s=grace_s)
         listener = RemoteListener(self._listener_setup(), table, admission)

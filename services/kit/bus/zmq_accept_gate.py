@@ -56,7 +56,7 @@ class AcceptGate:
         self._retry: asyncio.TimerHandle | None = None
         if not any(_epoll_entries()):  # This kernel doesn't list epoll entries in /proc.
             _log.warning(
-                "cannot guard listener: this process will abort if it runs out of file descriptors",
+                "cannot limit accepted connections: this process will abort if it runs out of file descriptors",
                 listener=listening.getsockname(),
             )
             _bind(router, os.dup(listening.fileno()))
@@ -81,7 +81,9 @@ class AcceptGate:
             require_spare_descriptors()
         except Unavailable as error:
             _log.warning(
-                "temporarily not accepting connections", listener=self._listening.getsockname(), reason=str(error)
+                "listener is temporarily not accepting connections",
+                listener=self._listening.getsockname(),
+                reason=str(error),
             )
             self._loop.remove_reader(self._listening)
             self._retry = self._loop.call_later(ACCEPT_RETRY_S, self._loop.add_reader, self._listening, self._accept)

@@ -44,7 +44,7 @@ class Admission:
 
     def check_hello(self, hello: frames.Hello, user_id: str, addr: str) -> Caller:
         if user_id in self._revoked:
-            raise Unauthenticated("the key is revoked")
+            raise Unauthenticated("the peer's public key is revoked")
         key = bytes.fromhex(user_id)
         host = addr.removeprefix(_MAPPED)
         if not hello.certificate:

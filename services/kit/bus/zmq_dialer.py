@@ -94,7 +94,7 @@ class Dealer(ABC):
     def _receive_one(self) -> None:
         data = self._socket.recv(DONTWAIT)
         if self._drained.discard_other_parts():
-            self._fail(InvalidArgument("unexpected multipart message"))
+            self._fail(InvalidArgument("the peer sent an unexpected multipart ZeroMQ message"))
         else:
             self._on_frame(data)
 
@@ -232,7 +232,7 @@ async def dial_remote(
         except Unauthenticated as error:
             raise Distrusted(str(error)) from None
         if caller.role != MANAGER:
-            raise PermissionDenied(f"{caller.node_id} is not a manager")
+            raise PermissionDenied(f"expected to connect to a manager, but node {caller.node_id} is not a manager")
         return caller
 
     check_manager(address.certificate, math.inf)

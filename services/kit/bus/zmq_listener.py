@@ -174,7 +174,7 @@ class ZmqListener(Router):
         self.connections.cut(public_key, why)
 
     def revoke(self, public_key: bytes) -> None:
-        self.cut(public_key, Unauthenticated("the key is revoked"))
+        self.cut(public_key, Unauthenticated("the peer's public key is revoked"))
 
     def demote(self, node_id: str) -> None:
         self.connections.demote(node_id)
@@ -237,7 +237,7 @@ class ZmqListener(Router):
         if peer.end is None:
             return
         if is_multipart:
-            peer.end.kill(InvalidArgument("unexpected multipart message"))
+            peer.end.kill(InvalidArgument("the peer sent an unexpected multipart ZeroMQ message"))
         else:
             peer.end.feed(data)
 
@@ -250,7 +250,7 @@ class ZmqListener(Router):
             return  # The connection is already closed.
         try:
             if is_multipart:
-                raise InvalidArgument("unexpected multipart message")
+                raise InvalidArgument("the peer sent an unexpected multipart ZeroMQ message")
             caller, certificate = self._accept_hello(first)
             limits = limits_for(caller, self._limits)
             response = encode_welcome(certificate, limits)
@@ -274,7 +274,7 @@ class ZmqListener(Router):
     def _accept_hello(self, first: zmq.Frame) -> tuple[Caller, bytes]:
         hello = read_hello(first.bytes)
         if self._closing:
-            raise Unavailable("the listener is closing")
+            raise Unavailable("connection rejected: the listener is closing")
         caller, certificate = self._authenticate(first, hello)
         self.connections.check_capacity(caller)
         return caller, certificate
@@ -359,13 +359,15 @@ class LocalListener(ZmqListener):
     def _authenticate(self, first: zmq.Frame, hello: frames.Hello) -> tuple[Caller, bytes]:
         uid = peer_uid(_descriptor_of(first))
         if uid is None or not is_allowed(uid):
-            raise PermissionDenied(f"{self.endpoint} belongs to another user")
+            raise PermissionDenied(f"the socket {self.endpoint} belongs to another user")
         return Caller(addr=f"uid:{uid}", process=hello.process), b""
 
     def _on_event(self, event: int, descriptor: int) -> None:
         super()._on_event(event, descriptor)
         if event == zmq.EVENT_ACCEPT_FAILED:
-            _log.warning("connection rejected: it may be from another user", listener=self.endpoint)
+            _log.warning(
+                "connection to local socket rejected: the client may be running as another user", listener=self.endpoint
+            )
 
 
 def _property(first: zmq.Frame, name: str) -> str | None:

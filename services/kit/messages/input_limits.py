@@ -69,7 +69,7 @@ class _Walk:
         """Count a list's items against the limit before checking them."""
         self.left -= items
         if self.left < 0:
-            raise InvalidArgument(f"the message has more than {ITEMS_MAX} items: send them in parts")
+            raise InvalidArgument(f"the message has more than {ITEMS_MAX} items: split them across several requests")
 
 
 def bounded(value: ValueT, now: float) -> ValueT:

@@ -167,7 +167,8 @@ class FileLock:
             owner = os.pread(descriptor, 64, 0).decode(errors="replace").strip() or "unknown"
             os.close(descriptor)
             raise FailedPrecondition(
-                f"{self._path} is held by process {owner}: {self._holder} is already running with this directory"
+                f"the lock file {self._path} is held by process {owner}: "
+                f"{self._holder} is already running with this directory"
             ) from None
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)

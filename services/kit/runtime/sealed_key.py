@@ -57,4 +57,4 @@ def unseal(content: bytes, unlock_key: bytes) -> bytes:
     try:
         return AESGCM(unlock_key).decrypt(nonce, sealed, _MAGIC)
     except InvalidTag:
-        raise PermissionDenied("this is not the manager's unlock key") from None
+        raise PermissionDenied("the provided key is not the manager's unlock key") from None

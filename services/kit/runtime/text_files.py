@@ -49,9 +49,9 @@ def read_input_line() -> str:
     try:
         line = sys.stdin.readline(LINE_CHARACTERS_MAX + 1)
     except UnicodeDecodeError:
-        raise OSError(errno.EILSEQ, "it is not text") from None
+        raise OSError(errno.EILSEQ, "the file is not text") from None
     if len(line) > LINE_CHARACTERS_MAX:
-        raise OSError(errno.EFBIG, f"its first line is longer than {LINE_CHARACTERS_MAX} characters")
+        raise OSError(errno.EFBIG, f"the file's first line is longer than {LINE_CHARACTERS_MAX} characters")
     return line
 
 

@@ -112,7 +112,7 @@ def decode_packed(data: bytes) -> PackedTasks:
         _check_columns(len(created.ids), created.places, created.slots)
         _check_numbers(created.of, len(created.ids), 0, len(created.services))
         if created.ids and not created.services:
-            raise msgspec.ValidationError("tasks without a service")
+            raise msgspec.ValidationError("invalid task batch: it contains tasks without a service")
     for updated in packed.updated:
         _check_columns(len(updated.ids), updated.places, updated.bases, *((updated.seen,) if updated.seen else ()))
     return packed
@@ -120,13 +120,15 @@ def decode_packed(data: bytes) -> PackedTasks:
 
 def _check_columns(tasks: int, assignments: Places, *columns: tuple[object, ...]) -> None:
     if any(len(column) != tasks for column in columns):
-        raise msgspec.ValidationError("columns of different lengths")
+        raise msgspec.ValidationError("invalid task batch: its per-task lists have different lengths")
     _check_numbers(assignments.at, tasks, _NO_NODE, len(assignments.nodes))
 
 
 def _check_numbers(column: tuple[int, ...], tasks: int, least: int, end: int) -> None:
     if column and (len(column) != tasks or min(column) < least or max(column) >= end):
-        raise msgspec.ValidationError("a column refers to nothing")
+        raise msgspec.ValidationError(
+            "invalid task batch: a list of indexes has the wrong length or an index that is out of range"
+        )
 
 
 # -- unpacking

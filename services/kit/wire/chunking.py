@@ -83,7 +83,7 @@ def join_parts(parts: Iterable[MessageT]) -> MessageT:
     """Join parts into the original message. Raises Unavailable if the response ended before its first part."""
     all_parts = list(parts)
     if not all_parts:
-        raise Unavailable("the response ended before its first part")
+        raise Unavailable("the streamed response ended before any data arrived")
     if len(all_parts) == 1:
         return all_parts[0]
     whole = {

@@ -124,7 +124,7 @@ def _decode_fields(data: bytes) -> frames.Frame | frames.Unknown:
     length = reader.read_array_header()
     kind = reader.unpack() if length else None
     if type(kind) is not int or kind < 0:
-        raise ValueError("must start with the number of its kind")
+        raise ValueError("the encoded message must start with its numeric type tag")
     if kind not in _FRAMES:
         call = 0
         with suppress(ValueError):  # In an unknown frame, the second field may not be a call ID.
@@ -141,7 +141,7 @@ def _decode_fields(data: bytes) -> frames.Frame | frames.Unknown:
     whole = _reader(data)
     whole.skip()
     if whole.tell() != len(data):
-        raise ValueError("is followed by extra bytes")
+        raise ValueError("the encoded message is followed by extra bytes")
     return msgspec.convert(fields, _FRAMES[kind], builtin_types=_BINARY)
 
 

@@ -145,7 +145,7 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
         raise other
     services = [each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not runs_once(each.spec)]
     if not services:
-        raise NotFound(f"{name} has no previous version")
+        raise NotFound(f"application {name} has no previous version")
     wanted = {service.id: previous_image(service.spec, version) for service in services}
     for now, then in sorted({(each.spec.task.container.image, wanted[each.id]) for each in services}):
         if now == then:

@@ -112,7 +112,7 @@ def _read_small_file(path: Path, uid: int) -> bytes:
     with open(os.open(str(path), os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb") as file:
         found = os.fstat(file.fileno())
         if not stat.S_ISREG(found.st_mode) or found.st_uid != uid:
-            raise PermissionError(f"{path} is not a regular file of user {uid}")
+            raise PermissionError(f"{path} is not a regular file owned by user {uid}")
         return file.read(FILE_BYTES_MAX)
 
 

@@ -178,7 +178,9 @@ class _RestoreTest:
         code, out, err = await self._client.exec.run(task.id, shell_command(line))
         if code != 0:
             output = (err or out).decode(errors="replace").strip()[-MESSAGE_CHARACTERS_MAX:]
-            raise FailedPrecondition(f"the check exited with code {code}" + (f": {output}" if output else ""))
+            raise FailedPrecondition(
+                f"the restore test's check command exited with code {code}" + (f": {output}" if output else "")
+            )
         return ", the check passed"
 
     async def clear(self) -> None:

@@ -160,7 +160,7 @@ class Mover:
             try:
                 done = await self._completed_task(service, "the copy failed")
             except NotFound:
-                raise FailedPrecondition("another client canceled this move or started a new one") from None
+                raise FailedPrecondition("another client canceled this volume move or started a new one") from None
             if done is None:
                 await self._check_nodes()
                 return False
@@ -197,7 +197,7 @@ class Mover:
                 if pinned is not None and pinned.node_id == self._target.id:
                     return True
                 await self._check_nodes()
-                raise FailedPrecondition("the move was aborted") from None
+                raise FailedPrecondition("the volume move was aborted") from None
             if pinned is None or pinned.move is None:  # The leader hasn't started the move yet.
                 await self._check_nodes()
                 if clock.monotonic() > started_at + READY_TIMEOUT_S:

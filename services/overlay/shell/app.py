@@ -160,7 +160,7 @@ class OverlayApp:
             raise Unavailable(
                 self._known.describe_unavailable(networks)
                 or self._problem
-                or "timed out waiting for the kernel configuration"
+                or "timed out waiting for the overlay network to be configured in the kernel"
             )
         bridges = [await self._kernel.bridge(each.network.id) for each in request.networks]
         routers = [one.router for each in request.networks for one in each.network.subnets]
@@ -262,7 +262,9 @@ class OverlayApp:
                 raise  # Don't remove a network that is already set up, because tasks are using it.
             await self._kernel.remove_network(network)
             if self._known.unavailable.get(network.id) != str(error):
-                self._log.error("failed to set up network", network=network.name or network.id, cause=str(error))
+                self._log.error(
+                    "failed to set up overlay network", network=network.name or network.id, cause=str(error)
+                )
             self._known.unavailable[network.id] = str(error)
             return False
         return True
@@ -278,7 +280,7 @@ class OverlayApp:
     def _record_failure(self, error: Exception) -> None:
         """Record a failure, so that the kernel state is read again before the next attempt."""
         if self._problem != str(error):
-            self._log.error("failed to configure networks", cause=str(error))
+            self._log.error("failed to configure overlay networks", cause=str(error))
         self._problem = str(error)
 
     async def _refresh(self) -> None:
@@ -347,7 +349,7 @@ class OverlayApp:
                 self._link.succeeded()
                 self._known.apply(table)
                 self._stale.set()
-        raise Unavailable("the leader closed the network table stream")
+        raise Unavailable("the leader closed the stream of overlay network updates")
 
     async def _confirm(self, connection: Connection) -> None:
         """Send the leader the epoch of the table that has been applied to the kernel."""

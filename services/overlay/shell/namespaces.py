@@ -107,7 +107,7 @@ def inside(path: str, function: Callable[[], ResultT]) -> ResultT:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             if _LIBC.setns(descriptor, _NEW_NETWORK) != 0:
-                raise OSError(ctypes.get_errno(), f"cannot enter {path}")
+                raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {path}")
         finally:
             os.close(descriptor)
         return function()

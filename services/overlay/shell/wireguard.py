@@ -183,7 +183,7 @@ def _enlarge_process_buffers(process: Path) -> None:
                 continue
             copy = _LIBC.syscall(_PIDFD_GETFD, handle, int(entry.name), 0)
             if copy < 0:
-                raise OSError(ctypes.get_errno(), "cannot share a socket of wireguard-go")
+                raise OSError(ctypes.get_errno(), "cannot duplicate a socket descriptor from the wireguard-go process")
             with socket.socket(fileno=copy) as sock:
                 if sock.family in {socket.AF_INET, socket.AF_INET6}:
                     sock.setsockopt(socket.SOL_SOCKET, _RECEIVE_BUFFER_FORCE, BUFFER_BYTES)
@@ -267,7 +267,7 @@ def _read_response(sock: socket.socket, *, is_multipart: bool) -> list[bytes]:
         while data:
             size, kind = struct.unpack_from("IH", data)
             if kind == _ERROR and (code := -struct.unpack_from("i", data, 16)[0]):
-                raise OSError(code, "the kernel rejected a tunnel change")
+                raise OSError(code, "the kernel rejected a change to the WireGuard tunnel configuration")
             if kind in {_ERROR, _DONE}:
                 return response
             response.append(data[16:size])

@@ -43,7 +43,7 @@ def transactions_of(entry: Entry) -> Transactions:
     try:
         return _transactions.decode(memoryview(entry.command)[1:])
     except msgspec.MsgspecError as error:
-        raise outdated(f"entry {entry.index} of the log", str(error)) from None
+        raise outdated(f"entry {entry.index} of the Raft log", str(error)) from None
 
 
 def membership_of(entry: Entry) -> MembershipChange | None:
@@ -54,9 +54,9 @@ def membership_of(entry: Entry) -> MembershipChange | None:
     kind = entry.command[:1]
     if kind != MEMBERSHIP:
         if kind not in KINDS:
-            raise outdated(f"entry {entry.index} of the log", f"it has the unknown kind {kind.hex()}")
+            raise outdated(f"entry {entry.index} of the Raft log", f"the entry has the unknown type {kind.hex()}")
         return None
     try:
         return _membership.decode(memoryview(entry.command)[1:])
     except msgspec.MsgspecError as error:
-        raise outdated(f"entry {entry.index} of the log", str(error)) from None
+        raise outdated(f"entry {entry.index} of the Raft log", str(error)) from None

@@ -88,7 +88,7 @@ class Recovered(Struct):
                 kind, length = _HEAD.unpack_from(payload, offset)
                 body = payload[offset + _HEAD.size : offset + _HEAD.size + length]
                 if len(body) != length:
-                    raise BrokenRecord(f"a record of {length} bytes is truncated")
+                    raise BrokenRecord(f"a Raft log record of {length} bytes is truncated")
                 highest = max(highest, self._apply(Kind(kind), body))
             except (struct.error, ValueError) as error:
                 raise BrokenRecord(str(error)) from error
@@ -100,7 +100,9 @@ class Recovered(Struct):
             case Kind.ENTRY:
                 index, term = _PAIR.unpack_from(body)
                 if self.entries.items and index != self.entries.last + 1:
-                    raise BrokenRecord(f"entry {index} follows entry {self.entries.last}")
+                    raise BrokenRecord(
+                        f"the Raft log is not consecutive: entry {index} follows entry {self.entries.last}"
+                    )
                 self.entries.append(Entry(body[_PAIR.size :], index, term))
                 return int(index)
             case Kind.HARD_STATE:

@@ -140,7 +140,7 @@ class Versions:
                 raise outdated(location, str(error)) from None
             for path, value in _dropped_fields(msgspec.msgpack.decode(item.object), msgspec.msgpack.decode(reencoded)):
                 if _default_value_term(path.rpartition(".")[2], value) not in self._known_elsewhere:
-                    raise outdated(location, f"it has no field {path}")
+                    raise outdated(location, f"this release has no field {path}")
 
 
 def _read(item: Op | Change) -> msgspec.Struct:

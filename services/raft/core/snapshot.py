@@ -108,7 +108,7 @@ class Assembly:
                 raise outdated("the snapshot", str(error)) from None
             raise BrokenSnapshot(str(error)) from error
         if self.whole or isinstance(part, Head) != (self.head is None):
-            raise BrokenSnapshot(f"unexpected {type(part).__name__} part")
+            raise BrokenSnapshot(f"the Raft snapshot has an unexpected {type(part).__name__} part")
         match part:
             case Head():
                 self.head = part
@@ -128,7 +128,10 @@ class Assembly:
     def _finish(self, end: End) -> None:
         assert self.head is not None
         if (end.objects, end.sessions) != (self._objects, len(self._sessions)):
-            raise BrokenSnapshot(f"{self._objects} objects instead of {end.objects}")
+            raise BrokenSnapshot(
+                "the Raft snapshot's contents don't match its trailer: "
+                f"{self._objects} objects instead of {end.objects}"
+            )
         self.state.absorb(self.head.version, (), 0.0)
         self.state.sessions.load(tuple(self._sessions))
         self.whole = True

@@ -210,7 +210,7 @@ class Member(MemberContext):
             size += len(entry.command)
             if self.versions.is_behind:
                 for transaction in transactions_of(entry):
-                    self.versions.check(f"entry {entry.index} of the log", transaction.ops)
+                    self.versions.check(f"entry {entry.index} of the Raft log", transaction.ops)
             outcomes = self.machine.apply(entry)
             self.agreement.note(entry.index, self.machine.state.version)
             self.proposing.deliver_outcomes(outcomes)
@@ -383,7 +383,7 @@ class Member(MemberContext):
                 self.stale_recovery.note_vote(message["term"])
                 self.outbox.hold(node_id, messages.Vote(message["term"], self.memory))
             case other:
-                raise AssertionError(f"the library sent {other}")
+                raise AssertionError(f"pysyncobj sent an unexpected message: {other}")
         return True
 
     def _send_append(self, peer: NodeId, message: dict[str, Any]) -> bool:

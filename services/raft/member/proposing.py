@@ -116,7 +116,7 @@ class Proposing:
             raise member.not_leader()
         candidates = [peer for peer in member.others if member.counts(peer) and to in (None, peer)]
         if not candidates:
-            raise Unavailable("no other member is reachable to take over leadership")
+            raise Unavailable("no other Raft member is reachable to take over leadership")
         target = max(candidates, key=member.consensus.match_index)
         self._target = (target, member.clock.monotonic() + member.timing.election_timeout_max_s * 2)
         return target

@@ -177,7 +177,9 @@ def check_library(version: str = VERSION) -> None:
     wanted = ((SyncObj, METHODS), (Transport, CALLBACKS))
     missing = [name for owner, names in wanted for name in names if not callable(getattr(owner, name, None))]
     if missing:
-        raise LibraryMismatch(f"pysyncobj is missing {', '.join(missing)}")
+        raise LibraryMismatch(
+            f"the installed pysyncobj library is missing the required attributes {', '.join(missing)}"
+        )
 
 
 class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotations
@@ -415,10 +417,12 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
     def _check_overrides(self) -> None:
         missing = [name for name in ATTRIBUTES if not hasattr(self, name)]
         if missing:
-            raise LibraryMismatch(f"pysyncobj is missing {', '.join(missing)}")
+            raise LibraryMismatch(
+                f"the installed pysyncobj library is missing the required attributes {', '.join(missing)}"
+            )
         shadowed = [name for name in ("_SyncObj__raftLog", "_SyncObj__serializer") if name in vars(self)]
         if shadowed or len(self._log.entries) == 0:
-            raise LibraryMismatch("pysyncobj does not use the log that it was given")
+            raise LibraryMismatch("pysyncobj does not use the Raft log implementation that swarmbus provided")
 
 
 class _Transport(Transport):  # type: ignore[misc]
@@ -453,13 +457,13 @@ class _Journal(Journal):  # type: ignore[misc]
         self._log.append(Entry(command, idx, term))
 
     def clear(self) -> None:
-        raise AssertionError("the library may not clear the log")
+        raise AssertionError("the pysyncobj library is not allowed to clear the Raft log")
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
         self._log.cut_from(self._items.first + entryFrom)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
-        raise AssertionError("the library may not shorten the log")
+        raise AssertionError("the pysyncobj library is not allowed to compact the Raft log")
 
     def __getitem__(self, item: Any) -> Any:
         return self._items.items[item]

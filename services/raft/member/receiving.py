@@ -216,7 +216,7 @@ class Receiving:
                     member.elections.transfer = True
                     member.consensus.receive(sender, {"type": "timeout_now", "term": message.term})
             case _:
-                raise AssertionError(f"no handler for {message}")
+                raise AssertionError(f"no handler for the Raft message {message}")
 
     def _pre_vote_request(self, sender: NodeId, request: messages.PreVoteRequest, now: float) -> None:
         member = self._member

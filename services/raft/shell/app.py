@@ -148,7 +148,7 @@ class RaftApp:
                 self._log.warning("forced a new cluster from this manager's state")
             else:
                 remedy = f"to force one again, stop the node, remove {self._directory / FORCED} and start it"
-                self._log.warning("new cluster was already forced, ignoring the option", remedy=remedy)
+                self._log.warning("ignoring --force-new-cluster because it was already applied", remedy=remedy)
 
     def _build(self, recovered: Recovered, incarnation: Incarnation, record: MemberRecord) -> None:
         settings = self._settings

@@ -88,7 +88,7 @@ class _ReadOnlyDisk(Disk):
         self.torn_bytes = 0
 
     def create(self, path: Path, mode: int = 0o600) -> int:
-        raise AssertionError(f"{path} would be written")
+        raise AssertionError(f"cannot write {path}: the Raft store is open for read-only inspection")
 
     def cut(self, path: Path, size: int) -> None:
         # Don't count trailing zeros, which are preallocated space.
@@ -227,7 +227,7 @@ def _read_keys(path: Path, unlock_key: bytes) -> tuple[bytes, ...]:
     try:
         content = path.read_bytes()
     except FileNotFoundError:
-        raise FailedPrecondition(f"{path.parent} contains no store: this node is not a manager") from None
+        raise FailedPrecondition(f"{path.parent} contains no Raft store: this node is not a manager") from None
     if is_sealed(content):
         if not unlock_key:
             raise FailedPrecondition(f"{path} is encrypted: set SWARMBUS_UNLOCK_KEY to the unlock key")

@@ -142,7 +142,7 @@ class Links:
             link.connection = connection
             self._on_up(peer)
             error = await connection.wait_lost()
-            self._log.debug("raft peer lost", peer=peer, reason=str(error))
+            self._log.debug("lost connection to raft peer", peer=peer, reason=str(error))
         finally:
             if link.connection is connection:
                 link.connection = None
@@ -155,5 +155,7 @@ class Links:
         connection = await self._bus.dial(address, timeout_s=DIAL_TIMEOUT_S)
         if connection.peer.node_id != record.node_id:
             await connection.close()
-            raise Unauthenticated(f"{record.raft_addr} is {connection.peer.node_id}, not {record.node_id}")
+            raise Unauthenticated(
+                f"the Raft peer at {record.raft_addr} is node {connection.peer.node_id}, not {record.node_id}"
+            )
         return connection

@@ -111,7 +111,9 @@ class Roster:
                 while self._member.leads or self._member.leader is None:
                     await self._driver.turned.wait()
         except TimeoutError:
-            raise Unavailable(f"{target} did not take over", Details(retry_ms=500)) from None
+            raise Unavailable(
+                f"leadership transfer failed: manager {target} did not take over", Details(retry_ms=500)
+            ) from None
 
     def members(self) -> tuple[MemberRecord, ...]:
         return tuple(record for _, record in sorted(self._member.log.membership.latest.members.items()))
@@ -138,7 +140,8 @@ class Roster:
         except TimeoutError:
             behind = max(0, member.commit_index - member.agreement.applied_by(joiner))
             raise Unavailable(
-                f"the new manager is still {behind} entries behind: try again", Details(retry_ms=1000)
+                f"the new manager is still {behind} Raft log entries behind the leader: try again",
+                Details(retry_ms=1000),
             ) from None
         finally:
             member.drop_observer(joiner)

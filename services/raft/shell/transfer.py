@@ -56,10 +56,10 @@ class SnapshotTransfer:
         """Stream the newest snapshot to a member or a joining node."""
         requester_id = NodeId(context.peer.node_id)
         if requester_id not in self._member.member_ids and requester_id not in self._member.observers:
-            raise FailedPrecondition("only members can fetch snapshots")
+            raise FailedPrecondition("only Raft members can fetch snapshots")
         index = self._snapshots.newest()
         if not index:
-            raise FailedPrecondition("this member has no snapshot")
+            raise FailedPrecondition("this manager has no Raft snapshot to send")
         sequence = request.sequence if request.index == index else 0
         self._receivers[requester_id] = index
         for number, payload, last in self._snapshots.payloads(index, sequence):
@@ -87,11 +87,11 @@ class SnapshotTransfer:
                 await self._fetch(connection)
             except DataLoss as error:
                 self.drop_incoming()
-                self._log.warning("received snapshot is invalid", leader=leader, reason=str(error))
+                self._log.warning("received Raft snapshot is invalid", leader=leader, reason=str(error))
             except Outdated:
                 raise
             except SwarmError as error:
-                self._log.info("snapshot transfer interrupted", leader=leader, reason=str(error))
+                self._log.info("Raft snapshot transfer interrupted", leader=leader, reason=str(error))
 
     async def _fetch(self, connection: Connection) -> None:
         incoming = self._incoming

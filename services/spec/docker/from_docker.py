@@ -132,7 +132,7 @@ def _networks(body: Body, legacy: list[Body], old: TaskSpec) -> tuple[str, tuple
     found, legacy_attachments = [*map(parse_attachment, body.children("Networks"))], [*map(parse_attachment, legacy)]
     # Accept identical lists, because some dashboards write the networks in both fields.
     if found and legacy_attachments and found != legacy_attachments:
-        raise body.reject("Networks", "it differs from the top-level Networks field")
+        raise body.reject("Networks", "the task's network list differs from the top-level Networks field")
     found = found or legacy_attachments
     own = [each.target for each in found if each.target in ENGINE_BUILTIN_NETWORKS]
     if own and len(found) > 1:

@@ -303,11 +303,13 @@ def _flatten(node: yaml.Node, sizes: dict[int, int], ancestors: tuple[int, ...] 
     if isinstance(node, yaml.ScalarNode):
         return 1
     if id(node) in ancestors:
-        raise yaml.MarkedYAMLError(problem="it contains itself", problem_mark=node.start_mark)
+        raise yaml.MarkedYAMLError(
+            problem="an alias refers to a node that contains the alias", problem_mark=node.start_mark
+        )
     if id(node) in sizes:
         return sizes[id(node)]
     if len(ancestors) > DEPTH_MAX:
-        raise yaml.YAMLError(f"it is nested deeper than {DEPTH_MAX} levels")
+        raise yaml.YAMLError(f"the document is nested deeper than {DEPTH_MAX} levels")
     within = (*ancestors, id(node))
     if isinstance(node, yaml.MappingNode):
         for _, value in node.value:
@@ -329,7 +331,7 @@ def _pairs(node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
         if key.tag == "tag:yaml.org,2002:merge":
             merged = {**_merged(value), **merged}
         elif not isinstance(key, yaml.ScalarNode):
-            raise yaml.MarkedYAMLError(problem="a key must be a scalar", problem_mark=key.start_mark)
+            raise yaml.MarkedYAMLError(problem="a mapping key must be a scalar", problem_mark=key.start_mark)
         elif key.value in own:
             problem = f"duplicate key {key.value!r}"
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
@@ -343,7 +345,7 @@ def _merged(node: yaml.Node) -> dict[str, tuple[yaml.Node, yaml.Node]]:
     found: dict[str, tuple[yaml.Node, yaml.Node]] = {}
     for source in node.value if isinstance(node, yaml.SequenceNode) else [node]:
         if not isinstance(source, yaml.MappingNode):
-            raise yaml.MarkedYAMLError(problem="<< requires a mapping", problem_mark=source.start_mark)
+            raise yaml.MarkedYAMLError(problem="the merge key << requires a mapping", problem_mark=source.start_mark)
         found = {**{str(key.value): (key, value) for key, value in source.value}, **found}
     return found
 

@@ -64,7 +64,7 @@ class ManagerLock:
             try:
                 load_key(self._enrollment.key_file, (key,))
             except FailedPrecondition:
-                raise PermissionDenied("this is not the manager's unlock key") from None
+                raise PermissionDenied("the provided key is not the manager's unlock key") from None
         self.is_locked = False
         self._facts.set_unlock_key(key, drop_older=True)
 

@@ -150,7 +150,7 @@ class CertificateRenewer:
         try:
             fresh = Identity(identity.key, identity.certificate, roots)
         except DataLoss as error:
-            self._log.warning("new root certificates rejected", cause=str(error))
+            self._log.warning("new root CA certificates rejected", cause=str(error))
             return
         try:
             self._enrollment.store_roots(roots)

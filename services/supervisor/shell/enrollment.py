@@ -241,7 +241,7 @@ class Enrollment:
                 self._log.debug("manager did not respond", addr=addr, cause=str(error))
                 if isinstance(problem, Unauthenticated | None) or not isinstance(error, Unauthenticated):
                     problem = error
-        raise problem or Unavailable("no manager is known")
+        raise problem or Unavailable("no manager is known: this node has no manager address")
 
     async def _call(
         self, peer: ManagerPeer, method: Call[RequestT, ResponseT], request: RequestT, *, returning: bool = False

@@ -117,7 +117,7 @@ class ForkServerClient:
             try:
                 self._start_server(lock)
             except OSError as error:
-                self._log.error("failed to start fork server", cause=str(error))
+                self._log.error("failed to start the fork server, which starts node processes", cause=str(error))
                 self._on_started(name, None)
                 return
         assert self._process is not None
@@ -178,7 +178,7 @@ class ForkServerClient:
         name, pid, *reason = reply.split(" ", 2)
         self._pending.remove(name)
         if reason:
-            self._log.warning("fork server failed to load process", process=name, cause=reason[0])
+            self._log.warning("fork server failed to load the code of a node process", process=name, cause=reason[0])
         if not self._pending:
             _adopt_orphans(wanted=False)
         self._on_started(name, None if reason else Forked(int(pid)))

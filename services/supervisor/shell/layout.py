@@ -85,7 +85,7 @@ class Layout:
         above = {ownership_problem(path, is_shared=True) for path in (self.state_dir.parent, *others)}
         is_node = (self.certificates / "swarm-node.crt").exists()
         for why in sorted((inside if is_node else inside | above) - {""}):
-            raise FailedPrecondition(f"the node's files are not safe: {why}")
+            raise FailedPrecondition(f"the node's files are not safe from changes by other users: {why}")
         for why in sorted(above - {""}):
             self._log.error("other users can replace this node's files", cause=why)
 

@@ -236,7 +236,7 @@ class Node:
             self._saved_managers = self._facts.managers
         # Only log the failure, which can be a full disk. The next report of the managers retries the save.
         except OSError as error:
-            self._log.error("failed to save known managers", cause=str(error))
+            self._log.error("failed to save the list of manager addresses", cause=str(error))
 
     def node_seen(self, report: NodeReport) -> None:
         """Apply the cluster's report about this node. A role change triggers a certificate renewal."""

@@ -122,7 +122,7 @@ class Dashboard:
     async def logs(self, request: web.Request) -> web.StreamResponse:
         services, tasks = (tuple(request.query.getall(noun, ())) for noun in ("service", "task"))
         if not services and not tasks:
-            raise BadRequest("specify at least one service or task")
+            raise BadRequest("specify at least one service or task to read logs from")
         self._context.require_access(request, "logs")
         client = self._context.client
         # Check that the objects exist before the stream starts, while an error response is still possible.

@@ -51,4 +51,4 @@ class SpecVersionCache:
                     raise
             else:
                 return
-        raise Conflict("the object keeps changing: try again")
+        raise Conflict("the request conflicted with other writes because the object keeps changing: try again")

@@ -70,7 +70,7 @@ class Stacks:
         body = await body_of(request)
         name, file, prune = body.get("stack", ""), body.get("file", ""), body.get("prune", False)
         if not (isinstance(name, str) and isinstance(file, str) and isinstance(prune, bool)):
-            raise BadRequest("stack and file must be strings, and prune must be true or false")
+            raise BadRequest("the request fields stack and file must be strings, and prune must be true or false")
         _validate_name(name, "stack")
         more = ("--prune",) if prune else ()
         return ("stack", *subcommand, "--no-environment", "--compose-file", "-", *more, name), file
@@ -110,5 +110,5 @@ class Stacks:
 def _validate_name(text: str, noun: str) -> str:
     """Validate a name, so that the command can't interpret it as a flag."""
     if not text.isprintable() or not text or text.startswith("-"):
-        raise BadRequest(f"give the {noun} a name")
+        raise BadRequest(f"the {noun} name must be printable, not empty, and not start with a dash")
     return text

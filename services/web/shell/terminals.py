@@ -70,7 +70,7 @@ class Terminals:
     async def open(self, request: web.Request) -> web.StreamResponse:
         ticket = self._tickets.pop(request.match_info["ticket"], None)
         if ticket is None or ticket.until <= self._context.clock.monotonic():
-            raise NotFound("the ticket does not exist or has expired: request a new one")
+            raise NotFound("the terminal session's ticket does not exist or has expired: request a new one")
         IN_NAME_OF.set(ticket.in_name_of)
         terminal = web.WebSocketResponse(heartbeat=HEARTBEAT_S)
         async with self._streams.open(request, terminal):

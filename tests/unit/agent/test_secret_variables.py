@@ -99,7 +99,10 @@ def test_last_definition_of_variable_wins() -> None:
 
 @pytest.mark.parametrize(
     ("data", "reason"),
-    [(b"a\0b", "variable PW: .* has a NUL byte"), (b"x" * VARIABLE_BYTES_MAX, "variable PW: has 131074 bytes")],
+    [
+        (b"a\0b", "variable PW: .* has a NUL byte"),
+        (b"x" * VARIABLE_BYTES_MAX, "variable PW: its entry in the environment has 131074 bytes"),
+    ],
 )
 def test_invalid_variable_value_is_rejected_without_quoting_it(data: bytes, reason: str) -> None:
     with pytest.raises(Rejected, match=reason) as raised:

@@ -81,8 +81,8 @@ def test_template_expands(text: str, expected: str) -> None:
         ("{{.Task.ID", "not closed"),
         ('{{"open}}', "not closed"),
         ("{{}}", "cannot read {{}}"),
-        ("{{if .Task.ID}}x", "an if has no end"),
-        ("{{if .Task.ID}}x{{else}}y", "an else has no end"),
+        ("{{if .Task.ID}}x", "an if block in the template has no matching end"),
+        ("{{if .Task.ID}}x{{else}}y", "else block has no matching end"),
         ("x{{end}}", "{{end}} without an if"),
         ("{{.Task.ID | printf}}", "there is no function printf"),
         ("{{range .Service.Labels}}x{{end}}", "loops and variables are not supported"),
@@ -95,7 +95,7 @@ def test_template_expands(text: str, expected: str) -> None:
         (f"{'{{if true}}' * 65}{'{{end}}' * 65}", "more than 64 nested if blocks"),
         (f"{{{{.Task.ID{' | len' * 2000}}}}}", "more than 64 pipes"),
         ('{{.Task.Port "nope"}}', "publishes no port named 'nope'"),
-        ('{{"\\q"}}', "cannot read the text"),
+        ('{{"\\q"}}', "cannot parse the template string"),
     ],
 )
 def test_invalid_template_is_rejected_with_reason(text: str, reason: str) -> None:
@@ -116,7 +116,7 @@ def test_template_error_quotes_only_failing_action() -> None:
         assert "hunter2" not in str(raised.value)
     with pytest.raises(TemplateError) as raised:
         render("a {{ hunter2", SCOPE, "variable DB")
-    assert str(raised.value) == "variable DB: an action is not closed with }}"
+    assert str(raised.value) == "variable DB: a template action is not closed with }}"
 
 
 @pytest.mark.parametrize(

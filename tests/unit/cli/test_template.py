@@ -83,14 +83,14 @@ def test_go_templates_behave_as_in_docker(written: str, expected: str) -> None:
     ("written", "message"),
     [
         ("{{}}", "cannot read {{}}"),
-        ("{{.ID}} {{.Name", "an action is not closed with }}, in {{.Name"),
-        ("{{range .ports}}x", "a range has no end, in {{range .ports}}"),
+        ("{{.ID}} {{.Name", "a template action is not closed with }}, in {{.Name"),
+        ("{{range .ports}}x", "a range block in the template has no matching end, in {{range .ports}}"),
         (r"{{.ID}}\n {{.spec.mod}}", "unknown field spec.mod, in {{.spec.mod}}"),
         ("{{.ID}} {{nonsense .Name}}", "there is no function nonsense, in {{nonsense .Name}}"),
-        ("{{$x}}", "there is no variable $x, in {{$x}}"),
-        ("{{range .Name}}{{end}}", "range supports only lists and maps, in {{range .Name}}"),
+        ("{{$x}}", "the template has no variable $x, in {{$x}}"),
+        ("{{range .Name}}{{end}}", "the template action range supports only lists and maps, in {{range .Name}}"),
         ("{{index .ports 2}}", "there is no item 2: the list has 2, in {{index .ports 2}}"),
-        ('{{split 1 ","}}', 'invalid arguments for split, in {{split 1 ","}}'),
+        ('{{split 1 ","}}', 'invalid arguments for the template function split, in {{split 1 ","}}'),
     ],
 )
 def test_template_error_includes_position(written: str, message: str) -> None:

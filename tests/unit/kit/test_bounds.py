@@ -69,7 +69,7 @@ def test_text_is_truncated_and_stripped_of_control_characters() -> None:
 
 def test_message_with_too_many_items_is_rejected() -> None:
     labels = tuple("x" for _ in range(ITEMS_MAX // 2 + 1))
-    with pytest.raises(InvalidArgument, match="in parts"):
+    with pytest.raises(InvalidArgument, match="across several requests"):
         bounded(SessionRequest(description=NodeDescription(drivers=labels, unenforced=labels)), NOW)
 
 

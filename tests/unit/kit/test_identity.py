@@ -76,7 +76,7 @@ def test_certificate_key_is_checked_every_time(authority: Authority, me: Identit
     key = new_key()
     certificate = authority.issue(public_key=key.public)
     me.check(certificate, key.public, now=NOW)
-    assert "another key" in str(verification_error(me, certificate, new_key().public))
+    assert "a different key" in str(verification_error(me, certificate, new_key().public))
 
 
 def test_chain_with_intermediate_is_accepted(authority: Authority, me: Identity) -> None:

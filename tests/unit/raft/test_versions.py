@@ -133,7 +133,7 @@ def test_member_exits_on_unknown_field(group: Group) -> None:
     set_vocabulary(group, "a", NEWER)
     result = proposed(group.leader(), with_extra_fields(create(Node(id=NodeId("n"))), colour="blue"))
     with pytest.raises(
-        Outdated, match=r"node n in entry \d+ of the log was written by a newer version.*no field colour"
+        Outdated, match=r"node n in entry \d+ of the Raft log was written by a newer version.*no field colour"
     ) as ended:
         group.until(lambda: result)
     assert exit_code_of(ended.value) is ExitCode.OUTDATED
@@ -164,7 +164,7 @@ def test_member_exits_on_undecodable_object_when_peer_is_newer(group: Group) -> 
 )
 def test_member_exits_on_undecodable_entry(group: Group, command: bytes) -> None:
     group.leader().consensus.put(command)
-    with pytest.raises(Outdated, match=r"entry \d+ of the log was written by a newer version"):
+    with pytest.raises(Outdated, match=r"entry \d+ of the Raft log was written by a newer version"):
         group.run(1)
 
 

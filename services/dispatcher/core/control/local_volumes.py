@@ -306,7 +306,9 @@ def _require_unique(ref: str, keys: Iterable[VolumeKey]) -> VolumeKey:
     found = sorted(set(keys))
     if len(found) > 1:
         names = " or ".join(key_names(key)[1] for key in found)
-        raise FailedPrecondition(f"volume {ref!r} is ambiguous, because Docker and the node both have one: use {names}")
+        raise FailedPrecondition(
+            f"volume {ref!r} is ambiguous, because a Docker volume and a node volume have that name: use {names}"
+        )
     return found[0]
 
 

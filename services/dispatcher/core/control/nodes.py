@@ -156,10 +156,10 @@ def check_demotion(node: Node, raft: RaftStatus | None, managers: int) -> None:
     if node.spec.desired_role is Role.MANAGER and managers <= 1:
         raise FailedPrecondition("cannot demote the last manager of the cluster")
     if raft is None:
-        raise Unavailable("this manager does not know the Raft membership yet")
+        raise Unavailable("cannot check the quorum: this manager does not know the Raft membership yet")
     if member_of(raft, node.id) is None:
         return
     others = [other for other in raft.members if other.node_id != node.id]
     reachable = sum(other.reachability is not Reachability.UNREACHABLE for other in others)
     if reachable < len(others) // 2 + 1:
-        raise FailedPrecondition("the cluster would lose its quorum without this manager")
+        raise FailedPrecondition("cannot demote the node: the cluster would lose its quorum without this manager")

@@ -115,7 +115,7 @@ def find_cluster(view: View, ref: str) -> Cluster:
         raise FailedPrecondition("the cluster has not been created yet")
     name = cluster.spec.annotations.name
     if ref and ref != name and not cluster.id.startswith(ref):
-        raise NotFound(f"there is no cluster {ref!r}; this one is {name!r}")
+        raise NotFound(f"there is no cluster {ref!r}; this cluster is named {name!r}")
     return cluster
 
 

@@ -154,9 +154,9 @@ def service_status(state: State, service: Service) -> ServiceStatus:
 def _updated(view: View, service: Service, spec: ServiceSpec, now: float, raft: RaftStatus | None) -> Service:
     old, new = service.name, spec.annotations.name
     if old != new:
-        raise Unimplemented(f"a service cannot be renamed ({old!r} to {new!r}); create another one")
+        raise Unimplemented(f"a service cannot be renamed ({old!r} to {new!r}); create a new service instead")
     if type(service.spec.mode) is not type(spec.mode):
-        raise Unimplemented("a service cannot change its mode; create another one")
+        raise Unimplemented("a service cannot change its mode; create a new service instead")
     spec = with_default_isolation(with_network_ids(view, spec), service.spec)
     _validate_spec(view, spec, raft, service.spec)
     fresh = replace(

@@ -76,9 +76,9 @@ class LogBroker:
         """
         subscription = self._subscriptions.get(batch.subscription_id)
         if subscription is None:
-            raise NotFound(f"subscription {batch.subscription_id} is closed")
+            raise NotFound(f"log subscription {batch.subscription_id} is closed")
         if node not in subscription.requested or any(line.node_id != node for line in batch.lines):
-            raise PermissionDenied(f"these log lines were not requested from node {node}")
+            raise PermissionDenied(f"node {node} sent log lines that the subscription did not request")
         if batch.error:
             self._mark_missing(subscription, node)
         elif batch.done:

@@ -129,7 +129,7 @@ class OverlayTableBuilder:
         - Another live node has the same key. That node's packets would be misrouted.
         """
         if len(tunnel_endpoint.public_key) != KEY_BYTES:
-            raise InvalidArgument(f"a tunnel key must be {KEY_BYTES} bytes long")
+            raise InvalidArgument(f"a node's WireGuard tunnel key must be {KEY_BYTES} bytes long")
         if self._tunnel_endpoints.get(node) != tunnel_endpoint:
             owners = [
                 other
@@ -137,7 +137,7 @@ class OverlayTableBuilder:
                 if known.public_key == tunnel_endpoint.public_key
             ]
             if any(other != node and _is_alive(view, other) for other in owners):
-                raise InvalidArgument("another node in this cluster uses the same tunnel key")
+                raise InvalidArgument("another node in this cluster uses the same WireGuard tunnel key")
             self._tunnel_endpoints[node] = tunnel_endpoint
             self._members[node] = None
             self._refresh_gateway_network(view, node)

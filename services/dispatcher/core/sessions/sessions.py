@@ -148,7 +148,7 @@ class Sessions:
         """Raise unless this is the node's valid session."""
         agent = self._agents.get(node)
         if agent is None:
-            raise NotFound(f"node {node} is not registered")
+            raise NotFound(f"node {node} is not registered with the dispatcher")
         if not session or agent.session != session:
             raise invalid_session(session)
 
@@ -210,7 +210,7 @@ class Sessions:
         if now - agent.registered_at > REGISTRATION_GAP_S:
             agent.registrations = 0
         if agent.registrations == REGISTRATIONS_MAX:
-            raise Unavailable(f"too many registrations: wait {REGISTRATION_GAP_S:g} seconds")
+            raise Unavailable(f"too many registrations from this node's agent: wait {REGISTRATION_GAP_S:g} seconds")
         agent.registrations += 1
         agent.registered_at = now
 

@@ -161,7 +161,7 @@ def parse_cron(text: str) -> Cron:
         recurs=tokens[0].startswith("*") or tokens[1].startswith("*"),
     )
     if cron.next_after(datetime(2000, 1, 1, tzinfo=UTC).timestamp(), UTC) is None:
-        raise ValueError("there is no such day")
+        raise ValueError("the schedule never runs: there is no such day in the given months")
     return cron
 
 
@@ -181,7 +181,7 @@ def _field(text: str, name: str, low: int, high: int) -> frozenset[int]:
         span, _, step_text = part.partition("/")
         step = _number(step_text, name, 1, high) if step_text else 1
         if not step_text and part.endswith("/"):
-            raise ValueError(f"a step is missing in the {name} {part!r}")
+            raise ValueError(f"a step is missing after the slash in the {name} {part!r}")
         if span == "*":
             first, last = low, high
         else:

@@ -53,7 +53,7 @@ class Names(Protocol):
 
     def inside(self, value: object) -> Names:
         """Return the names that are available when the dot is set to this value."""
-        raise BadTemplate("loops and variables are not supported here")
+        raise BadTemplate("loops and variables are not supported in this template")
 
     def format_value(self, value: object) -> str:
         """Format a value for output."""
@@ -158,7 +158,7 @@ class _Output:
             # Count the rejected text too, so that a caller that continues with other texts eventually reaches the
             # limit.
             self._budget.output += size
-            raise TemplateTooLarge(f"expands to more than {self._length_max:,} characters", self._location)
+            raise TemplateTooLarge(f"the template expands to more than {self._length_max:,} characters", self._location)
 
 
 def _write(nodes: Sequence[Node], scope: _Scope, parts: _Output) -> None:
@@ -179,7 +179,7 @@ def _assign(action: Action, scope: _Scope) -> None:
     holders = scope.variables.maps[:1] if action.is_new else scope.variables.maps
     holder = next((each for each in holders if action.is_new or action.variable in each), None)
     if holder is None:
-        raise BadTemplate(f"there is no variable {action.variable}", action.place)
+        raise BadTemplate(f"the template has no variable {action.variable}", action.place)
     holder[action.variable] = names
 
 
@@ -213,7 +213,7 @@ def _items(value: object, location: Position) -> list[tuple[object, object]]:
         case list() | tuple():
             return list(enumerate(value))
         case _:
-            raise BadTemplate("range supports only lists and maps", location)
+            raise BadTemplate("the template action range supports only lists and maps", location)
 
 
 def _headings(nodes: Sequence[Node], of: Callable[[str], str]) -> Iterator[str]:
@@ -261,7 +261,7 @@ def _evaluate_call(call: Call, scope: _Scope, location: Position) -> object:
     if name.startswith("$"):
         variable, _, field = name.partition(".")
         if variable not in scope.variables:
-            raise BadTemplate(f"there is no variable {variable}", location)
+            raise BadTemplate(f"the template has no variable {variable}", location)
         names, name = scope.variables[variable], f".{field}"
     values = tuple(_value(argument, scope, location) for argument in call.arguments)
     if name in {"eq", "ne"}:

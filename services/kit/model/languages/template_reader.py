@@ -172,7 +172,7 @@ def _end_of_action(text: str, start: int, location: Position) -> int:
     """Return the position of an action's closing braces, ignoring any braces in quoted text."""
     body = _ACTION_BODY.match(text, start)
     if body is None or not text.startswith("}}", body.end()):
-        raise BadTemplate("an action is not closed with }}", location)
+        raise BadTemplate("a template action is not closed with }}", location)
     return body.end()
 
 
@@ -243,9 +243,11 @@ class _Reader:
         elif stop is not None and stop.text == "else":
             otherwise, stop = self._parse_until_stop()
             if stop is None or stop.text != "end":
-                raise BadTemplate("an else has no end", opened.place)
+                raise BadTemplate("the template's else block has no matching end", opened.place)
         elif stop is None or stop.text != "end":
-            raise BadTemplate(f"{'an' if keyword == 'if' else 'a'} {keyword} has no end", opened.place)
+            raise BadTemplate(
+                f"{'an' if keyword == 'if' else 'a'} {keyword} block in the template has no matching end", opened.place
+            )
         self._depth -= 1
         return Block(keyword, variables, expression, opened.place, then, otherwise)
 
@@ -255,7 +257,7 @@ def _action(segment: _Segment) -> Action:
     if declared is None:
         return Action(_expression(segment.text, segment.place), segment.place)
     if declared[1]:
-        raise BadTemplate("only range can declare two variables", segment.place)
+        raise BadTemplate("in a template, only range can declare two variables", segment.place)
     value = _expression(segment.text[declared.end() :], segment.place)
     return Action(value, segment.place, variable=declared[2], is_new=declared[3] == ":=")
 
@@ -319,7 +321,7 @@ class _Parser:
             self._next += 1
             self._pipes += 1  # Limit pipes, because each one nests the earlier commands a level deeper.
             if self._pipes > NESTING_MAX:
-                raise BadTemplate(f"more than {NESTING_MAX} pipes in one action", self._location)
+                raise BadTemplate(f"more than {NESTING_MAX} pipes in one template action", self._location)
             function = self._command()
             if not isinstance(function, Call):
                 raise self._syntax_error()
@@ -397,4 +399,4 @@ def _unquoted(token: str, location: Position) -> str:
     try:
         return str(json.loads(token)).encode().decode()  # Encoding rejects lone surrogates, which can't be sent.
     except ValueError:
-        raise BadTemplate(f"cannot read the text {token}", location) from None
+        raise BadTemplate(f"cannot parse the template string {token}", location) from None

@@ -47,15 +47,15 @@ def parse_token(text: str) -> Token:
     """Parse a join token. Raises InvalidArgument, whose message never includes the token."""
     parts = text.strip().split("-")
     if len(parts) != 4 or parts[0] != PREFIX:
-        raise _malformed(f"it must have the form {_FORM}")
+        raise _malformed(f"the token must have the form {_FORM}")
     _, version, digest, secret = parts
     if version != VERSION:
-        raise _malformed(f"its version is {version[:8]!r}, but this release supports version {VERSION}")
+        raise _malformed(f"the token's version is {version[:8]!r}, but this release supports version {VERSION}")
     for name, part, length in (("digest", digest, DIGEST_DIGITS), ("secret", secret, SECRET_DIGITS)):
         if len(part) != length:
-            raise _malformed(f"its {name} has {len(part)} characters instead of {length}")
+            raise _malformed(f"the token's {name} has {len(part)} characters instead of {length}")
         if any(c not in _DIGITS for c in part):
-            raise _malformed(f"its {name} has characters other than 0-9 and a-z")
+            raise _malformed(f"the token's {name} has characters other than 0-9 and a-z")
     return Token(digest=digest, secret=secret)
 
 

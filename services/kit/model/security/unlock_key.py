@@ -20,14 +20,14 @@ def parse_unlock_key(text: str) -> bytes:
     """Parse an unlock key. Raises InvalidArgument, whose message never includes the key."""
     text = text.strip()
     if not text.startswith(PREFIX):
-        raise _malformed(f"it must start with {PREFIX}")
+        raise _malformed(f"the key must start with {PREFIX}")
     encoded = text.removeprefix(PREFIX)
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
     except (binascii.Error, ValueError):
-        raise _malformed("it is incomplete or contains invalid characters") from None
+        raise _malformed("the key is incomplete or contains invalid characters") from None
     if len(key) != KEY_BYTES:
-        raise _malformed(f"it has {len(key)} bytes instead of {KEY_BYTES}")
+        raise _malformed(f"the key has {len(key)} bytes instead of {KEY_BYTES}")
     return key
 
 

@@ -43,13 +43,13 @@ def parse_constraint(text: str) -> Constraint:
             continue
         key, value = key.strip(), value.strip()
         if not _KEY.fullmatch(key):
-            raise ValueError(f"the key {key!r} is not an identifier of at least two characters")
+            raise ValueError(f"the constraint key {key!r} is not an identifier of at least two characters")
         if not value:
-            raise ValueError("the value is missing")
+            raise ValueError("the value is missing after the constraint's operator")
         if not _VALUE.fullmatch(value):
-            raise ValueError(f"the value {value!r} contains invalid characters")
+            raise ValueError(f"the constraint value {value!r} contains invalid characters")
         return Constraint(key=key, operator=operator, value=value)
-    raise ValueError("it must contain == or !=")
+    raise ValueError("a constraint must contain == or !=")
 
 
 def parse_constraints(texts: Iterable[str]) -> tuple[Constraint, ...]:

@@ -59,7 +59,7 @@ class HttpListener:
             reason = error.strerror or error
             raise FailedPrecondition(f"cannot listen on {address} for {self._purpose}: {reason}") from None
         self._is_on_loopback = all(ip_address(sock.getsockname()[0]).is_loopback for sock in self._server.sockets)
-        self._log.info(f"{self._purpose} served", addr=address)
+        self._log.info(f"serving {self._purpose} over HTTP", addr=address)
 
     @property
     def port(self) -> int:
