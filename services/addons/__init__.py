@@ -1,1 +1,1 @@
-"""Programs that the cluster runs as its own tasks."""
+"""Helper programs that swarmbus runs as cluster tasks: the image registry, volume backups, and volume migration."""

@@ -1,1 +1,4 @@
-"""The ca process, which is the only one that signs certificates. See README.md."""
+"""The certificate authority (ca) process, which is the only swarmbus process that signs certificates.
+
+See README.md.
+"""

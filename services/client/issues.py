@@ -1,4 +1,4 @@
-"""The client API for issues that need a user's attention."""
+"""The client API for listing issues, which are cluster problems that need a user's attention."""
 
 from __future__ import annotations
 

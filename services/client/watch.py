@@ -1,4 +1,4 @@
-"""Watches objects, and reopens the stream when it breaks."""
+"""Streams changes to cluster objects, and reopens the stream if the connection breaks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Result types of driver operations."""
+"""The result types that operations of a task driver, such as the docker driver, return to the agent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Queues task statuses for the dispatcher. The latest status of each task is sent in batches until it is acknowledged.
+"""Queues the task statuses that the agent reports to the leader's dispatcher.
+
+The latest status of each task is sent in batches until it is acknowledged.
 
 This module does no I/O. Only one batch is in flight at a time. If the queue has been idle, a new status is sent
 immediately. After each batch, the next one is delayed by ``COALESCE_S``, so that a burst of changes produces few

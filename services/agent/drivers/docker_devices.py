@@ -1,4 +1,4 @@
-"""Translates a container's devices and security settings into Docker Engine options. Pure.
+"""Translates a container's devices and security settings into Docker Engine options, without I/O.
 
 An entry of ``container.devices`` has one of these forms:
 

@@ -1,4 +1,4 @@
-"""Ensures that a task of the docker driver runs the image that its name currently refers to.
+"""Pulls a Docker task's image if needed, so that the task runs the image that the tag currently points to.
 
 A name with a digest always refers to the same image, so the local copy is enough. Any other name is resolved in its
 registry for each new task. Otherwise, a node would keep running whichever version it pulled first.

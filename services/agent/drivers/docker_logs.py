@@ -1,4 +1,7 @@
-"""Parses the engine's log stream. Each frame has a stream number and one message, which starts with a timestamp."""
+"""Parses the container log stream of Docker Engine.
+
+Each frame has a stream number and one message, which starts with a timestamp.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tracks the progress of an image pull from Docker Engine's status lines. Pure."""
+"""Tracks the progress of an image pull from Docker Engine's status lines, without I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Typed models of Docker Engine's responses about itself and its containers. Pure; used by the docker driver."""
+"""Typed models of Docker Engine's responses about the engine and its containers.
+
+The docker driver uses this module, which does no I/O.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Derives user IDs for native processes that specify no user.
+"""Derives a Unix user ID for a task that runs as a native process and doesn't specify a user.
 
 The IDs are outside the ranges that systems normally use.
 """

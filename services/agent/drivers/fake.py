@@ -1,4 +1,4 @@
-r"""The fake driver, whose tasks exist only in the agent's memory and are scripted by their ``driver_options``.
+r"""A fake task driver, whose tasks exist only in the agent's memory, and ``driver_options`` scripts their behavior.
 
 This driver is a supported feature: a fleet of agents with fake tasks exercises the whole control plane, at a cost of
 about 2 KiB and one timer per task. A task's options define its behavior (see ``OPTIONS``). For example, these tasks

@@ -1,4 +1,4 @@
-"""Creates local volumes as directories, and missing bind mount sources. Used by drivers that have no engine.
+"""Creates directories for local volumes and missing bind mount sources, for drivers without a container engine.
 
 A named volume persists. An anonymous volume is removed with its task.
 """

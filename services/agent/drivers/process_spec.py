@@ -1,4 +1,7 @@
-"""Validates a task for the process driver and translates it into a taskd spec, including its user and environment."""
+"""Validates a native process task, and builds the request that taskd (the task supervisor daemon) needs to start it.
+
+The request includes the task's user and environment.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The process driver's controller for one task, which forwards operations to taskd. The oci driver extends it.
+"""Controls one native process task by forwarding operations to taskd, the node's task supervisor daemon.
+
+The oci driver extends it.
 
 All in-memory state can be reloaded from the task's directory or from taskd, so a restarted agent resumes where it
 stopped.

@@ -1,4 +1,6 @@
-"""Determines where a native process finds its volumes and which user it accesses them as. Used by the process driver.
+"""Determines the paths of a native process task's volumes, and the user that the task accesses them as.
+
+Used by the process driver.
 
 In a sandbox, a volume is mounted at the target path in the service's spec. With or without a sandbox, the volume is
 also available at its host path, which is passed to the process. Volumes therefore also work on nodes without sandbox

@@ -1,4 +1,6 @@
-"""Checks the size and the symbolic links of an application on the node that unpacks it. Used by ``app_cache``.
+"""Checks the size and the symbolic links of a deployed application's files when a node unpacks them.
+
+Used by ``app_cache``.
 
 The client that deploys an application runs the same checks, but an image can be uploaded without that client.
 """

@@ -1,4 +1,7 @@
-"""Reads taskd's logs as lines with a timestamp and stream, from the start or following, across rotation.
+"""Reads the log files of native process tasks, which taskd (the node's task supervisor daemon) writes.
+
+Each line has a timestamp and a stream. A reader can start at the beginning or follow new output, and continues across
+log rotation.
 
 Used by the process driver. The file format is described in ``taskd/logs.py``. This module never writes to the files.
 """

@@ -1,4 +1,6 @@
-"""The process driver's client for taskd. It starts taskd if needed, and resends requests after a lost connection.
+"""The process driver's client for taskd, the daemon that supervises native process tasks on a node.
+
+It starts taskd if needed, and resends requests after a lost connection.
 
 Every request in taskd's protocol is idempotent, so the caller doesn't notice if taskd restarts during a ``wait``.
 """

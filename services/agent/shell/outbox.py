@@ -1,4 +1,7 @@
-"""Sends task statuses and output to the dispatcher: a status queue with change notification, and output publishing."""
+"""Sends task statuses and task output from the agent to the leader's dispatcher.
+
+Statuses go through a queue that notifies waiters when it changes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The agent's client for the ``overlay`` process, which is started for the first task on an overlay network.
+"""The agent's client for the ``overlay`` networking process, which starts when a task first needs an overlay network.
 
 The overlay process doesn't store its task list on disk. On each new connection, the client therefore sends a join
 request for every task that is on an overlay network. After that, it sends only changes.

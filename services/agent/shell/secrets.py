@@ -1,4 +1,4 @@
-"""Fetches secrets that the cluster doesn't store from the node's secret drivers.
+"""Fetches externally stored secrets by running the node's secret drivers.
 
 See docs/reference/driver-protocols.md. Invariant: a driver's response goes only to the task's memory-backed files,
 never to a disk or a log.

@@ -1,4 +1,4 @@
-"""Persists task assignments and statuses. Owned by ``Tasks``.
+"""Saves the node's task assignments and task statuses to disk. The ``Tasks`` class owns this component.
 
 Invariants:
 

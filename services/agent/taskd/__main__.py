@@ -1,4 +1,7 @@
-"""Start taskd by path: ``python -I -S -E -X utf8 …/taskd/__main__.py --tasks-dir=… --socket=…``."""
+"""Starts taskd, the daemon that supervises native process tasks.
+
+Run this file by path: ``python -I -S -E -X utf8 …/taskd/__main__.py --tasks-dir=… --socket=…``.
+"""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Identifies the taskd build by a checksum of the sources in this directory, so that an agent can detect an older one."""
+"""Computes a checksum of the source files of taskd (the task supervisor daemon), so an agent can detect an old version."""
 
 from __future__ import annotations
 

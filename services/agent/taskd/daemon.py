@@ -1,4 +1,6 @@
-"""The taskd daemon: handles requests, supervises tasks, and takes over from the previous taskd.
+"""The main logic of taskd, the daemon that supervises native process tasks.
+
+The daemon handles requests, and takes over the tasks of the previous taskd process.
 
 It never exits on its own while a task is running. It exits on request, or after a period without running tasks or
 clients.

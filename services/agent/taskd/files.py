@@ -1,4 +1,4 @@
-"""File and directory helpers for taskd.
+"""File and directory helpers for taskd, the daemon that supervises native process tasks.
 
 They replace shutil, whose import would add a megabyte to taskd's memory use.
 """

@@ -1,4 +1,7 @@
-"""The event loop of taskd: one epoll, a heap of timers, and a pipe for signals. Callbacks must not block."""
+"""The event loop of taskd (the task supervisor daemon), built on epoll, a timer heap, and a signal pipe.
+
+Callbacks must not block.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads process information from the kernel: identity, the exit status of a non-child, and task membership.
+"""Reads process information from the kernel: a process's identity, its task, and its exit status if it isn't a child.
 
 A process is identified by both its PID and its start time, because PIDs are reused.
 

@@ -1,4 +1,4 @@
-"""The records of taskd's protocol and their JSON forms, shared with its client.
+"""The data types that taskd (the task supervisor daemon) and its client exchange, and their JSON encoding.
 
 They are named tuples because importing dataclasses would cost taskd a megabyte of memory.
 """

@@ -1,4 +1,7 @@
-"""The socket server of taskd. It passes requests to the daemon, and buffers a bounded amount of responses."""
+"""The Unix socket server of taskd, the daemon that supervises native process tasks.
+
+It passes requests to the daemon, and buffers a bounded amount of responses.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kills a stale taskd, and its tasks, after the tasks directory that it was using has been replaced.
+"""Kills a leftover task supervisor daemon (taskd) and its tasks if the daemon's tasks directory has been replaced.
 
 A node's files can be restored to an earlier state, or replaced by those of a new node, while its tasks keep running.
 The new directory then has no record of these tasks, or no connection to their output, and the cluster starts

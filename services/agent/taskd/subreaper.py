@@ -1,4 +1,6 @@
-"""Manages the keeper, an idle parent process of taskd that preserves tasks' exit statuses if taskd is killed.
+"""Preserves the exit statuses of tasks if their supervisor daemon, taskd, is killed.
+
+This module manages an idle parent process of taskd, called the keeper.
 
 The keeper is a child subreaper, so taskd's tasks become its children if taskd dies. Any other process that could adopt
 them, especially init, would reap them as soon as they exit and lose their exit status. The keeper never reaps its

@@ -1,4 +1,4 @@
-"""One task in taskd, from the creation of its directory and process to its exit record.
+"""Manages one native process task, from creating its directory and process to recording its exit status.
 
 A task goes through three phases. In the first, its main process runs. After the main process exits, its other processes
 are stopped. Finally, its output pipes are drained and its exit record is written, which sets ``Task.ended``.

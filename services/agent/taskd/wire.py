@@ -1,4 +1,4 @@
-"""The protocol between taskd and its client: length-prefixed JSON objects on a Unix stream socket.
+"""The protocol between the task supervisor daemon (taskd) and its client: length-prefixed JSON on a Unix stream socket.
 
 A request is ``{"seq": n, "op": name, …}``. Its response has the same ``seq``, and either ``"result"`` or an ``"error"``
 with a ``"kind"``. Responses may arrive in any order, because ``wait``, ``stop``, ``kill``, ``remove``, and ``stop_all``

@@ -1,4 +1,4 @@
-"""Checks the cluster's issues and sends the notifications that are due, while this manager remains the leader.
+"""Checks the cluster for problems and sends the alert notifications that are due, while this manager is the leader.
 
 Each receiver has its own asyncio task, so a slow receiver doesn't delay the others.
 

@@ -1,4 +1,6 @@
-"""Stores the root CA's files in ``certificates/``. The key is on disk only from bootstrap until the store contains it.
+"""Stores the root CA's files in ``certificates/``.
+
+The root key is on disk only from cluster bootstrap until the key is saved in the Raft store.
 
 The key is written before the certificate, so a restart never finds a self-signed certificate without its key.
 """

@@ -1,4 +1,4 @@
-"""Shows a service's convergence: lines that are rewritten on a terminal, plain lines elsewhere.
+"""Shows a service's progress toward its desired state, updated in place on a terminal and as plain lines elsewhere.
 
     overall progress: 2 out of 3 tasks
     1/3: running   ━━━━━━━━━━━━━━

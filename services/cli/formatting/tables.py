@@ -1,4 +1,4 @@
-"""Builds the table rows of list commands. Pure, so golden files can test the output."""
+"""Builds the tables that list commands print. The functions do no I/O, so golden files can test the output."""
 
 from __future__ import annotations
 

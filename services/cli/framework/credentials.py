@@ -1,4 +1,4 @@
-"""Formats credentials for ``swarmctl``: the user, the managers, and the expiry time."""
+"""Formats a remote API credential for display in ``swarmctl``: its user, manager addresses, and expiry time."""
 
 from __future__ import annotations
 

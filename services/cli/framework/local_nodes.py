@@ -1,4 +1,6 @@
-"""Finds the nodes that any user runs on this host. ``swarmctl`` loads this module only for hints and notices.
+"""Finds the swarmbus nodes that are running on this host, whichever Unix user started them.
+
+``swarmctl`` loads this module only for hints and notices.
 
 Any local user can listen on a socket with any name. A socket is therefore opened or suggested to the user only if it is
 in a directory that only root or that user can change.

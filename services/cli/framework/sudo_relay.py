@@ -1,4 +1,6 @@
-"""Runs on a manager's host if the ssh user can't open the control socket but can use sudo.
+"""Relays connections to a manager's control socket through sudo, for an ssh user who can't open that socket directly.
+
+The relay runs on the manager's host.
 
 It opens a socket that only that user can access, and forwards each connection to the control socket. ``ssh_tunnel``
 sends this file's source to the host, so it must use only the standard library. It exits when its standard input closes.

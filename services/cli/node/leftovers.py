@@ -1,4 +1,4 @@
-"""Reports what a stopped node still runs on its host, for ``supervisor down`` and ``supervisor status``."""
+"""Reports what is still running on a host after its node stopped, for ``supervisor down`` and ``supervisor status``."""
 
 from __future__ import annotations
 

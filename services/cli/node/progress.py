@@ -1,4 +1,7 @@
-"""Queries and stops this host's node, with a progress line that appears only on a terminal and is erased at the end."""
+"""Queries or stops this host's node while showing a progress line.
+
+The line appears only on a terminal, and is erased when the operation finishes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``swarmctl alert``: manages notifications about issues."""
+"""``swarmctl alert``: manages the alerts that send notifications about cluster problems."""
 
 from __future__ import annotations
 

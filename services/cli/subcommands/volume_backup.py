@@ -1,4 +1,4 @@
-"""``swarmctl volume backup``, ``key``, ``backups``, ``restore``, and ``test-restore``."""
+"""The ``swarmctl volume backup`` command and the related ``key``, ``backups``, ``restore``, and ``test-restore``."""
 
 from __future__ import annotations
 

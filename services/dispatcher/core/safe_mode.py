@@ -1,4 +1,4 @@
-"""Safe mode: a dispatcher that fails repeatedly serves the control API and does no other work for a while.
+"""Decides when a repeatedly failing dispatcher enters safe mode, in which it temporarily serves only the control API.
 
 If a bug makes one stored object crash or stall the dispatcher, every new leader reads the same object and fails too. In
 safe mode, the leader runs no control loops and builds no route tables, which lets an admin remove the object. To nodes,

@@ -1,4 +1,6 @@
-"""The streams of exec sessions, which carry users' input and agents' output. The logic is in ``core/sessions``.
+"""Serves the streams of exec sessions, which carry a user's input to a task and the task's output back.
+
+The logic is in ``core/sessions``.
 
 The streams apply backpressure. Input is buffered here until the agent reads it, and output until the user reads it.
 When a buffer is full, the reply to the sender is delayed. After a few seconds, the sender gets an error that requests a

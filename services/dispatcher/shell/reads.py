@@ -1,4 +1,4 @@
-"""Linearizable reads.
+"""Serves linearizable reads of the cluster state.
 
 A read first requests a read barrier from Raft, which returns a store version that includes every acknowledged write. It
 then waits for the local replica to reach that version. Concurrent reads share one barrier.

@@ -1,4 +1,7 @@
-"""Wake-up signals for streams. A signal can also deliver an error, for example when this manager loses leadership."""
+"""Signals that wake the dispatcher's waiting stream handlers.
+
+A signal can also deliver an error, for example when this manager loses leadership.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The input and output buffers of one side of an HTTP connection. ``http_exchanges`` uses them instead of a socket.
+"""The input and output buffers for the client side or the backend side of a proxied HTTP connection.
+
+``http_exchanges`` uses them instead of a socket.
 
 Invariant: while more than ``BUFFERED_BYTES_MAX`` bytes are queued for a peer, no more data is read from the other side.
 """

@@ -1,4 +1,4 @@
-"""Maglev hashing: each task gets its share of clients, and few clients move when a task is added or removed.
+"""Maps clients evenly to backend tasks with Maglev hashing, so that few clients move when a task is added or removed.
 
 Each port's pool builds a table. The same tasks and weights produce the same table on every gateway, so a client reaches
 the same task through any node. Reference: Eisenbud et al., "Maglev: A Fast and Reliable Software Network Load

@@ -1,4 +1,4 @@
-"""Decides which DNS names a user who is limited to stacks can give a service on a shared network.
+"""Restricts the DNS names that a service can have on a shared network if its user has access only to certain stacks.
 
 ``stack_deployments`` uses this module. It prevents the user from capturing traffic that is meant for another stack.
 

@@ -1,4 +1,4 @@
-"""Checks that a stack-scoped user's service is isolated from everything outside the user's stacks.
+"""Checks that a service is isolated from other stacks if its user has access only to certain stacks.
 
 A stack-scoped user is a user whose access is limited to certain stacks. ``stack_permissions`` runs these checks first,
 and then ``operator_permissions`` checks whether the service has access to the host.

@@ -1,4 +1,4 @@
-"""Holds client connections that no task accepted and retries them, if the port's tasks changed recently.
+"""Queues and retries client connections that no backend task accepted, if the published port's tasks changed recently.
 
 A new task takes time to start listening, and a new route table takes time to arrive. Each data plane worker has one
 queue. Code that connects to tasks tries this queue before it drops a client.

@@ -1,4 +1,4 @@
-"""Connects one HTTP request to a task."""
+"""Obtains the connection to the backend task that handles one proxied HTTP request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Closes a connection whose client was still sending when it received its final response. Created by ``http_flow``.
+"""Gracefully closes an HTTP connection whose client is still sending data after the final response.
+
+Created by ``http_flow``.
 
 The remaining input is drained, because the kernel would otherwise reset the connection and discard the response.
 

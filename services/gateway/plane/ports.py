@@ -1,4 +1,4 @@
-"""Manages a worker's published ports: their routes, their listeners, and the dispatch of new connections.
+"""Manages the published ports of one proxy worker process: their routes, listeners, and new connections.
 
 Invariants:
 - No single port can use all of the worker's connection capacity.

@@ -1,4 +1,6 @@
-"""A worker's state for one published port: its tasks, settings, and listeners. The ``ports`` module manages it.
+"""A proxy worker's state for one published port: the backend tasks, settings, and listeners.
+
+The ``ports`` module manages it.
 
 A port that several services share has no tasks of its own. Instead, it has one member for each service, which is
 another ``PublishedPort``. The hostname and path of a request select the member.

@@ -1,4 +1,4 @@
-"""Proxies UDP ports.
+"""Proxies UDP datagrams from published ports to backend tasks.
 
 Each client gets a session, which assigns it a task and a connection to that task. The session lasts for as long as
 datagrams flow in either direction.

@@ -1,4 +1,4 @@
-"""A data plane worker, which serves the published ports and the control socket (plane.sock).
+"""A data plane worker: a process that proxies traffic on published ports and serves a control socket (plane.sock).
 
 The gateway starts each worker in a separate process session, and the worker keeps proxying while the gateway is down.
 The worker exits after a ``Drain`` or ``Retire`` message, or if no gateway reconnects in time.

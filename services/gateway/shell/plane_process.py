@@ -1,4 +1,6 @@
-"""Finds, starts, and monitors the process of a data plane worker. Used by ``worker_link``.
+"""Finds, starts, and monitors a data plane worker, a process that proxies traffic on published ports.
+
+Used by ``worker_link``.
 
 Invariants:
 

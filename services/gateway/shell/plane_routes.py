@@ -1,4 +1,4 @@
-"""Converts routes from the route table to the form that data plane workers receive."""
+"""Converts the leader's routes for published ports to the format that the gateway's proxy workers receive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gateway's connection to one data plane worker.
+"""The gateway's connection to one data plane worker, a process that proxies traffic on published ports.
 
 The link connects to the worker if it is already running, or else starts one, and relays its messages. ``plane_workers``
 owns one link per worker.

@@ -1,4 +1,7 @@
-"""The values and handler signatures of the bus. Code outside this package imports them from ``api``."""
+"""The value types and handler signatures for calls on the message bus.
+
+Code outside this package imports them from ``api``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A method table that applies limits to the fields of requests from other nodes before they reach the handlers.
+"""Applies limits to the fields of requests from other nodes before the requests reach their RPC handlers.
 
 Requests to manager-only methods are passed through unchanged. Managers already have full access to the Raft store, and
 user input is validated separately.

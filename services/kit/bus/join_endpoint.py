@@ -1,4 +1,4 @@
-"""The join endpoint, from which a new host gets the cluster's root certificates and managers.
+"""The join endpoint, from which a joining host gets the cluster's root certificates and the list of managers.
 
 The host needs only an address and a join token. The gateway serves the endpoint, and the supervisor of a joining host
 queries it. The response is public, and isn't trusted until the root certificates have been checked against the digest

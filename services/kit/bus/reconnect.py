@@ -1,4 +1,4 @@
-"""Connections that reconnect after a failure.
+"""Reopens a message bus connection after the connection is lost.
 
 A bus connection never reconnects automatically. A ``SharedConnection`` opens a new one when the current one is lost.
 Concurrent callers share a single connection attempt.

@@ -1,4 +1,4 @@
-"""Helpers that all callers share: building a request frame and delivering a result."""
+"""Helpers for all message bus clients that build a request frame and deliver the result to the caller."""
 
 from __future__ import annotations
 

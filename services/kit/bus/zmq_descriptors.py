@@ -1,4 +1,4 @@
-"""Operations on the file descriptors that libzmq owns: identify a connection, close it, and check for spare ones.
+"""Identifies and closes connections by their libzmq file descriptors, and checks that spare descriptors are available.
 
 libzmq closes descriptors in its own thread, so a descriptor number may refer to another file by the time it's used
 here.

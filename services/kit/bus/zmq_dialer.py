@@ -1,4 +1,4 @@
-"""Outgoing connections. Used by ``ZmqBus``.
+"""Opens outgoing ZeroMQ connections for ``ZmqBus``.
 
 Each connection attempt has its own DEALER socket, which then carries that one connection. libzmq's automatic
 reconnection isn't used, because it would lose frames that were sent to the old peer, and send stale ones to the new

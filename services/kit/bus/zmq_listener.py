@@ -1,4 +1,6 @@
-"""Incoming connections: one ROUTER socket for many peers, on TCP or on a Unix socket. Created by ``ZmqBus``.
+"""Accepts incoming ZeroMQ connections from many peers on one ROUTER socket, over TCP or a Unix socket.
+
+Created by ``ZmqBus``.
 
 A peer is accepted and then authenticated, by its CURVE key on TCP or by its user ID on a Unix socket. It then has
 limited time to send its HELLO frame. After that, a ``ServerConnection`` serves the peer until it disconnects.

@@ -1,4 +1,4 @@
-"""The interfaces of the process lifecycle.
+"""The interfaces through which every swarmbus process is started, run, and stopped.
 
 Each process implements ``App``. The app is created with a ``Runtime``, which provides its dependencies, and is then
 started, served, and stopped.

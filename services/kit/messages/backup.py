@@ -1,4 +1,4 @@
-"""Backup: exports a consistent snapshot of all objects that users created in the cluster, and restores it.
+"""Messages that export a consistent snapshot of all user-created cluster objects, and restore that snapshot.
 
 The output contains secrets in plaintext. It is meant for operators on the control socket, who encrypt it before writing
 it to disk.

@@ -1,4 +1,6 @@
-"""Consensus: the messages between Raft members on the Raft port. Raft protocol messages are one-way.
+"""Messages that Raft members exchange on the Raft port.
+
+Raft protocol messages are one-way.
 
 The ``message`` field is a msgpack array in the format that the raft process defines. The sender is always the
 authenticated peer, and is never taken from a field.

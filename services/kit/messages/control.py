@@ -1,4 +1,4 @@
-"""Control: user requests from swarmctl or the client, which the leader's dispatcher handles.
+"""Messages of the control API: user requests from swarmctl or the client, which the leader's dispatcher handles.
 
 Reads are linearizable unless the request sets ``stale``. In that case, the receiving manager responds from its own copy
 of the store, even without a quorum. After a restart, it first waits until that copy is reasonably up to date.

@@ -1,4 +1,4 @@
-"""Diagnosis: the history of an object, and the reasons that it isn't in its desired state. Part of the control API."""
+"""Control API messages that request an object's history, and the reasons that it isn't in its desired state."""
 
 from __future__ import annotations
 

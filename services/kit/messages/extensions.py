@@ -1,4 +1,4 @@
-"""Extensions and resources: part of the control API, handled by the leader's dispatcher."""
+"""Control API messages for extensions (custom object types) and their resources, handled by the leader's dispatcher."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Identity: how a host becomes a node. The ca process handles these methods, and the gateway serves the join endpoint.
+"""Messages with which a host joins the cluster and obtains its node certificate.
+
+The ca process handles these methods, and the gateway serves the join endpoint.
 
 The join endpoint sends every connection the same public ``JoinInfo``, without authentication. The joining host checks
 the root certificates in that response against the digest in its join token. It then connects to a manager,

@@ -1,4 +1,4 @@
-"""Images: resolves an image reference to its current digest.
+"""Messages that resolve an image reference to its current digest.
 
 A user calls ``RESOLVE``. The leader's dispatcher has no Docker engine, so it sends an ``ImageQuestion`` on the session
 stream of a manager that has one. That engine queries the registry, using its configured mirrors, certificates, and

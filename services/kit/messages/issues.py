@@ -1,4 +1,4 @@
-"""Issues: lists all problems in the cluster that need attention and don't resolve automatically.
+"""Messages that list the cluster's issues: problems that need attention and don't resolve automatically.
 
 Part of the control API.
 """

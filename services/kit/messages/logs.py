@@ -1,4 +1,4 @@
-"""Logs: a user subscribes on the dispatcher, which requests the logs from the agents through their sessions."""
+"""Messages for streaming task logs: a user subscribes on the dispatcher, which requests the logs from the agents."""
 
 from __future__ import annotations
 

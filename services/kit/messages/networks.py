@@ -1,4 +1,4 @@
-"""Networks: part of the control API, handled by the leader's dispatcher."""
+"""Control API messages for managing networks, which the leader's dispatcher handles."""
 
 from __future__ import annotations
 

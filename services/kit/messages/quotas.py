@@ -1,4 +1,4 @@
-"""Resource quotas of stacks. Part of the control API."""
+"""Control API messages for managing the resource quotas of stacks."""
 
 from __future__ import annotations
 

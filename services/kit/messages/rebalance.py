@@ -1,4 +1,4 @@
-"""Rebalance: moves running tasks on request, to spread them evenly across the nodes.
+"""Messages that request moving running tasks to spread them evenly across the nodes.
 
 A request either returns the planned moves or starts one batch of them.
 """

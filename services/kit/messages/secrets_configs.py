@@ -1,4 +1,4 @@
-"""Secrets and configs: part of the control API, handled by the leader's dispatcher.
+"""Control API messages for managing secrets and configs, which the leader's dispatcher handles.
 
 The data of a secret or config is immutable. ``rotate`` creates a new version, which takes over the name.
 """

@@ -1,4 +1,4 @@
-"""Expands the templates in the volume names and host name of a slot, before its task has a node."""
+"""Expands the templates in the volume names and hostname of a service replica (slot) before its task is scheduled."""
 
 from __future__ import annotations
 

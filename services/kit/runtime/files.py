@@ -1,4 +1,4 @@
-"""Files that must survive a crash: atomic writes, directory syncs, locks."""
+"""Helpers for crash-safe file storage: atomic writes, directory syncs, and file locks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sources of IDs and randomness."""
+"""Generators of object IDs and random values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An event loop that starts on demand, because most commands finish in less time than importing asyncio takes.
+"""Starts an asyncio event loop only on demand, because importing asyncio takes longer than most CLI commands do.
 
 ``run`` starts without a loop.
 

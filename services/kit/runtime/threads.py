@@ -1,4 +1,4 @@
-"""Waits for blocking work in a thread that must not be abandoned halfway."""
+"""Waits for blocking work in a thread to finish, even if the waiting asyncio task is canceled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Indexes the owner of each network address, so that a transaction detects a conflict that it would cause.
+"""Indexes network addresses by owner, to detect a transaction that would assign an address twice.
 
 A service holds its virtual addresses. A task holds its addresses until it terminates, or until it's marked to stop
 before it was assigned to a node.

@@ -1,4 +1,4 @@
-"""The audit log: transactions with their objects before and after, in searchable compressed blocks.
+"""Encodes the audit log as searchable compressed blocks, with each transaction's objects before and after the change.
 
 The Raft process creates the blocks and stores them with its snapshots (see its ``core/audit_log.py``). The dispatcher
 reads them for ``events`` and ``history``.

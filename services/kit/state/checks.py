@@ -1,4 +1,4 @@
-"""The checks that a transaction must pass when it's applied.
+"""The checks that a transaction must pass before it changes the cluster state.
 
 They cover versions, names, ports, addresses, references, and states that must never decrease.
 """

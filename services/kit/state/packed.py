@@ -1,4 +1,6 @@
-"""Packs many similar task writes into one operation. Most of the leader's transactions consist of such operations.
+"""Packs many similar task writes into one compact operation of a Raft store transaction.
+
+Most of the leader's transactions consist of such operations.
 
 A task that is created, assigned, or reported in a new state differs from hundreds of others in little more than its ID,
 slot, and node. ``Packer``, in the dispatcher, collects these writes into one operation whose columns hold the

@@ -1,4 +1,4 @@
-"""Indexes the service that holds each published port, so that a transaction detects a conflict that it would cause.
+"""Indexes published ports by service, to detect a transaction that would cause a port conflict.
 
 As in SwarmKit, an ingress port excludes every other use of the same port and protocol, but two host-mode ports can be
 equal because the scheduler places them on different nodes. Unlike in SwarmKit, services that are routed by name can

@@ -1,4 +1,4 @@
-"""The store's state: its tables and indexes, and the two methods that change them.
+"""The in-memory cluster state: its tables and indexes, and the methods that apply changes to them.
 
 ``apply`` runs a transaction and determines its outcome. The Raft process calls it for every committed entry, in the
 same order on every manager, so it must depend only on the state and the transaction. Replicas call ``absorb`` with the

@@ -1,4 +1,7 @@
-"""The read interface for planners and handlers. A view is valid until the next transaction is applied or absorbed."""
+"""The read-only interface to the cluster state, for control loops and request handlers.
+
+A view is valid until the next transaction is applied or absorbed.
+"""
 
 from __future__ import annotations
 

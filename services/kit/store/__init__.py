@@ -1,1 +1,1 @@
-"""The client for the node's raft process: proposals, watches, read barriers, and a replica that a watch updates."""
+"""The client for the cluster store in the node's raft process: writes, watches, read barriers, and a local replica."""

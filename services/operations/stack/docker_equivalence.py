@@ -1,4 +1,4 @@
-"""Recognizes spec lists that ``docker stack deploy`` orders or spells differently but that have the same meaning.
+"""Detects when a list in a service spec differs only in order or spelling from what ``docker stack deploy`` produced.
 
 Migrating from Docker Swarm doesn't replace tasks: if a service's list is equivalent to the one in the file, it is left
 unchanged.

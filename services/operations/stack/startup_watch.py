@@ -1,4 +1,4 @@
-"""Watches a service of a deployed directory, and describes why it failed to start.
+"""Watches a service that was deployed from a source directory, and describes why the service failed to start.
 
 The cluster retries a failed task for a long time. A deployment stops waiting once the failure repeats.
 """

@@ -1,4 +1,6 @@
-"""Implements read index (Raft §6.4): a leader confirms that it is still the leader before it serves a read (hazard H5).
+"""Implements read index (Raft §6.4): a leader confirms that it is still the leader before it serves a read.
+
+This addresses hazard H5.
 
 The leader confirms all waiting reads together, in one round of pings. A round is confirmed when both of the following
 are true:

@@ -1,4 +1,6 @@
-"""Prevents pysyncobj from truncating acknowledged log entries (hazards H1 and H9).
+"""Prevents the Raft library, pysyncobj, from truncating log entries that this member has already acknowledged.
+
+This addresses hazards H1 and H9.
 
 Before pysyncobj appends a message's entries, it deletes everything after ``prev_index``. That can include entries that
 it has already acknowledged, which only the next message restores.

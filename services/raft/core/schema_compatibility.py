@@ -1,5 +1,4 @@
-"""Tracks the storage schema that each manager supports, so that two releases never derive different states from one
-log.
+"""Tracks the storage schema that each manager supports, so that different releases apply the Raft log identically.
 
 A release's schema is described by its vocabulary: the set of names that a log entry can contain. These are tables,
 operations, object types, their fields, and enum values. The Raft membership records each member's vocabulary

@@ -1,4 +1,4 @@
-"""The state that a member's components share, and common queries on it."""
+"""The state that the components of one Raft member share, and common queries on that state."""
 
 from __future__ import annotations
 

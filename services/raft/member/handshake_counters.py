@@ -1,4 +1,7 @@
-"""The file that stores a member's handshake counters (see ``core.stale_state_detection``)."""
+"""Stores the counters that Raft members exchange when they connect, which reveal a member with stale state.
+
+See ``core.stale_state_detection``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Raft member's run loop.
+"""Runs the Raft member's main loop, and notifies the code that is waiting for the results of each iteration (a turn).
 
 It runs each iteration (a turn), and notifies the code that is waiting for the results.
 """

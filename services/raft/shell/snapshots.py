@@ -1,4 +1,4 @@
-"""Stores snapshots on disk: writes them from a frozen state, reads them at startup, and serves them to lagging members.
+"""Writes Raft snapshots to disk from a frozen state, loads them at startup, and sends them to lagging members.
 
 A snapshot gets its final name only when it is complete and durable. A corrupt snapshot is never replaced by an empty
 state (hazard H12): loading raises DataLoss and the process exits.

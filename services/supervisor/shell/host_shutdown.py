@@ -1,4 +1,6 @@
-"""Detects whether tasks outlive the node.
+"""Detects whether tasks will keep running after the node's processes stop.
+
+Tasks don't keep running if the host is shutting down or the node runs in its own container.
 
 They don't if the host is shutting down or the node runs in its own container.
 """

@@ -1,5 +1,6 @@
-"""Reads and writes ``state.json``, which has the mesh port and the managers that the node reconnects to after a
-restart.
+"""Reads and writes ``state.json``, which lists the managers that the node reconnects to after a restart.
+
+The file also stores the mesh port, which gateways use to connect to each other.
 
 Each manager is stored with its certificate, because ZeroMQ's CURVE security requires a server's public key in advance.
 """

@@ -1,4 +1,4 @@
-"""The node: the equivalent of SwarmKit's Node object, with child processes instead of goroutines.
+"""Runs one node by managing its child processes, as SwarmKit's Node object does with goroutines.
 
 Call ``start`` once and ``stop`` any number of times, and wait with ``ready`` and ``err``. The manager processes (raft,
 ca, dispatcher) run while the certificate has the manager role, and the agent processes (gateway, agent) always run. A

@@ -1,4 +1,4 @@
-"""Holds the node's ``Facts``, which the supervisor sends to its children, and decides when each child gets them.
+"""Holds the node information (``Facts``) that the supervisor sends to its child processes, and decides when to send it.
 
 The facts are the node's identity, role, and address, and the known managers. The node updates them, and the supervisor
 API streams them to the children. Every change wakes those streams.

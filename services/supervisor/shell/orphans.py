@@ -1,4 +1,4 @@
-"""Makes a new supervisor wait for the children of a killed one, which exit on their own.
+"""Makes a new supervisor wait until the child processes of the previous, killed supervisor have exited on their own.
 
 All children and the fork server inherit one locked file descriptor for ``run/.children``. The lock is therefore held as
 long as any of them is alive, even one that hasn't connected to the supervisor yet.

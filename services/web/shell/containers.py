@@ -1,4 +1,4 @@
-"""Handles the engine requests that involve the cluster: those for containers on cluster networks."""
+"""Handles the Docker Engine API requests for containers that are attached to cluster networks."""
 
 from __future__ import annotations
 

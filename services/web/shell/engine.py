@@ -1,4 +1,4 @@
-"""Proxies the node's container engine through the cluster's socket, for whole connections or for single requests.
+"""Forwards Docker API connections and single requests from the cluster's socket to the node's container engine.
 
 Each connection to the socket carries one HTTP request. Its request line determines whether the engine or the cluster
 handles it. For an engine request, all following bytes are relayed unchanged in both directions, so uploads, streams,

@@ -1,4 +1,4 @@
-"""The volume pinning loop. It decides which node's copy of a local volume tasks use (see ``core/volume_affinity.py``).
+"""The control loop that chooses which node's copy of a local volume tasks use (see ``core/volume_affinity.py``).
 
 Nodes report their local volumes, and this loop writes those reports to the store. When a service mounts a volume that
 needs pinning, the loop pins the volume to the only node that has a copy or runs a task that mounts it. If several nodes

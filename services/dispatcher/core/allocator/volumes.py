@@ -1,4 +1,4 @@
-"""Derives the publications of cluster volumes from the tasks that use them.
+"""Decides which nodes each cluster volume must be published (attached) to, based on the tasks that use the volume.
 
 As in CSI, a publication makes a volume available on one node. While a live task on a node uses a volume, the volume is
 published to that node (PENDING_PUBLISH). When no task there uses it, the node must unpublish it

@@ -1,4 +1,4 @@
-"""The result of a control request: the writes to commit, and the user-facing errors for store conflicts."""
+"""Defines the result of a control API request (the writes to commit), and the errors that users see on write conflicts."""
 
 from __future__ import annotations
 

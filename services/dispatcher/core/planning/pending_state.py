@@ -1,4 +1,4 @@
-"""The store's state with all in-flight writes applied, and the tracking of those writes.
+"""Tracks in-flight writes to the Raft store, and presents the cluster state as if those writes were already applied.
 
 The control loops read and write this state, and each loop sees the writes of the loops before it. For example, when a
 service is scaled up, the ``replicated`` loop creates a task, ``allocate`` gives it an address, and ``schedule`` assigns

@@ -1,5 +1,6 @@
-"""Checks whether a new task would fit after an old one stops. The update loop checks this before it stops a working
-task.
+"""Checks whether a replacement task could be scheduled after the old task stops and frees its resources.
+
+The update loop checks this before it stops a working task.
 
 The check simulates the change in the scheduler's node index: it releases the old task's resources, places the new task,
 and reverts both afterward.

@@ -1,4 +1,4 @@
-"""Connection draining. Every gateway stops routing new connections to a task before its agent is instructed to stop it.
+"""Drains connections from a task: every gateway stops routing new connections to the task before it is stopped.
 
 For node draining, see ``core/orchestrator/restart.py`` and ``global_mode.py`` instead.
 

@@ -1,4 +1,4 @@
-"""Forwarded ports, which let a gateway reach tasks on other nodes through the overlay network's tunnel.
+"""Assigns the forwarded ports through which a gateway reaches tasks on other nodes over the overlay network's tunnel.
 
 Each node has a network namespace for its overlay networks. A forwarded port is a port in that namespace that forwards
 to one of the node's tasks.

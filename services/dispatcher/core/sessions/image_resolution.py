@@ -1,4 +1,7 @@
-"""Chooses the node whose engine resolves an image, and validates the result. These functions are pure."""
+"""Chooses a node whose container engine resolves an image tag to a digest, and validates the result.
+
+These functions are pure.
+"""
 
 from __future__ import annotations
 

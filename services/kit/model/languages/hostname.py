@@ -1,4 +1,4 @@
-"""Computes the minimum length of a task's hostname, so that a template that can never fit is rejected early."""
+"""Computes the shortest hostname that a template can produce, to reject templates that always exceed the length limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Identifies the secret that authenticates a volume move.
+"""Identifies the secret that authenticates the transfer of a volume from one node to another.
 
 The command that starts the move creates the secret, the gateway protects it from operators, and it is removed together
 with the move.

@@ -1,4 +1,4 @@
-"""Status messages for a node that announced that it is stopping, and for a node whose identity two hosts use.
+"""Node status messages for two cases: a node announced its shutdown, or two hosts use the same node identity.
 
 The dispatcher writes these messages, and code that displays nodes parses them.
 

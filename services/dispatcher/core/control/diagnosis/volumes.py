@@ -1,4 +1,4 @@
-"""Explains why a task waits for the node that has its volumes.
+"""Explains why a task is waiting for the node that stores the task's volumes.
 
 ``core/volume_affinity.py`` defines which node a task with pinned volumes must run on.
 """

@@ -1,4 +1,4 @@
-"""Issues with the TLS certificates of published ports: missing, or about to expire without renewal."""
+"""Detects TLS certificates of published ports that are missing, or that are about to expire without being renewed."""
 
 from __future__ import annotations
 

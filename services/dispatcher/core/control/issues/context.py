@@ -1,4 +1,4 @@
-"""The inputs for detecting issues."""
+"""Holds the input data that is used to detect cluster problems that need a user's attention."""
 
 from __future__ import annotations
 

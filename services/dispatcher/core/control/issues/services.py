@@ -1,4 +1,4 @@
-"""Service issues: failing tasks, updates that were rolled back or are stalled, and ports that don't respond."""
+"""Detects service problems: failing tasks, rolled-back or stalled updates, and ports that don't respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Volume issues: failed or overdue backups, and unavailable volumes that no service currently needs."""
+"""Detects volume problems: failed or overdue backups, and unavailable volumes that no service currently needs."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Bitsets of nodes, stored as integers. Each node has a row number in the index, and bit r is set if row r is in the
-set.
+"""Represents sets of nodes as integer bitsets.
+
+Each node has a position in the scheduler's node index, called its row. Bit r is set if the node at row r is in the set.
 
 The node index stores every node attribute in this form. A filter over all nodes is therefore a single ``&``, and
 counting the rejected nodes is a single ``bit_count``.

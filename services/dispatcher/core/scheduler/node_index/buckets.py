@@ -1,5 +1,6 @@
-"""Groups nodes by a small integer, called their level, such as their number of tasks. Nodes are identified by row
-number.
+"""Groups nodes by a small integer, such as their task count, so that the scheduler can quickly find the lowest.
+
+That integer is called the node's level. A node is identified by its row, which is its position in the node index.
 
 ``up_to[l]`` is the set of rows at level l or lower. Because the sets are cumulative, adding a task to a node flips one
 bit in one set, and a binary search finds the lowest level among any set of candidates.

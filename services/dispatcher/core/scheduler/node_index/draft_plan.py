@@ -1,4 +1,4 @@
-"""A placement plan in progress for one group, that is, the tasks of one service and spec version.
+"""Holds the tentative node assignments while the scheduler places the tasks of one service and spec version (a group).
 
 The spread, preference, and binpack strategies use it to reserve capacity on nodes, which are identified by row number.
 """

@@ -1,4 +1,4 @@
-"""Tracks recent task failures for each node and group (a service and spec version).
+"""Tracks recent task failures on each node, separately for each service and spec version.
 
 As in SwarmKit, a node on which a group's tasks keep failing is chosen only as a last resort.
 """

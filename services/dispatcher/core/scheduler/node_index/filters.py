@@ -1,4 +1,4 @@
-"""The scheduler's filters, in SwarmKit's order.
+"""The filters that determine which nodes can run a task, in the same order as in SwarmKit's scheduler.
 
 Each filter returns a bitset of the nodes (rows of the node index) that can run a task of the given service and spec
 version. A filter with nothing to check returns ``ALL``.

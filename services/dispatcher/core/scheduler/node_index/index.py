@@ -1,4 +1,6 @@
-"""The scheduler's node index, called the fleet.
+"""The scheduler's in-memory index of the cluster's nodes, which it uses to find the nodes that can run a task.
+
+The code calls this index the fleet.
 
 Each node has an integer position in the index, called its row. Every property that scheduling needs is stored as a
 bitset of rows.

@@ -1,4 +1,6 @@
-"""The entry point of the placement engine.
+"""Chooses nodes for the tasks of one service version, and can undo that choice.
+
+This module is the entry point of the scheduler's placement logic.
 
 It chooses nodes for the tasks of one service version, and can undo the choice.
 """

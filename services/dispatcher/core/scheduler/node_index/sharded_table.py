@@ -1,4 +1,4 @@
-"""A sharded mapping for very large tables.
+"""A mapping that is split across many small dicts, so that a very large table grows without long pauses.
 
 Python rebuilds a dict when it grows, and rebuilding a large one blocks for too long. Sharding keeps each dict small.
 """

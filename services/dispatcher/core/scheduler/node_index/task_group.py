@@ -1,4 +1,4 @@
-"""Task groups. The tasks of one service version have the same node requirements, so they are scheduled as a group.
+"""Groups the tasks of one service version, which have the same node requirements and are scheduled together.
 
 The scheduler creates a group from a stored spec version, and the filters and placement strategies read it.
 

@@ -1,4 +1,4 @@
-"""The water-filling algorithm: distributes new tasks among buckets so that their totals are as even as possible.
+"""Distributes new tasks among nodes or groups of nodes (buckets) as evenly as possible, by the water-filling algorithm.
 
 A bucket is a node, or a branch of the placement preference tree, such as a zone.
 """
