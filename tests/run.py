@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from swarmbus.agent.taskd.processes import become_subreaper, descendants
+from swarmbus.agent.taskd.processes import become_subreaper, find_descendant_pids
 from tests.support.seeds import SEED, saved_seeds
 from tests.tiers import PATHS
 
@@ -110,7 +110,7 @@ def _kill_descendants() -> None:
     signal.alarm(0)
     with suppress(ChildProcessError):  # no child is left
         while True:
-            for pid in descendants(os.getpid()):
+            for pid in find_descendant_pids(os.getpid()):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             os.wait()

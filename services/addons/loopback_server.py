@@ -34,7 +34,7 @@ class LoopbackServer(ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, port: int, handler: type[Handler]) -> None:
+    def __init__(self, port: int, handler: type[RangeRequestHandler]) -> None:
         super().__init__((LOOPBACK, port), handler)
         self._client_slots = threading.BoundedSemaphore(CLIENTS_MAX)
 
@@ -59,7 +59,7 @@ class LoopbackServer(ThreadingHTTPServer):
             print(f"failed to handle request: {error!r}", flush=True)
 
 
-class Handler(BaseHTTPRequestHandler):
+class RangeRequestHandler(BaseHTTPRequestHandler):
     """Sends replies and streams byte ranges. A subclass implements ``do_GET``, which also serves HEAD requests."""
 
     protocol_version = "HTTP/1.1"
@@ -68,7 +68,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_HEAD(self) -> None:
         self.do_GET()
 
-    def requested_range(self, size: int) -> tuple[int, int]:
+    def parse_requested_range(self, size: int) -> tuple[int, int]:
         """Return the start and the exclusive end of the requested bytes. They are equal if no such bytes exist."""
         found = _RANGE.fullmatch(self.headers.get("Range", ""))
         start = min(int(found[1]), size) if found else 0
@@ -77,9 +77,11 @@ class Handler(BaseHTTPRequestHandler):
     def reply(self, status: HTTPStatus, body: bytes = b"", headers: Headers = _NONE, reason: str | None = None) -> None:
         self._respond(status, reason, {"Content-Type": "text/plain", **headers}, len(body), (body,))
 
-    def stream(self, size: int, read: Callable[[int, int], Iterable[bytes]], headers: Headers = _NONE) -> None:
+    def send_requested_range(
+        self, size: int, read: Callable[[int, int], Iterable[bytes]], headers: Headers = _NONE
+    ) -> None:
         """Send the requested range of content of this size. ``read`` takes the range and yields its bytes."""
-        start, end = self.requested_range(size)
+        start, end = self.parse_requested_range(size)
         status, headers = HTTPStatus.OK, {"Content-Type": "application/octet-stream", **headers}
         if _RANGE.fullmatch(self.headers.get("Range", "")):
             status, headers["Content-Range"] = HTTPStatus.PARTIAL_CONTENT, f"bytes {start}-{end - 1}/{size}"

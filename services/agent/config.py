@@ -37,7 +37,7 @@ class AgentSettings(ProcessSettings, frozen=True, kw_only=True):
     """How often the agent checks the node's description for changes to report."""
 
     @property
-    def blocked_drivers(self) -> Path:
+    def blocked_drivers_file(self) -> Path:
         """File with the names of drivers not to load, one per line.
 
         It is reread whenever the node's description is refreshed.
@@ -50,6 +50,6 @@ class AgentSettings(ProcessSettings, frozen=True, kw_only=True):
         return Path(self.volume_drivers_dir or self.state_dir / "volume-drivers")
 
     @property
-    def secret_drivers(self) -> Path:
+    def secret_drivers_path(self) -> Path:
         """Directory of secret driver executables."""
         return Path(self.secret_drivers_dir or self.state_dir / "secret-drivers")

@@ -22,5 +22,5 @@ class CaSettings(ProcessSettings, frozen=True, kw_only=True):
     """Directory of DNS driver executables. If empty, ``dns-drivers`` in the state directory is used."""
 
     @property
-    def dns_drivers(self) -> Path:
+    def dns_drivers_path(self) -> Path:
         return Path(self.dns_drivers_dir or self.state_dir / "dns-drivers")

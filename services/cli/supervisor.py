@@ -22,14 +22,14 @@ from typing import Any, NoReturn
 import msgspec
 
 from swarmbus import VERSION
-from swarmbus.cli.formatting.output import printing
+from swarmbus.cli.formatting.output import run_with_safe_streams
 from swarmbus.cli.framework.help_pages import format_help_page, setting_metavar
-from swarmbus.cli.framework.parser import add_alias, add_flag, help_formatter
-from swarmbus.cli.node.progress import command_bus, query_status
-from swarmbus.cli.node.secret_arguments import flag_of, reexec_without_secrets
+from swarmbus.cli.framework.parser import add_boolean_flag, add_hidden_flag_alias, create_help_formatter
+from swarmbus.cli.node.progress import open_cli_message_bus, query_status
+from swarmbus.cli.node.secret_arguments import reexec_without_secrets, setting_name_to_flag
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 from swarmbus.kit.messages import supervise
 from swarmbus.kit.messages.method import Empty
@@ -48,7 +48,7 @@ class _Parser(argparse.ArgumentParser):
     """Reports each usage error in one line, with a suggestion for a misspelled flag."""
 
     def __init__(self, **settings: Any) -> None:
-        super().__init__(formatter_class=help_formatter, allow_abbrev=False, **settings)
+        super().__init__(formatter_class=create_help_formatter, allow_abbrev=False, **settings)
 
     def format_help(self) -> str:
         return format_help_page(self)
@@ -72,23 +72,23 @@ def main() -> NoReturn:
 
     Finalization takes 0.1 s, and only frees resources that the kernel frees at exit anyway.
     """
-    os._exit(printing(partial(run, sys.argv[1:])))
+    os._exit(run_with_safe_streams(partial(run, sys.argv[1:])))
 
 
 def run(given: Sequence[str]) -> int:
     """Run a command line and return the exit code. Secrets are removed from this process's arguments."""
-    parsed = command_line().parse_args(given)
+    parsed = build_argument_parser().parse_args(given)
     reexec_without_secrets({name: value for name in SECRETS if (value := getattr(parsed, f"set_{name}", None))})
     try:
         code, reason = parsed.verb(parsed)
     except SwarmError as error:
-        code, reason = exit_code_of(error), str(error)
+        code, reason = exit_code_from_error(error), str(error)
     if reason:
         sys.stderr.write(f"supervisor: {reason}\n")
     return int(code)
 
 
-def command_line() -> argparse.ArgumentParser:
+def build_argument_parser() -> argparse.ArgumentParser:
     parser = _Parser(prog="supervisor", description="Run this host's node of a cluster.")
     parser.add_argument("-v", "--version", action="version", version=f"swarmbus {VERSION}")
     subcommands = parser.add_subparsers(
@@ -100,25 +100,25 @@ def command_line() -> argparse.ArgumentParser:
         description="Run a node in the foreground until SIGINT or SIGTERM. A second signal forces it to exit.",
         epilog=_EPILOG,
     )
-    up.set_defaults(verb=_up)
+    up.set_defaults(verb=_run_up_command)
     up.add_argument("-v", "--version", action="version", version=f"swarmbus {VERSION}")
     help_text = "run in the background, and return when the node is ready or has failed; logs are written to"
-    add_flag(up, "--detach", help=f"{help_text} STATE_DIR.log")
+    add_boolean_flag(up, "--detach", help=f"{help_text} STATE_DIR.log")
     up.add_argument("--settings-file", type=Path, metavar="FILE", help="TOML settings file")
-    _add_settings(up)
+    _add_setting_flags(up)
     down = subcommands.add_parser("down", help="stop the running node and wait until it exits")
-    down.set_defaults(verb=_down)
-    add_flag(down, "--tasks", help="also stop the node's tasks, which otherwise keep running")
+    down.set_defaults(verb=_run_down_command)
+    add_boolean_flag(down, "--tasks", help="also stop the node's tasks, which otherwise keep running")
     down.add_argument(
         "--grace-period",
         dest="back_within",
         metavar="DURATION",
         help="how long the cluster waits for the node before restarting its tasks elsewhere (default: --restart-grace)",
     )
-    add_alias(down, "--for", "--grace-period")
+    add_hidden_flag_alias(down, "--for", "--grace-period")
     status = subcommands.add_parser("status", help="show the running node and its processes")
-    status.set_defaults(verb=_status)
-    add_flag(status, "--json", help="print JSON instead of a table")
+    status.set_defaults(verb=_run_status_command)
+    add_boolean_flag(status, "--json", help="print JSON instead of a table")
     doctor = subcommands.add_parser(
         "doctor",
         help="check this host for problems and suggest fixes",
@@ -128,12 +128,12 @@ def command_line() -> argparse.ArgumentParser:
         "code 1 if there is a problem.",
         epilog=_EPILOG,
     )
-    doctor.set_defaults(verb=_doctor)
+    doctor.set_defaults(verb=_run_doctor_command)
     doctor.add_argument("--settings-file", type=Path, metavar="FILE", help="TOML settings file")
-    add_flag(doctor, "--json", help="print JSON instead of text")
-    _add_settings(doctor)
+    add_boolean_flag(doctor, "--json", help="print JSON instead of text")
+    _add_setting_flags(doctor)
     unlock = subcommands.add_parser("unlock", help="unlock a manager with the key from standard input")
-    unlock.set_defaults(verb=_unlock)
+    unlock.set_defaults(verb=_run_unlock_command)
     leave_parser = subcommands.add_parser(
         "leave",
         help="leave the cluster permanently: move the tasks, stop the node, and empty its state directory",
@@ -142,14 +142,14 @@ def command_line() -> argparse.ArgumentParser:
         "stops and is removed from the cluster, and its state directory is emptied. The data of named volumes is "
         "retained.",
     )
-    leave_parser.set_defaults(verb=_leave)
-    add_flag(
+    leave_parser.set_defaults(verb=_run_leave_command)
+    add_boolean_flag(
         leave_parser,
         "--force",
         help="stop the tasks immediately instead of moving them, even on a manager or a stopped node",
     )
-    _add_field(leave_parser, "unlock_key")
-    _add_field(leave_parser, "unlock_key_file")
+    _add_setting_flag(leave_parser, "unlock_key")
+    _add_setting_flag(leave_parser, "unlock_key_file")
     for verb in (down, leave_parser):
         verb.add_argument(
             "--engine-addr",
@@ -158,26 +158,26 @@ def command_line() -> argparse.ArgumentParser:
             help="container engine that runs the node's tasks (default: the engine that the node last used)",
         )
     for verb in (down, status, unlock, leave_parser):
-        _add_field(verb, "state_dir")
-    _add_raft(subcommands)
+        _add_setting_flag(verb, "state_dir")
+    _add_raft_subcommand(subcommands)
     return parser
 
 
 _SHORT = {"state_dir": "-d", "log_level": "-l"}
 
 
-def _add_settings(parser: argparse.ArgumentParser) -> None:
+def _add_setting_flags(parser: argparse.ArgumentParser) -> None:
     for name in OPTIONS:
-        _add_field(parser, name)
+        _add_setting_flag(parser, name)
 
 
-def _add_field(parser: argparse.ArgumentParser, name: str) -> None:
+def _add_setting_flag(parser: argparse.ArgumentParser, name: str) -> None:
     """Add the flag for a setting.
 
     Values remain strings, because the settings model parses and validates every source.
     """
     option = OPTIONS[name]
-    flags = [flag_of(name), *([_SHORT[name]] if name in _SHORT else [])]
+    flags = [setting_name_to_flag(name), *([_SHORT[name]] if name in _SHORT else [])]
     description = option.description
     extra: dict[str, Any] = {"dest": f"set_{name}", "default": None}
     if option.kind is bool:
@@ -197,7 +197,7 @@ def _add_field(parser: argparse.ArgumentParser, name: str) -> None:
 
 
 def _settings(parsed: argparse.Namespace) -> NodeSettings:
-    from swarmbus.supervisor.settings_reader import settings_from, with_secrets  # noqa: PLC0415 - the settings reader is slow to import
+    from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files  # noqa: PLC0415 - the settings reader is slow to import
 
     if not hasattr(os, "pidfd_open"):
         reason = "was built for kernels older than 5.3, as conda's builds are, and cannot monitor processes"
@@ -209,9 +209,9 @@ def _settings(parsed: argparse.Namespace) -> NodeSettings:
         if name.startswith("set_") and value is not None
     }
     try:
-        settings = settings_from(flags, getattr(parsed, "settings_file", None))
+        settings = load_node_settings(flags, getattr(parsed, "settings_file", None))
         file_secrets = [name for name in SECRETS if hasattr(parsed, f"set_{name}_file")]
-        settings = with_secrets(settings, flags, file_secrets)
+        settings = load_secret_files(settings, flags, file_secrets)
         token = settings.join_token.get_secret_value()
         if token:
             parse_token(token)
@@ -219,14 +219,14 @@ def _settings(parsed: argparse.Namespace) -> NodeSettings:
         if key:
             parse_unlock_key(key)
     except InvalidArgument as error:
-        raise InvalidArgument.of(tuple(_with_flag_name(problem) for problem in error.problems)) from None
+        raise InvalidArgument.of(tuple(_use_flag_name_in_problem(problem) for problem in error.problems)) from None
     return settings
 
 
-def _with_flag_name(problem: Problem) -> Problem:
+def _use_flag_name_in_problem(problem: Problem) -> Problem:
     if problem.path not in {*OPTIONS, "settings_file"}:
         return problem
-    return msgspec.structs.replace(problem, path=flag_of(problem.path))
+    return msgspec.structs.replace(problem, path=setting_name_to_flag(problem.path))
 
 
 def _existing_node_settings(parsed: argparse.Namespace) -> NodeSettings:
@@ -240,19 +240,19 @@ def _existing_node_settings(parsed: argparse.Namespace) -> NodeSettings:
 
 def _settings_for_teardown(parsed: argparse.Namespace) -> NodeSettings:
     """Return the settings of an existing node, with its own container engine unless the user specifies one."""
-    from swarmbus.supervisor.shell.engine_record import recorded_engine  # noqa: PLC0415 - keeps --help fast
+    from swarmbus.supervisor.shell.engine_record import read_last_engine_address  # noqa: PLC0415 - keeps --help fast
 
     settings = _existing_node_settings(parsed)
     if parsed.set_engine_addr or settings.engine_addr != OPTIONS["engine_addr"].default:
         return settings
-    return msgspec.structs.replace(settings, engine_addr=recorded_engine(settings) or settings.engine_addr)
+    return msgspec.structs.replace(settings, engine_addr=read_last_engine_address(settings) or settings.engine_addr)
 
 
-def _up(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_up_command(parsed: argparse.Namespace) -> tuple[int, str]:
     if not parsed.detach:
         from swarmbus.supervisor.settings_subprocess import SettingsSubprocess  # noqa: PLC0415 - keeps --help fast
 
-        return _run_node(SettingsSubprocess(partial(_settings, parsed)).get)
+        return _run_node(SettingsSubprocess(partial(_settings, parsed)).wait_for_settings)
     if parsed.set_unlock_key_file or os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY_FILE"):
         # Read the unlock key file now. An upgrade restarts the node with the same arguments and environment, and the
         # file may no longer exist by then.
@@ -278,7 +278,7 @@ def _run_node(get_settings: Callable[[], NodeSettings]) -> tuple[int, str]:
     return run_node(settings, template=template)
 
 
-def _down(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_down_command(parsed: argparse.Namespace) -> tuple[int, str]:
     settings = _settings_for_teardown(parsed)
     back_within_s = 0.0
     if parsed.back_within is not None:
@@ -290,11 +290,11 @@ def _down(parsed: argparse.Namespace) -> tuple[int, str]:
     try:
         asyncio.run(down(settings, tasks=parsed.tasks, back_within_s=back_within_s, report=print))
     except Unavailable:
-        return _no_node_result(settings)
+        return _node_not_running_result(settings)
     return ExitCode.OK, ""
 
 
-def _unlock(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_unlock_command(parsed: argparse.Namespace) -> tuple[int, str]:
     settings = _existing_node_settings(parsed)
     try:
         key = getpass("Unlock key: ") if sys.stdin.isatty() else read_input_line()
@@ -302,65 +302,65 @@ def _unlock(parsed: argparse.Namespace) -> tuple[int, str]:
         return ExitCode.USAGE, f"cannot read the unlock key from standard input: {error.strerror}"
     parse_unlock_key(key)
 
-    async def unlock() -> int:
-        async with command_bus() as bus:
+    async def send_unlock_key() -> int:
+        async with open_cli_message_bus() as bus:
             connection = await bus.dial(LocalAddress(path=settings.supervisor_socket))
             pid = (await connection.call(supervise.STATUS, Empty())).pid
             await connection.call(supervise.UNLOCK, supervise.UnlockRequest(unlock_key=key.strip()))
         return pid
 
     try:
-        pid = asyncio.run(unlock())
+        pid = asyncio.run(send_unlock_key())
     except Unavailable:
-        return _no_node_result(settings)
-    from swarmbus.cli.node.detached import wait_unlocked  # noqa: PLC0415 - rarely needed
+        return _node_not_running_result(settings)
+    from swarmbus.cli.node.detached import wait_ready_after_unlock  # noqa: PLC0415 - rarely needed
 
-    return wait_unlocked(settings.supervisor_socket, pid)
+    return wait_ready_after_unlock(settings.supervisor_socket, pid)
 
 
-def _leave(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_leave_command(parsed: argparse.Namespace) -> tuple[int, str]:
     settings = _settings_for_teardown(parsed)
-    from swarmbus.cli.node.leave import leave  # noqa: PLC0415 - slow to import
+    from swarmbus.cli.node.leave import leave_cluster  # noqa: PLC0415 - slow to import
 
-    asyncio.run(leave(settings, force=parsed.force, report=print))
+    asyncio.run(leave_cluster(settings, force=parsed.force, report=print))
     return ExitCode.OK, ""
 
 
-def _status(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_status_command(parsed: argparse.Namespace) -> tuple[int, str]:
     settings = _existing_node_settings(parsed)
 
-    async def query() -> supervise.StatusReply:
-        async with command_bus() as bus:
+    async def fetch_status() -> supervise.StatusReply:
+        async with open_cli_message_bus() as bus:
             return await query_status(bus, settings.supervisor_socket)
 
     try:
-        status = asyncio.run(query())
+        status = asyncio.run(fetch_status())
     except Unavailable:
-        return _no_node_result(settings)
+        return _node_not_running_result(settings)
     print(_format_json(msgspec.structs.asdict(status)) if parsed.json else _format_status(status))
     return ExitCode.OK, ""
 
 
-def _doctor(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_doctor_command(parsed: argparse.Namespace) -> tuple[int, str]:
     settings = _settings(parsed)
     from swarmbus.cli.doctor.checks import run_checks as examine  # noqa: PLC0415 - slow to import
-    from swarmbus.cli.doctor.findings import Finding, Level, lines  # noqa: PLC0415
+    from swarmbus.cli.doctor.findings import DiagnosticFinding, FindingSeverity, format_findings  # noqa: PLC0415
 
-    async def run_checks() -> tuple[Finding, ...]:
-        async with command_bus() as bus:
+    async def run_checks() -> tuple[DiagnosticFinding, ...]:
+        async with open_cli_message_bus() as bus:
             return await examine(settings, bus, SystemClock())
 
     findings = asyncio.run(run_checks())
     records = [msgspec.structs.asdict(each) | {"remedy": each.mend} for each in findings]
-    print(_format_json(records) if parsed.json else "\n".join(lines(findings)))
-    return ExitCode.CRASH if any(each.level is Level.PROBLEM for each in findings) else ExitCode.OK, ""
+    print(_format_json(records) if parsed.json else "\n".join(format_findings(findings)))
+    return ExitCode.CRASH if any(each.level is FindingSeverity.PROBLEM for each in findings) else ExitCode.OK, ""
 
 
-def _no_node_result(settings: NodeSettings) -> tuple[int, str]:
-    from swarmbus.cli.node.leftovers import leftovers_report  # noqa: PLC0415 - keeps --help fast
+def _node_not_running_result(settings: NodeSettings) -> tuple[int, str]:
+    from swarmbus.cli.node.leftovers import describe_leftover_processes  # noqa: PLC0415 - keeps --help fast
 
     reason = f"no node is running with the state directory {settings.state_dir}"
-    return ExitCode.UNREACHABLE, "\n".join([reason, *leftovers_report(settings)])
+    return ExitCode.UNREACHABLE, "\n".join([reason, *describe_leftover_processes(settings)])
 
 
 def _format_status(status: supervise.StatusReply) -> str:
@@ -393,19 +393,19 @@ def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _add_raft(subcommands: Any) -> None:
+def _add_raft_subcommand(subcommands: Any) -> None:
     """Add the ``raft`` subcommand, whose remaining arguments go to the Raft tool."""
     help_text = "inspect this manager's Raft store: status, log, snapshot, verify, recover"
     parser: argparse.ArgumentParser = subcommands.add_parser("raft", help=help_text, add_help=False, prefix_chars="\0")
-    parser.set_defaults(verb=_raft)
+    parser.set_defaults(verb=_run_raft_tool)
     parser.add_argument("rest", nargs=argparse.REMAINDER)
 
 
-def _raft(parsed: argparse.Namespace) -> tuple[int, str]:
+def _run_raft_tool(parsed: argparse.Namespace) -> tuple[int, str]:
     """Run the Raft tool as a subprocess. It belongs to the Raft process's package, which the CLI must not import."""
-    from swarmbus.supervisor.settings_reader import settings_from  # noqa: PLC0415 - the settings reader is slow to import
+    from swarmbus.supervisor.settings_reader import load_node_settings  # noqa: PLC0415 - the settings reader is slow to import
 
-    state_dir = str(settings_from({}, None).state_dir)
+    state_dir = str(load_node_settings({}, None).state_dir)
     environment = {**os.environ, f"{ENVIRONMENT_PREFIX}STATE_DIR": state_dir}
     done = subprocess.run([sys.executable, "-P", "-m", RAFT_TOOL, *parsed.rest], env=environment, check=False)
     return done.returncode, ""

@@ -14,13 +14,20 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NoReturn
 
-from swarmbus.cli.formatting.output import Output, printing
+from swarmbus.cli.formatting.output import CommandOutput, run_with_safe_streams
 from swarmbus.cli.framework import lazy_imports as lazy_imports
 from swarmbus.cli.framework.docker_hints import NOUNS, VERBS
-from swarmbus.cli.framework.exit_codes import MEANINGS, Outcome
-from swarmbus.cli.framework.groups import GROUPS, NO_RESOLVE, Command, Group, Tail, parser_of
-from swarmbus.cli.framework.parser import Parser, UsageError, did_you_mean
-from swarmbus.kit.model.security.credential_text import credential_kind
+from swarmbus.cli.framework.exit_codes import MEANINGS, CommandExitCode
+from swarmbus.cli.framework.groups import (
+    GROUPS,
+    NO_RESOLVE,
+    Command,
+    CommandGroup,
+    TrailingArgumentsMode,
+    build_command_parser,
+)
+from swarmbus.cli.framework.parser import CommandParser, UsageError, did_you_mean
+from swarmbus.kit.model.security.credential_text import detect_credential_kind
 
 _MAX_SUGGESTED_GROUPS = 3
 _HELP = ("-h", "--help")
@@ -30,56 +37,56 @@ _WITH_VALUE = ("-s", "--socket")
 
 def command() -> NoReturn:
     """Run swarmctl, and exit without finalizing the interpreter. Finalization would take a tenth of the run time."""
-    os._exit(printing(main))
+    os._exit(run_with_safe_streams(main))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    output = Output()
+    output = CommandOutput()
     argv = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        return int(_run(argv, output))
+        return int(_dispatch_command(argv, output))
     except UsageError as error:
-        output.error(error.message, [error.hint] if error.hint else [])
-        return int(Outcome.USAGE)
+        output.print_error(error.message, [error.hint] if error.hint else [])
+        return int(CommandExitCode.USAGE)
     except SystemExit as exit_request:  # argparse raises SystemExit after it prints help.
         return int(exit_request.code or 0)
     except BrokenPipeError:
-        return int(Outcome.OK)
+        return int(CommandExitCode.OK)
 
 
-def _run(argv: list[str], output: Output) -> int:
+def _dispatch_command(argv: list[str], output: CommandOutput) -> int:
     if argv[:1] == [COMPLETE]:
-        return _complete(argv[1:], output)
-    leading, rest = _leading_flags(argv)
+        return _print_completions(argv[1:], output)
+    leading, rest = _split_leading_flags(argv)
     if rest[:1] == ["help"] and rest[1:]:
         leading, rest = [], [*rest[1:], _HELP[1]]
     if any(argument in _HELP for argument in leading) or rest[:1] == ["help"]:
-        output.line(_help())
-        return Outcome.OK
+        output.print_line(_format_main_help())
+        return CommandExitCode.OK
     if "--version" in leading:
         leading.remove("--version")
         rest = ["version", "--installed", *rest]
     if not rest:
-        output.note(_help())
-        return Outcome.USAGE
-    group = _group(rest)
-    command, rest = _command(group, rest[1:], output)
+        output.print_to_stderr(_format_main_help())
+        return CommandExitCode.USAGE
+    group = _find_command_group(rest)
+    command, rest = _find_subcommand(group, rest[1:], output)
     if command is None:
-        return Outcome.OK
+        return CommandExitCode.OK
     leading = [NO_RESOLVE if argument == "-n" else argument for argument in leading]
-    return _execute(parser_of(group, command), command, [*leading, *rest], output)
+    return _parse_and_run_command(build_command_parser(group, command), command, [*leading, *rest], output)
 
 
-def _complete(argv: list[str], output: Output) -> Outcome:
+def _print_completions(argv: list[str], output: CommandOutput) -> CommandExitCode:
     """Print candidates for a shell completion script, ignoring usage errors."""
-    from swarmbus.cli.framework.completion import complete  # noqa: PLC0415 - only shell completion needs this module
+    from swarmbus.cli.framework.completion import print_completions  # noqa: PLC0415 - only shell completion needs this module
 
     with suppress(UsageError):
-        complete(argv, output)
-    return Outcome.OK
+        print_completions(argv, output)
+    return CommandExitCode.OK
 
 
-def _leading_flags(argv: list[str]) -> tuple[list[str], list[str]]:
+def _split_leading_flags(argv: list[str]) -> tuple[list[str], list[str]]:
     """Split off the flags before the command name. They are parsed together with the command's flags."""
     index = 0
     while index < len(argv) and argv[index].startswith("-"):
@@ -87,7 +94,7 @@ def _leading_flags(argv: list[str]) -> tuple[list[str], list[str]]:
     return argv[:index], argv[index:]
 
 
-def _group(argv: list[str]) -> Group:
+def _find_command_group(argv: list[str]) -> CommandGroup:
     argument = argv[0]
     for group in GROUPS:
         if argument == group.name:
@@ -95,16 +102,16 @@ def _group(argv: list[str]) -> Group:
     hint = (
         VERBS.get(" ".join(argv[:2]))
         or NOUNS.get(argument)
-        or _suggest_groups(argument)
+        or _suggest_command_groups(argument)
         or did_you_mean(argument, [group.name for group in GROUPS])
         or "see `swarmctl --help`"
     )
     raise UsageError(f"unknown command {argument!r}", hint)
 
 
-def _suggest_groups(verb: str) -> str:
+def _suggest_command_groups(verb: str) -> str:
     """Suggest the groups that have this subcommand. Returns an empty string if there are none or too many."""
-    group_names = [group.name for group in GROUPS if any(verb == command.name for command in group.commands())]
+    group_names = [group.name for group in GROUPS if any(verb == command.name for command in group.load_commands())]
     return (
         f"try {' or '.join(f'`swarmctl {noun} {verb}`' for noun in group_names)}"
         if 0 < len(group_names) <= _MAX_SUGGESTED_GROUPS
@@ -112,13 +119,13 @@ def _suggest_groups(verb: str) -> str:
     )
 
 
-def _command(group: Group, argv: list[str], output: Output) -> tuple[Command | None, list[str]]:
+def _find_subcommand(group: CommandGroup, argv: list[str], output: CommandOutput) -> tuple[Command | None, list[str]]:
     """Return the subcommand and its arguments. The subcommand is None if only help was requested."""
-    commands = group.commands()
+    commands = group.load_commands()
     if len(commands) == 1 and commands[0].name == group.name:
         return commands[0], argv
     if argv and argv[0] in _HELP:
-        output.line(_group_help(group, commands))
+        output.print_line(_format_group_help(group, commands))
         return None, argv
     if not argv:
         raise UsageError(
@@ -137,15 +144,15 @@ def _command(group: Group, argv: list[str], output: Output) -> tuple[Command | N
     raise UsageError(f"unknown subcommand {argv[0]!r} for swarmctl {group.name}", hint)
 
 
-def _execute(parser: Parser, command: Command, argv: list[str], output: Output) -> int:
+def _parse_and_run_command(parser: CommandParser, command: Command, argv: list[str], output: CommandOutput) -> int:
     values = _read(parser, command.tail, argv)
-    _reject_credentials(values)
+    _reject_credential_arguments(values)
     from swarmbus.cli.framework.runner import run  # noqa: PLC0415 - help and usage errors don't need it
 
     return run(parser.prog, command, values, output)
 
 
-def _reject_credentials(values: argparse.Namespace) -> None:
+def _reject_credential_arguments(values: argparse.Namespace) -> None:
     """Reject a credential that was passed where a path, address, or name is expected.
 
     The check runs before the value is sent, stored, or printed. It skips the arguments after ``--`` and the arguments
@@ -154,15 +161,15 @@ def _reject_credentials(values: argparse.Namespace) -> None:
     for name, value in vars(values).items():
         given = value if isinstance(value, list) else [value]
         for each in () if name == "dashed" else given[:1] if name == "words" else given:
-            if isinstance(each, str) and (kind := credential_kind(each)):
+            if isinstance(each, str) and (kind := detect_credential_kind(each)):
                 hint = "save it to a file and pass the path, and rotate it if others can see this command"
                 raise UsageError(f"an argument is {kind}, but a path, address, or name is expected", hint)
 
 
-def _read(parser: Parser, tail: Tail, argv: list[str]) -> argparse.Namespace:
-    if tail is Tail.NONE:
+def _read(parser: CommandParser, tail: TrailingArgumentsMode, argv: list[str]) -> argparse.Namespace:
+    if tail is TrailingArgumentsMode.NONE:
         return parser.read(argv)
-    if tail is Tail.ARGUMENTS:
+    if tail is TrailingArgumentsMode.ARGUMENTS:
         flags, positionals, dashed = parser.split(argv)
     else:
         cut = argv.index("--") if "--" in argv else None
@@ -172,7 +179,7 @@ def _read(parser: Parser, tail: Tail, argv: list[str]) -> argparse.Namespace:
     return values
 
 
-def _help() -> str:
+def _format_main_help() -> str:
     groups = "\n".join(f"  {group.name:<14} {group.summary}" for group in GROUPS)
     codes = "\n".join(f"  {outcome.value:>3}  {meaning}" for outcome, meaning in MEANINGS.items())
     return (
@@ -184,7 +191,7 @@ def _help() -> str:
     )
 
 
-def _group_help(group: Group, commands: tuple[Command, ...]) -> str:
+def _format_group_help(group: CommandGroup, commands: tuple[Command, ...]) -> str:
     subcommands = "\n".join(f"  {', '.join((c.name, *c.aliases)):<14} {c.summary}" for c in commands)
     return f"usage: swarmctl {group.name} SUBCOMMAND [flags] …\n\n{group.name}: {group.summary}.\n\nsubcommands:\n{subcommands}"
 

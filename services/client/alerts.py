@@ -22,13 +22,13 @@ from swarmbus.kit.model.status.alerts import (
     WAIT_S,
     Alert,
     AlertFormat,
-    address_secret,
-    alert_of,
-    alert_resource,
+    address_secret_name,
     alert_resource_name,
-    detect_format,
-    is_address,
-    is_alert_name,
+    decode_alert,
+    detect_receiver_format,
+    encode_alert_resource,
+    is_valid_alert_name,
+    is_valid_receiver_address,
     redact_address,
 )
 from swarmbus.kit.model.status.issues import NEED_KINDS
@@ -60,25 +60,25 @@ class Alerts:
 
         >>> alert = await swarm.alerts.create("ops", "https://hooks.slack.com/services/…")  # doctest: +SKIP
         """
-        is_valid = is_address(to)
+        is_valid = is_valid_receiver_address(to)
         alert = Alert(
             name=name,
             to=redact_address(to) if is_valid else "",
-            format=payload_format or (detect_format(to) if is_valid else None) or AlertFormat.JSON,
+            format=payload_format or (detect_receiver_format(to) if is_valid else None) or AlertFormat.JSON,
             kinds=tuple(kinds),
             stacks=tuple(stacks),
             wait_s=wait_s,
         )
-        reject(_problems(alert))
+        reject(_validate_alert(alert))
         with suppress(AlreadyExists):
             await Extensions(self._connection).create(ALERT_KIND_SPEC)
         try:
-            await self._resources.create(alert_resource(alert))
+            await self._resources.create(encode_alert_resource(alert))
         except AlreadyExists:
             hint = f"remove it with `swarmctl alert rm {name}`, or choose another name"
             raise AlreadyExists(f"alert {name} already exists: {hint}") from None
         try:
-            await self._store_address(name, to)
+            await self._store_address_secret(name, to)
         except SwarmError:
             await self._resources.remove(alert_resource_name(name))
             raise
@@ -87,7 +87,7 @@ class Alerts:
     async def list(self, *, stale: bool = False) -> tuple[Alert, ...]:
         """Return all alerts, sorted by name."""
         found = await self._resources.list(Filters(kinds=(ALERT_KIND,)), stale=stale)
-        return tuple(alert for resource in found if (alert := alert_of(resource.spec)) is not None)
+        return tuple(alert for resource in found if (alert := decode_alert(resource.spec)) is not None)
 
     async def get(self, name: str) -> Alert:
         """Return one alert, including the open issues that it has reported. Raises NotFound."""
@@ -110,32 +110,32 @@ class Alerts:
         except NotFound:
             raise NotFound(f"there is no alert {name!r}") from None
         with suppress(NotFound):
-            if _is_address(await self._secrets.get(address_secret(name)), name):
-                await self._secrets.remove(address_secret(name))
+            if _is_alert_address_secret(await self._secrets.get(address_secret_name(name)), name):
+                await self._secrets.remove(address_secret_name(name))
         with suppress(SwarmError):  # Removing the alert extension fails if other alerts still use it.
             await Extensions(self._connection).remove(ALERT_KIND)
         return removed
 
-    async def _store_address(self, name: str, to: str) -> None:
+    async def _store_address_secret(self, name: str, to: str) -> None:
         """Store an address in its secret, reusing a secret that an interrupted removal left behind."""
-        secret = address_secret(name)
+        secret = address_secret_name(name)
         spec = SecretSpec(annotations=Annotations(name=secret, labels={ADDRESS_OF: name}), data=to.encode())
         try:
             await self._secrets.create(spec)
         except AlreadyExists:
-            if not _is_address(await self._secrets.get(secret), name):
+            if not _is_alert_address_secret(await self._secrets.get(secret), name):
                 raise AlreadyExists(
                     f"a secret named {secret} already exists: choose another name for the alert"
                 ) from None
             await self._secrets.rotate(secret, to.encode())
 
 
-def _is_address(secret: Secret, name: str) -> bool:
+def _is_alert_address_secret(secret: Secret, name: str) -> bool:
     return secret.spec.annotations.labels.get(ADDRESS_OF) == name
 
 
-def _problems(alert: Alert) -> Iterable[Problem]:
-    if not is_alert_name(alert.name):
+def _validate_alert(alert: Alert) -> Iterable[Problem]:
+    if not is_valid_alert_name(alert.name):
         hint = "use up to 52 lowercase letters, digits, dots, dashes, and underscores, starting with a letter"
         yield Problem(path="name", reason="is not a valid alert name", value=alert.name, hint=hint)
     if not alert.to:

@@ -20,7 +20,7 @@ from swarmbus.client.loop_thread import LoopThread as LoopThread
 from swarmbus.kit.bus.api import Bus
 
 
-class _Blocking:
+class _BlockingProxy:
     def __init__(self, thread: LoopThread, part: object) -> None:
         self._thread = thread
         self._part = part
@@ -30,43 +30,47 @@ class _Blocking:
 
 
 @cache
-def _blocking(kind: type) -> type[_Blocking]:
+def _make_blocking_class(kind: type) -> type[_BlockingProxy]:
     """Return a class with blocking versions of an async class's methods."""
-    calls = {name: _blocked(call) for name, call in vars(kind).items() if not name.startswith("_") and isfunction(call)}
-    return type(f"Blocking{kind.__name__}", (_Blocking,), {"__doc__": kind.__doc__, **calls})
+    calls = {
+        name: _make_blocking_method(call)
+        for name, call in vars(kind).items()
+        if not name.startswith("_") and isfunction(call)
+    }
+    return type(f"Blocking{kind.__name__}", (_BlockingProxy,), {"__doc__": kind.__doc__, **calls})
 
 
-def _blocked(call: Callable[..., object]) -> Callable[..., object]:
+def _make_blocking_method(call: Callable[..., object]) -> Callable[..., object]:
     @wraps(call)
-    def blocking_call(self: _Blocking, *arguments: Any, **options: Any) -> object:
-        return _result(self._thread, call(self._part, *arguments, **options))
+    def blocking_call(self: _BlockingProxy, *arguments: Any, **options: Any) -> object:
+        return _resolve_async_result(self._thread, call(self._part, *arguments, **options))
 
     return blocking_call
 
 
-def _result(thread: LoopThread, work: object) -> object:
+def _resolve_async_result(thread: LoopThread, work: object) -> object:
     if isinstance(work, Coroutine):
         return thread.run(work)
     if isinstance(work, AsyncIterator):
         return thread.iterate(work)
     if isinstance(work, AbstractAsyncContextManager):
-        return _entered(thread, work)
+        return _enter_async_context(thread, work)
     return work
 
 
 @contextmanager
-def _entered(thread: LoopThread, context: AbstractAsyncContextManager[object]) -> Iterator[object]:
-    part = thread.run(_call(context.__aenter__))
+def _enter_async_context(thread: LoopThread, context: AbstractAsyncContextManager[object]) -> Iterator[object]:
+    part = thread.run(_await_call(context.__aenter__))
     try:
-        yield _blocking(type(part))(thread, part)
+        yield _make_blocking_class(type(part))(thread, part)
     except BaseException as error:
-        if not thread.run(_call(context.__aexit__, type(error), error, error.__traceback__)):
+        if not thread.run(_await_call(context.__aexit__, type(error), error, error.__traceback__)):
             raise
     else:
-        thread.run(_call(context.__aexit__, None, None, None))
+        thread.run(_await_call(context.__aexit__, None, None, None))
 
 
-async def _call(work: Callable[..., Any], *arguments: object) -> Any:
+async def _await_call(work: Callable[..., Any], *arguments: object) -> Any:
     return await work(*arguments)
 
 
@@ -74,7 +78,7 @@ async def _client(socket: str | Path | None, timeout_s: float, bus: Callable[[],
     return Client(socket, timeout_s=timeout_s, bus=None if bus is None else bus())
 
 
-class BlockingClient(_blocking(Client)):
+class BlockingClient(_make_blocking_class(Client)):
     """A blocking version of ``Client``. Any thread can call it, but each iterator must be read by a single thread.
 
     >>> with BlockingClient() as swarm:  # doctest: +SKIP
@@ -96,7 +100,7 @@ class BlockingClient(_blocking(Client)):
         if name not in Client.__annotations__:
             return super().__getattr__(name)
         api = getattr(self._part, name)
-        blocking = _blocking(type(api))(self._thread, api)
+        blocking = _make_blocking_class(type(api))(self._thread, api)
         setattr(self, name, blocking)
         return blocking
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument, Problem
-from swarmbus.kit.model.networking.ingress import stored_label
+from swarmbus.kit.model.networking.ingress import to_stored_label_key
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -64,7 +64,9 @@ def service_spec(
         env=tuple(f"{key}={value}" for key, value in (env or {}).items()),
     )
     return ServiceSpec(
-        annotations=Annotations(name=name, labels={stored_label(key): value for key, value in (labels or {}).items()}),
+        annotations=Annotations(
+            name=name, labels={to_stored_label_key(key): value for key, value in (labels or {}).items()}
+        ),
         mode=Global() if replicas is None else Replicated(replicas=replicas),
         task=TaskSpec(
             driver=chosen,

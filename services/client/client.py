@@ -105,9 +105,9 @@ class Client:
         without_leader: WithoutLeader | None = None,
     ) -> None:
         clock, address = clock or SystemClock(), control_socket(socket)
-        remote = _remote_api(address, clock) if os.path.isfile(address) else None
+        remote = _create_remote_api(address, clock) if os.path.isfile(address) else None
         self._own_bus = bus is None
-        self._bus = _zmq_bus("client" if remote is None else USER) if bus is None else bus
+        self._bus = _create_zmq_bus("client" if remote is None else USER) if bus is None else bus
         self._connection = ControlConnection(
             self._bus,
             address,
@@ -302,13 +302,13 @@ def watcher(client: Client, *, tables: Iterable[str] = ()) -> Watcher:
     return feed.Watcher(client._connection, control.WatchObjects(tables=tuple(tables)))
 
 
-def _zmq_bus(process: str) -> Bus:
+def _create_zmq_bus(process: str) -> Bus:
     from swarmbus.kit.bus.zmq import ZmqBus  # noqa: PLC0415 - delays loading libzmq until a connection needs it
 
     return ZmqBus(clock=SystemClock(), process=process)
 
 
-def _remote_api(file: str, clock: Clock) -> RemoteApi:
+def _create_remote_api(file: str, clock: Clock) -> RemoteApi:
     from swarmbus.client.remote_api import RemoteApi  # noqa: PLC0415 - imports cryptography, which is slow
 
     return RemoteApi(file, clock)

@@ -42,10 +42,10 @@ class Clusters:
         >>> await client.clusters.update("default", lambda spec: replace(spec, auto_lock_managers=True))  # doctest: +SKIP
         """
 
-        def changed(cluster: Cluster) -> control.UpdateClusterRequest:
+        def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
             return control.UpdateClusterRequest(version=cluster.meta.version, spec=change(cluster.spec))
 
-        return await self._all.update(ref, control.UPDATE_CLUSTER, changed)
+        return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
 
     async def put(
         self, version: int, spec: ClusterSpec, *, rotate_worker: bool = False, rotate_manager: bool = False
@@ -63,10 +63,10 @@ class Clusters:
     async def rotate_unlock_key(self, ref: str = DEFAULT) -> Cluster:
         """Rotate the managers' unlock key."""
 
-        def rotated(cluster: Cluster) -> control.UpdateClusterRequest:
+        def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
             return control.UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec, rotate_unlock_key=True)
 
-        return await self._all.update(ref, control.UPDATE_CLUSTER, rotated)
+        return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
 
     async def rotate_root(
         self, ref: str = DEFAULT, *, certificate: bytes = b"", key: bytes = b"", signers: tuple[ExternalCa, ...] = ()
@@ -77,14 +77,14 @@ class Clusters:
         If you omit the key, ``signers`` must list the external CAs that hold it.
         """
 
-        def change(spec: ClusterSpec) -> ClusterSpec:
+        def set_new_root_ca(spec: ClusterSpec) -> ClusterSpec:
             force = spec.ca.force_rotate if certificate else spec.ca.force_rotate + 1
             ca = replace(
                 spec.ca, signing_ca_cert=certificate, signing_ca_key=key, force_rotate=force, external_cas=signers
             )
             return replace(spec, ca=ca)
 
-        return await self.update(ref, change)
+        return await self.update(ref, set_new_root_ca)
 
     async def abort_root_rotation(self, ref: str = DEFAULT) -> Cluster:
         """Abort a root rotation and keep the current root."""
@@ -108,7 +108,7 @@ class Clusters:
         The new tokens expire after ``ttl_s`` seconds or after ``uses`` nodes have joined. 0 means no limit.
         """
 
-        def rotated(cluster: Cluster) -> control.UpdateClusterRequest:
+        def build_request(cluster: Cluster) -> control.UpdateClusterRequest:
             return control.UpdateClusterRequest(
                 version=cluster.meta.version,
                 spec=cluster.spec,
@@ -118,4 +118,4 @@ class Clusters:
                 token_uses=uses,
             )
 
-        return await self._all.update(ref, control.UPDATE_CLUSTER, rotated)
+        return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)

@@ -32,7 +32,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.kit.store.sequences import Sequences
+from swarmbus.kit.store.sequences import SequenceNumberAllocator
 
 if TYPE_CHECKING:
     from swarmbus.client.remote_api import RemoteApi
@@ -106,12 +106,12 @@ class ControlConnection:
         self._reads_stale = False
         self._dial_timeout_s = min(DIAL_TIMEOUT_S, timeout_s)
         self._client_id = ids.new("client")
-        self._orders = Sequences(AHEAD_MAX)
+        self._orders = SequenceNumberAllocator(AHEAD_MAX)
 
     async def open(self) -> None:
         """Connect once. Raises SocketUnavailable or, for a remote cluster, an error that lists each manager's failure."""
         try:
-            await self._live()
+            await self._get_live_connection()
         except (Unavailable, DeadlineExceeded) as error:
             if self.remote is not None:
                 raise
@@ -135,7 +135,7 @@ class ControlConnection:
         budget = RetryBudget(self)
         key = self.ids.new("request")
         request = replace(request, request_id=key)
-        async with self._numbered() as order_id:
+        async with self._reserve_write_sequence() as order_id:
             try:
                 named = replace(request, order_id=order_id)
                 return await self._call_with_retries(method, named, budget, repeatable=True, request_id=key)
@@ -155,7 +155,7 @@ class ControlConnection:
         """
         patience = patience or RetryBudget(self)
         while True:
-            async with self._numbered() as order_id:
+            async with self._reserve_write_sequence() as order_id:
                 started_at = self.clock.monotonic()
                 try:
                     return await self._call_with_retries(
@@ -168,13 +168,13 @@ class ControlConnection:
                 except (Unavailable, DeadlineExceeded, PermissionDenied) as error:
                     if not error.details.maybe_executed:
                         raise
-                    outcome = await self._outcome(order_id, started_at, patience, error)
+                    outcome = await self._query_write_outcome(order_id, started_at, patience, error)
                     if outcome.is_done:
                         return outcome
                     await patience.wait(Unavailable(error.message))
         return await self._call_with_retries(method, request, patience, repeatable=False)
 
-    async def _outcome(
+    async def _query_write_outcome(
         self, order_id: OrderId, started_at: float, budget: RetryBudget, error: SwarmError
     ) -> OutcomeReply:
         """Query the managers for whether a write was applied. Raises ``error`` if the outcome is unknown.
@@ -193,11 +193,11 @@ class ControlConnection:
         return reply
 
     @asynccontextmanager
-    async def _numbered(self) -> AsyncIterator[OrderId]:
+    async def _reserve_write_sequence(self) -> AsyncIterator[OrderId]:
         """Reserve a sequence number for a write, for as long as its outcome may be queried."""
         number = await self._orders.acquire()
         try:
-            yield OrderId(client=self._client_id, sequence=number, unanswered_from=self._orders.oldest)
+            yield OrderId(client=self._client_id, sequence=number, unanswered_from=self._orders.oldest_pending)
         finally:
             self._orders.release(number)
 
@@ -258,7 +258,7 @@ class ControlConnection:
         await lazy_event_loop.ensure_started()
         if not self._reached:
             await self.open()
-        connection = await self._shared_connection().connection()
+        connection = await self._get_shared_connection().get_connection()
         async with connection.open(method, request, meta=Meta(caller=_impersonated_caller())) as items:
             yield items
 
@@ -271,13 +271,13 @@ class ControlConnection:
     async def _connection(self) -> Connection | BlockingConnection:
         if not self._reached:
             await self.open()
-        return await self._live()
+        return await self._get_live_connection()
 
-    async def _live(self) -> Connection | BlockingConnection:
+    async def _get_live_connection(self) -> Connection | BlockingConnection:
         if self.remote is not None:
             await lazy_event_loop.ensure_started()
-        if not lazy_event_loop.is_missing():
-            return await self._shared_connection().connection()
+        if not lazy_event_loop.is_loop_not_started():
+            return await self._get_shared_connection().get_connection()
         if self._blocking_connection is None or self._blocking_connection.is_lost():
             from swarmbus.kit.bus.blocking import BlockingConnection  # noqa: PLC0415 - help output and usage errors don't need pyzmq
 
@@ -286,7 +286,7 @@ class ControlConnection:
             )
         return self._blocking_connection
 
-    def _shared_connection(self) -> SharedConnection:
+    def _get_shared_connection(self) -> SharedConnection:
         """Return the event loop's shared connection."""
         self._close_blocking_connection()
         if self._shared is None:

@@ -12,13 +12,13 @@ import re
 from collections.abc import Iterable
 from enum import StrEnum
 
-from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.images_in_use import SHORT_DIGEST
-from swarmbus.kit.model.workloads.spec_equivalence import is_current
+from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 from swarmbus.kit.state.transaction import Action
 
 
@@ -116,8 +116,8 @@ class Convergence:
                 pass
 
     def progress(self) -> Progress:
-        groups = self._groups()
-        done, desired = self._count(groups)
+        groups = self._group_tasks_by_slot()
+        done, desired = self._count_done_and_desired(groups)
         if self._is_idle_until_next_run(groups):
             desired = done
         stage, message = self._stage(groups, done, desired)
@@ -127,26 +127,26 @@ class Convergence:
             stage=stage,
             done=done,
             desired=desired,
-            slots=tuple(self._slot(group) for group in groups),
+            slots=tuple(self._compute_slot_progress(group) for group in groups),
             message=message,
-            job=self._job,
+            job=self._is_job,
         )
 
-    def _groups(self) -> tuple[Group, ...]:
+    def _group_tasks_by_slot(self) -> tuple[Group, ...]:
         """Return the tasks grouped by slot, current task first. Slots with only obsolete tasks are omitted."""
         by_slot: dict[tuple[int, str], list[Task]] = {}
         iteration = 0 if self._service.job_status is None else self._service.job_status.iteration
         for task in self._tasks.values():
-            if not self._job or task.job_iteration == iteration:
+            if not self._is_job or task.job_iteration == iteration:
                 key = (task.slot, "" if task.slot else task.node_id or task.id)
                 by_slot.setdefault(key, []).append(task)
-        ordered = (tuple(sorted(by_slot[key], key=self._rank, reverse=True)) for key in sorted(by_slot))
-        return tuple(group for group in ordered if self._job or _is_desired(group[0]) or self._ended(group))
+        ordered = (tuple(sorted(by_slot[key], key=self._task_sort_key, reverse=True)) for key in sorted(by_slot))
+        return tuple(group for group in ordered if self._is_job or _is_desired_running(group[0]) or self._ended(group))
 
-    def _rank(self, task: Task) -> tuple[bool, bool, float, str]:
-        return _is_desired(task), self._current(task), task.meta.created_at, task.id
+    def _task_sort_key(self, task: Task) -> tuple[bool, bool, float, str]:
+        return _is_desired_running(task), self._has_current_spec(task), task.meta.created_at, task.id
 
-    def _slot(self, group: Group) -> SlotProgress:
+    def _compute_slot_progress(self, group: Group) -> SlotProgress:
         head = group[0]
         if head.status.state == TaskState.RUNNING:
             reason = (
@@ -157,20 +157,20 @@ class Convergence:
         elif head.status.state == TaskState.COMPLETE:
             reason = ""  # The slot has completed, so don't show the errors of its earlier tasks.
         else:
-            errors = (task.status.error for task in group if task.status.error and self._current(task))
-            reason = next(errors, "") or _informative_message(head.status.message)
+            errors = (task.status.error for task in group if task.status.error and self._has_current_spec(task))
+            reason = next(errors, "") or _drop_redundant_status_message(head.status.message)
         return SlotProgress(
             slot=head.slot,
             node_id=head.node_id,
             task_id=head.id,
             state=head.status.state,
-            current=self._current(head),
+            current=self._has_current_spec(head),
             reason=reason,
         )
 
-    def _count(self, groups: tuple[Group, ...]) -> tuple[int, int]:
+    def _count_done_and_desired(self, groups: tuple[Group, ...]) -> tuple[int, int]:
         complete = sum(group[0].status.state == TaskState.COMPLETE for group in groups)
-        ready = sum(self._running(group[0]) or self._finished(group) for group in groups)
+        ready = sum(self._is_running_current_spec(group[0]) or self._is_slot_completed(group) for group in groups)
         match self._service.spec.mode:
             case Replicated(replicas=replicas):
                 return ready, replicas
@@ -189,10 +189,14 @@ class Convergence:
             why = f": {update.message}" if update.message else ""
             return Stage.FAILED, _FAILED_UPDATES[update.state] + why
         for group in groups:
-            if group[0].attempt >= ATTEMPTS_MAX and self._current(group[0]) and not self._running(group[0]):
+            if (
+                group[0].attempt >= ATTEMPTS_MAX
+                and self._has_current_spec(group[0])
+                and not self._is_running_current_spec(group[0])
+            ):
                 why = next((task.status.error for task in group if task.status.error), _CLEAN_EXIT_HINT)
                 return Stage.FAILED, f"a task exited {group[0].attempt} times in a row and is being restarted: {why}"
-            if self._ended(group) and not self._finished(group):
+            if self._ended(group) and not self._is_slot_completed(group):
                 status = group[0].status
                 why = status.error or f"its final state is {status.state.name.lower()}"
                 return Stage.FAILED, f"a task failed and its restart policy does not replace it: {why}"
@@ -202,7 +206,7 @@ class Convergence:
             return Stage.CONVERGED, "waiting for its next run"
         if not groups and isinstance(self._service.spec.mode, Global | GlobalJob):
             return Stage.WORKING, "waiting for the first task"
-        if done == desired and (self._job or len(groups) == desired):
+        if done == desired and (self._is_job or len(groups) == desired):
             return Stage.CONVERGED, ""
         return Stage.WORKING, ""
 
@@ -214,38 +218,40 @@ class Convergence:
         return scheduled and has_started and all(group[0].status.state.terminal for group in groups)
 
     @property
-    def _job(self) -> bool:
+    def _is_job(self) -> bool:
         return isinstance(self._service.spec.mode, ReplicatedJob | GlobalJob)
 
-    def _running(self, task: Task) -> bool:
-        return task.status.state == TaskState.RUNNING and self._current(task)
+    def _is_running_current_spec(self, task: Task) -> bool:
+        return task.status.state == TaskState.RUNNING and self._has_current_spec(task)
 
     def _is_requested_rollback(self, state: UpdateState) -> bool:
         return self._rollback and state is UpdateState.ROLLBACK_COMPLETED
 
-    def _current(self, task: Task) -> bool:
-        template = self._specs.get(spec_version_id(task.service_id, task.spec_version))
-        return is_current(task, self._service, template)
+    def _has_current_spec(self, task: Task) -> bool:
+        template = self._specs.get(build_spec_version_id(task.service_id, task.spec_version))
+        return is_task_up_to_date(task, self._service, template)
 
-    def _finished(self, group: Group) -> bool:
+    def _is_slot_completed(self, group: Group) -> bool:
         return self._ended(group) and group[0].status.state == TaskState.COMPLETE
 
     def _ended(self, group: Group) -> bool:
         """Return whether a slot's task has exited and the restart policy won't replace it."""
         head = group[0]
-        if not self._current(head):
+        if not self._has_current_spec(head):
             return False
         policy = self._service.spec.task.restart
         match head.status.state:
             case TaskState.COMPLETE:
-                return self._job or policy.condition is not RestartCondition.ANY
+                return self._is_job or policy.condition is not RestartCondition.ANY
             case TaskState.FAILED | TaskState.REJECTED:
-                return policy.condition is RestartCondition.NONE or 0 < policy.max_attempts <= _restarts(policy, group)
+                return policy.condition is RestartCondition.NONE or 0 < policy.max_attempts <= _count_restarts(
+                    policy, group
+                )
             case _:
                 return False
 
 
-def _restarts(policy: RestartPolicy, group: Group) -> int:
+def _count_restarts(policy: RestartPolicy, group: Group) -> int:
     """Return the number of restarts in a slot that count toward the restart policy's limit."""
     head = group[0]
     kind = (head.spec_version, head.job_iteration)
@@ -255,7 +261,7 @@ def _restarts(policy: RestartPolicy, group: Group) -> int:
     return sum(created_at >= since for created_at in same[1:])
 
 
-def _is_desired(task: Task) -> bool:
+def _is_desired_running(task: Task) -> bool:
     return task.desired_state <= TaskState.RUNNING
 
 
@@ -274,6 +280,6 @@ _ROUTINE = (
 )
 
 
-def _informative_message(message: str) -> str:
+def _drop_redundant_status_message(message: str) -> str:
     """Return a status message, unless it only repeats the task's state."""
     return "" if message.lower() in _ROUTINE else message

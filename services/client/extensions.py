@@ -69,12 +69,12 @@ class Resources:
     async def update(self, ref: str, change: Callable[[ResourceSpec], ResourceSpec]) -> Resource:
         """Update a resource's labels and payload. Other fields are immutable."""
 
-        def changed(resource: Resource) -> extensions.UpdateResourceRequest:
+        def build_request(resource: Resource) -> extensions.UpdateResourceRequest:
             return extensions.UpdateResourceRequest(
                 resource_id=resource.id, version=resource.meta.version, spec=change(resource.spec)
             )
 
-        return await self._all.update(ref, extensions.UPDATE_RESOURCE, changed)
+        return await self._all.update(ref, extensions.UPDATE_RESOURCE, build_request)
 
     async def remove(self, ref: str) -> Resource:
         """Remove a resource and return its last state."""

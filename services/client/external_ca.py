@@ -17,12 +17,12 @@ def read_external_ca(text: str) -> ExternalCa:
     for part in text.split(","):
         name, sign, value = part.strip().partition("=")
         if not sign or name not in KEYS:
-            raise _invalid(
+            raise _invalid_argument_error(
                 f"has an unknown field {part.strip()!r}", f"use {FORM}; optional fields: {', '.join(KEYS[3:])}"
             )
         fields[name] = value
     if "url" not in fields:
-        raise _invalid("has no url field", f"use {FORM}")
+        raise _invalid_argument_error("has no url field", f"use {FORM}")
     options: dict[str, str] = {name: fields[name] for name in ("profile", "label") if name in fields}
     if "authkey" in fields:
         options["auth_key"] = _read_file_field(fields["authkey"]).decode(errors="replace").strip()
@@ -38,10 +38,10 @@ def _read_file_field(path: str) -> bytes:
     try:
         return read_file(path)
     except OSError as error:
-        raise _invalid(
+        raise _invalid_argument_error(
             f"refers to {path}, which cannot be read: {error.strerror}", "specify a file on this host"
         ) from None
 
 
-def _invalid(reason: str, hint: str) -> InvalidArgument:
+def _invalid_argument_error(reason: str, hint: str) -> InvalidArgument:
     return InvalidArgument.of((Problem(path=PATH, reason=reason, hint=hint),))

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
-from swarmbus.kit.model.languages.image_names import is_exact, with_digest
+from swarmbus.kit.model.languages.image_names import is_immutable_reference, with_digest
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 
 _NODE_ARCHITECTURES = {"386": "i686", "arm": ""}
@@ -41,7 +41,7 @@ class Images:
         >>> shop = await swarm.services.create(await swarm.images.pin(spec))  # doctest: +SKIP
         """
         container = spec.task.container
-        if not container.image or is_exact(container.image):
+        if not container.image or is_immutable_reference(container.image):
             return spec
         return with_resolved_image(spec, await self.resolve(container.image, container.registry_auth))
 

@@ -60,7 +60,7 @@ async def subscribe(connection: ControlConnection, request: logs.SubscribeLogs) 
             async with connection.stream(logs.SUBSCRIBE, current) as batches:
                 async for batch in batches:
                     retry_budget.reset()
-                    fresh = replace(batch, lines=cursor.new_lines(assembler.add(batch.lines)))
+                    fresh = replace(batch, lines=cursor.filter_new_lines(assembler.add(batch.lines)))
                     if fresh.lines or fresh.missing:
                         yield fresh
             if rest := assembler.rest():
@@ -68,6 +68,6 @@ async def subscribe(connection: ControlConnection, request: logs.SubscribeLogs) 
         except Unavailable as error:
             retry_budget.broke(started_at)
             await retry_budget.wait(error)
-            current = replace(request, options=cursor.reopen(request.options))
+            current = replace(request, options=cursor.build_resume_options(request.options))
         else:
             return

@@ -43,13 +43,13 @@ class LoopThread:
         try:
             while True:
                 try:
-                    item = self.run(_next(items))
+                    item = self.run(_await_next_item(items))
                 except StopAsyncIteration:
                     return
                 yield item
         finally:
             if isinstance(items, AsyncGenerator) and self.alive:
-                self.run(_close(items))
+                self.run(_close_async_generator(items))
 
     def close(self) -> None:
         """Stop the event loop and wait for its thread to exit. Idempotent."""
@@ -66,9 +66,9 @@ async def _wait_for_exit(work: Coroutine[Any, Any, Any]) -> None:
         await asyncio.wait(tasks)
 
 
-async def _next(items: AsyncIterator[ResultT]) -> ResultT:
+async def _await_next_item(items: AsyncIterator[ResultT]) -> ResultT:
     return await items.__anext__()
 
 
-async def _close(items: AsyncGenerator[ResultT, None]) -> None:
+async def _close_async_generator(items: AsyncGenerator[ResultT, None]) -> None:
     await items.aclose()

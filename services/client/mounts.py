@@ -5,7 +5,7 @@ As in CSV, a value that contains a comma must be quoted: ``type=volume,target=/d
 
 from __future__ import annotations
 
-from swarmbus.kit.model.languages.value_parsing import choice, reject_value, size_bytes
+from swarmbus.kit.model.languages.value_parsing import parse_enum, parse_size_bytes, reject_value
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
@@ -33,8 +33,8 @@ def mount(text: str, path: str) -> Mount:
 
     The type can also be volume, tmpfs, or cluster.
     """
-    fields, repeated = _fields(text, path)
-    kind = choice(MountType, fields.get("type", "volume"), path)
+    fields, repeated = _parse_mount_fields(text, path)
+    kind = parse_enum(MountType, fields.get("type", "volume"), path)
     known = (*_COMMON_FIELDS, *_FIELDS_BY_TYPE.get(kind, ()))
     for key in (*fields, *repeated):
         if key not in known:
@@ -54,29 +54,29 @@ def mount(text: str, path: str) -> Mount:
         type=kind,
         source=fields.get("source", ""),
         target=fields["target"],
-        read_only=_flag(fields, "readonly", path, text),
+        read_only=_parse_boolean_field(fields, "readonly", path, text),
         consistency=fields.get("consistency", ""),
         propagation=fields.get("bind-propagation", ""),
-        non_recursive=_flag(fields, "bind-nonrecursive", path, text) or recursive == "disabled",
+        non_recursive=_parse_boolean_field(fields, "bind-nonrecursive", path, text) or recursive == "disabled",
         read_only_non_recursive=recursive == "writable",
         read_only_force_recursive=recursive == "readonly",
-        create_mountpoint=_flag(fields, "bind-create-src", path, text),
-        no_copy=_flag(fields, "volume-nocopy", path, text),
+        create_mountpoint=_parse_boolean_field(fields, "bind-create-src", path, text),
+        no_copy=_parse_boolean_field(fields, "volume-nocopy", path, text),
         volume_driver=fields.get("volume-driver", ""),
         volume_driver_options=repeated.get("volume-opt", {}),
-        labels={**repeated.get("volume-label", {}), **_pin_label(fields, path, text)},
+        labels={**repeated.get("volume-label", {}), **_build_volume_pin_label(fields, path, text)},
         subpath=fields.get("volume-subpath", ""),
-        tmpfs_size_bytes=size_bytes(fields["tmpfs-size"], path) if "tmpfs-size" in fields else 0,
-        tmpfs_mode=_octal(fields.get("tmpfs-mode", "0"), path, text),
+        tmpfs_size_bytes=parse_size_bytes(fields["tmpfs-size"], path) if "tmpfs-size" in fields else 0,
+        tmpfs_mode=_parse_octal_mode(fields.get("tmpfs-mode", "0"), path, text),
         tmpfs_options=fields.get("tmpfs-options", ""),
     )
 
 
-def _fields(text: str, path: str) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
+def _parse_mount_fields(text: str, path: str) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
     """Return the single-valued fields and the repeatable fields."""
     fields: dict[str, str] = {}
     repeated: dict[str, dict[str, str]] = {}
-    for part in _parts(text):
+    for part in _split_unquoted_commas(text):
         name, _, value = part.strip().partition("=")
         key = _FIELD_ALIASES.get(name.lower(), name.lower())
         if not key:
@@ -89,21 +89,21 @@ def _fields(text: str, path: str) -> tuple[dict[str, str], dict[str, dict[str, s
     return fields, repeated
 
 
-def _parts(text: str) -> list[str]:
+def _split_unquoted_commas(text: str) -> list[str]:
     """Split at unquoted commas."""
     import csv  # noqa: PLC0415 - only mount parsing needs the csv module
 
     return next(csv.reader([text]), [])
 
 
-def _flag(fields: dict[str, str], key: str, path: str, text: str) -> bool:
+def _parse_boolean_field(fields: dict[str, str], key: str, path: str, text: str) -> bool:
     value = fields.get(key, "false").lower()
     if value not in {"", "true", "1", "false", "0"}:
         reject_value(path, f"{key} must be true or false", text)
     return value in {"", "true", "1"}
 
 
-def _pin_label(fields: dict[str, str], path: str, text: str) -> dict[str, str]:
+def _build_volume_pin_label(fields: dict[str, str], path: str, text: str) -> dict[str, str]:
     """Return the label that enables or disables volume pinning, or no label if ``volume-pin`` isn't set."""
     setting = fields.get("volume-pin")
     if setting not in {None, "yes", "no"}:
@@ -111,7 +111,7 @@ def _pin_label(fields: dict[str, str], path: str, text: str) -> dict[str, str]:
     return {} if setting is None else {PIN_LABEL: setting}
 
 
-def _octal(value: str, path: str, text: str) -> int:
+def _parse_octal_mode(value: str, path: str, text: str) -> int:
     if not value or set(value) - set("01234567"):
         reject_value(path, "tmpfs-mode is not an octal number", text, "for example, 1777")
     return int(value, 8)

@@ -10,7 +10,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.objects import Network, NetworkAddresses, Node, Service, Task
-from swarmbus.kit.state.checks import networks_of
+from swarmbus.kit.state.checks import get_service_network_ids
 
 
 class Attached(Struct, frozen=True, kw_only=True):
@@ -24,15 +24,15 @@ class Attached(Struct, frozen=True, kw_only=True):
 
     def addresses(self, thing: Service | Task) -> tuple[str, ...]:
         if isinstance(thing, Task):
-            return self._on_this_network(thing.networks)
-        return () if thing.endpoint is None else self._on_this_network(thing.endpoint.virtual_ips)
+            return self._addresses_on_network(thing.networks)
+        return () if thing.endpoint is None else self._addresses_on_network(thing.endpoint.virtual_ips)
 
-    def _on_this_network(self, attachments: Iterable[NetworkAddresses]) -> tuple[str, ...]:
+    def _addresses_on_network(self, attachments: Iterable[NetworkAddresses]) -> tuple[str, ...]:
         return next((each.addresses for each in attachments if each.network_id == self.network_id), ())
 
 
 async def attached(client: Client, network: Network) -> Attached:
-    services = tuple(each for each in await client.services.list() if network.id in networks_of(each))
+    services = tuple(each for each in await client.services.list() if network.id in get_service_network_ids(each))
     if not services:  # Return early, because an empty service filter would match every task.
         return Attached(network_id=network.id, nodes={})
     tasks = tuple(

@@ -41,11 +41,11 @@ class Nodes:
         Draining a node that a clustered service needs for its quorum raises FailedPrecondition unless ``force`` is set.
         """
 
-        def changed(node: Node) -> control.UpdateNodeRequest:
+        def build_request(node: Node) -> control.UpdateNodeRequest:
             spec = change(node.spec)
             return control.UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=spec, force=force)
 
-        return await self._all.update(ref, control.UPDATE_NODE, changed)
+        return await self._all.update(ref, control.UPDATE_NODE, build_request)
 
     async def put(self, node_id: NodeId, version: int, spec: NodeSpec) -> Node:
         """Replace a spec that was read at this version. Raises Conflict if the node has changed since."""

@@ -10,15 +10,15 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from swarmbus.client.mounts import mount as mount
-from swarmbus.kit.model.languages.value_parsing import boolean as boolean
-from swarmbus.kit.model.languages.value_parsing import choice as choice
-from swarmbus.kit.model.languages.value_parsing import duration_s as duration_s
-from swarmbus.kit.model.languages.value_parsing import one_of as one_of
+from swarmbus.kit.model.languages.value_parsing import make_enum_parser as one_of
+from swarmbus.kit.model.languages.value_parsing import parse_bool as boolean
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s as duration_s
+from swarmbus.kit.model.languages.value_parsing import parse_enum as choice
 from swarmbus.kit.model.languages.value_parsing import parse_int as parse_int
 from swarmbus.kit.model.languages.value_parsing import parse_signed_int as parse_signed_int
+from swarmbus.kit.model.languages.value_parsing import parse_size_bytes as size_bytes
 from swarmbus.kit.model.languages.value_parsing import reject_value as reject_value
-from swarmbus.kit.model.languages.value_parsing import size_bytes as size_bytes
-from swarmbus.kit.model.networking.ingress import OPTION_ALIASES, OPTIONS, read_ingress
+from swarmbus.kit.model.networking.ingress import OPTION_ALIASES, OPTIONS, apply_ingress_options
 from swarmbus.kit.model.specs import IngressConfig, PortConfig, Ulimit
 from swarmbus.kit.model.states import Protocol, PublishMode
 
@@ -80,7 +80,7 @@ def port(text: str, path: str) -> PortConfig:
     in ``kit/model/ingress``.
     """
     if "=" in text:
-        return _long_port(text, path)
+        return _parse_long_port_syntax(text, path)
     numbers, _, protocol = text.partition("/")
     published, _, target = numbers.rpartition(":")
     if ":" in published or published.count("."):
@@ -91,8 +91,8 @@ def port(text: str, path: str) -> PortConfig:
             "use published=PORT,target=PORT,address=ADDRESS, or published:target to listen on all addresses",
         )
     return PortConfig(
-        target_port=_port_number(target, path, text),
-        published_port=_published(published, path, text),
+        target_port=_parse_port_number(target, path, text),
+        published_port=_parse_published_port(published, path, text),
         protocol=choice(Protocol, protocol or "tcp", path),
     )
 
@@ -107,8 +107,8 @@ def ports(text: str, path: str) -> tuple[PortConfig, ...]:
     published, _, target = numbers.rpartition(":")
     if "=" in text or "-" not in numbers or ":" in published:
         return (port(text, path),)
-    targets = _range(target, path, text)
-    sources = _range(published, path, text) if published not in {"", "0"} else [0] * len(targets)
+    targets = _parse_port_range(target, path, text)
+    sources = _parse_port_range(published, path, text) if published not in {"", "0"} else [0] * len(targets)
     if len(targets) == 1:
         targets *= len(sources)
     if len(sources) != len(targets):
@@ -120,16 +120,16 @@ def ports(text: str, path: str) -> tuple[PortConfig, ...]:
     )
 
 
-def _range(numbers: str, path: str, whole_text: str) -> list[int]:
+def _parse_port_range(numbers: str, path: str, whole_text: str) -> list[int]:
     first, dash, last = numbers.partition("-")
-    start = _port_number(first, path, whole_text)
-    end = _port_number(last, path, whole_text) if dash else start
+    start = _parse_port_number(first, path, whole_text)
+    end = _parse_port_number(last, path, whole_text) if dash else start
     if not start <= end < start + RANGE_MAX:
         reject_value(path, f"has a range that is reversed or longer than {RANGE_MAX} ports", whole_text)
     return list(range(start, end + 1))
 
 
-def _long_port(text: str, path: str) -> PortConfig:
+def _parse_long_port_syntax(text: str, path: str) -> PortConfig:
     given = [(key.lower(), value) for key, value in (pair(part, path) for part in text.split(","))]
     fields = {key: value for key, value in given if key in _PORT_FIELDS}
     options = [(key, value) for key, value in given if key not in _PORT_FIELDS]
@@ -142,24 +142,24 @@ def _long_port(text: str, path: str) -> PortConfig:
         reject_value(path, "has no target port", text, "add target=PORT")
     return PortConfig(
         name=fields.get("name", ""),
-        target_port=_port_number(fields["target"], path, text),
-        published_port=_published(fields.get("published", ""), path, text),
+        target_port=_parse_port_number(fields["target"], path, text),
+        published_port=_parse_published_port(fields.get("published", ""), path, text),
         protocol=choice(Protocol, fields.get("protocol", "tcp"), path),
         publish_mode=choice(PublishMode, fields.get("mode", "ingress"), path),
-        ingress=read_ingress(IngressConfig(), options, path),
+        ingress=apply_ingress_options(IngressConfig(), options, path),
     )
 
 
 def port_number(text: str, path: str) -> int:
-    return _port_number(text, path, text)
+    return _parse_port_number(text, path, text)
 
 
-def _published(text: str, path: str, whole_text: str) -> int:
+def _parse_published_port(text: str, path: str, whole_text: str) -> int:
     """Parse a published port number. 0 means that the cluster chooses one."""
-    return 0 if text in {"", "0"} else _port_number(text, path, whole_text)
+    return 0 if text in {"", "0"} else _parse_port_number(text, path, whole_text)
 
 
-def _port_number(text: str, path: str, whole_text: str) -> int:
+def _parse_port_number(text: str, path: str, whole_text: str) -> int:
     if not text.isdecimal() or len(text) > _DIGITS_MAX or not 0 < int(text) <= _PORT_MAX:
         if "-" in text:
             reject_value(path, "is a range of ports", whole_text, "publish each port separately")

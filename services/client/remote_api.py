@@ -21,7 +21,7 @@ from swarmbus.client.credential import managers_among, read_credential, save_cre
 from swarmbus.kit.bus.api import Bus, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import key_of
+from swarmbus.kit.bus.node_key import derive_key_pair
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import Distrusted, InvalidArgument, SwarmError, Unauthenticated, Unavailable
@@ -65,7 +65,7 @@ class RemoteApi:
             raise Unauthenticated(
                 f"{expired} (this host's clock shows {format_expiry(self._clock.wall())}): {NEW_CREDENTIAL_HINT}"
             )
-        bus.set_identity(Identity.joining(credential.roots, key_of(credential.secret)))
+        bus.set_identity(Identity.joining(credential.roots, derive_key_pair(credential.secret)))
         deadline = self._clock.monotonic() + timeout_s
         back_off = BackOff()
         while True:
@@ -85,7 +85,7 @@ class RemoteApi:
             while waiting or trying:
                 if waiting:
                     peer = waiting.pop(0)
-                    trying.add(owner.spawn(peer.addr, self._attempt(bus, peer)))
+                    trying.add(owner.spawn(peer.addr, self._try_connect_to_manager(bus, peer)))
                 timeout_s = NEXT_MANAGER_DELAY_S if waiting else None
                 done, trying = await asyncio.wait(trying, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 for each in done:
@@ -106,7 +106,7 @@ class RemoteApi:
             unavailable.add_note(hint)
         return unavailable
 
-    async def _attempt(self, bus: Bus, peer: ManagerPeer) -> Connection | SwarmError:
+    async def _try_connect_to_manager(self, bus: Bus, peer: ManagerPeer) -> Connection | SwarmError:
         """Connect to one manager.
 
         Authentication errors are returned unchanged, and all other failures as Unavailable.

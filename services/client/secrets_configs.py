@@ -39,12 +39,12 @@ class Secrets:
     async def update(self, ref: str, change: Callable[[SecretSpec], SecretSpec]) -> Secret:
         """Update a secret's labels. Other fields are immutable."""
 
-        def changed(secret: Secret) -> secrets_configs.UpdateSecretRequest:
+        def build_request(secret: Secret) -> secrets_configs.UpdateSecretRequest:
             return secrets_configs.UpdateSecretRequest(
                 secret_id=secret.id, version=secret.meta.version, spec=change(secret.spec)
             )
 
-        return await self._all.update(ref, secrets_configs.UPDATE_SECRET, changed)
+        return await self._all.update(ref, secrets_configs.UPDATE_SECRET, build_request)
 
     async def rotate(self, ref: str, data: bytes) -> secrets_configs.Rotation:
         """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry."""
@@ -91,12 +91,12 @@ class Configs:
     async def update(self, ref: str, change: Callable[[ConfigSpec], ConfigSpec]) -> Config:
         """Update a config's labels. Other fields are immutable."""
 
-        def changed(config: Config) -> secrets_configs.UpdateConfigRequest:
+        def build_request(config: Config) -> secrets_configs.UpdateConfigRequest:
             return secrets_configs.UpdateConfigRequest(
                 config_id=config.id, version=config.meta.version, spec=change(config.spec)
             )
 
-        return await self._all.update(ref, secrets_configs.UPDATE_CONFIG, changed)
+        return await self._all.update(ref, secrets_configs.UPDATE_CONFIG, build_request)
 
     async def rotate(self, ref: str, data: bytes) -> secrets_configs.Rotation:
         """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry."""

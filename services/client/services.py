@@ -71,12 +71,12 @@ class Services:
         >>> await client.services.update("web", lambda spec: replace(spec, annotations=labels))  # doctest: +SKIP
         """
 
-        def changed(service: Service) -> control.UpdateServiceRequest:
+        def build_request(service: Service) -> control.UpdateServiceRequest:
             return control.UpdateServiceRequest(
                 service_id=service.id, version=service.meta.version, spec=change(service.spec)
             )
 
-        return await self._all.update(ref, control.UPDATE_SERVICE, changed)
+        return await self._all.update(ref, control.UPDATE_SERVICE, build_request)
 
     async def put(self, service_id: ServiceId, version: int, spec: ServiceSpec) -> Service:
         """Replace a spec that was read at this version. Raises Conflict if the service has changed since."""
@@ -112,7 +112,7 @@ class Services:
     async def scale(self, ref: str, replicas: int) -> Service:
         """Set the number of replicas. Raises FailedPrecondition for a global service."""
 
-        def scaled(spec: ServiceSpec) -> ServiceSpec:
+        def set_replica_count(spec: ServiceSpec) -> ServiceSpec:
             match spec.mode:
                 case Replicated():
                     return replace(spec, mode=Replicated(replicas=replicas))
@@ -123,7 +123,7 @@ class Services:
                     name = spec.annotations.name
                     raise FailedPrecondition(f"service {name!r} is global: it runs one task on every eligible node")
 
-        return await self.update(ref, scaled)
+        return await self.update(ref, set_replica_count)
 
     async def rollback(self, ref: str) -> Service:
         """Roll back to the previous spec.

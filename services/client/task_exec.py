@@ -60,19 +60,19 @@ class ExecSession:
     async def write(self, data: bytes) -> None:
         """Send input, and wait until it is accepted. Raises NotFound if the session is closed."""
         for start in range(0, len(data), messages.CHUNK_BYTES_MAX):
-            await self._send(data=data[start : start + messages.CHUNK_BYTES_MAX])
+            await self._send_input(data=data[start : start + messages.CHUNK_BYTES_MAX])
 
     async def close_input(self) -> None:
         """Close the task's input."""
-        await self._send(ended=True)
+        await self._send_input(ended=True)
 
     end_input = close_input  # The old name remains for backward compatibility.
 
     async def resize(self, rows: int, columns: int) -> None:
         """Set the size of the task's terminal."""
-        await self._send(size=TerminalSize(rows=rows, columns=columns))
+        await self._send_input(size=TerminalSize(rows=rows, columns=columns))
 
-    async def _send(self, *, data: bytes = b"", ended: bool = False, size: TerminalSize | None = None) -> None:
+    async def _send_input(self, *, data: bytes = b"", ended: bool = False, size: TerminalSize | None = None) -> None:
         async with self._send_lock:
             self._sequence += 1
             item = messages.ExecInput(
@@ -109,7 +109,7 @@ class Exec:
         act = messages.RunCommand(argv=tuple(argv), input=bool(data))
         async with self.open(task_id, act) as session, TaskOwner("input") as owner:
             if data:
-                owner.spawn("feed", _feed(session, data))
+                owner.spawn("feed", _write_and_close_input(session, data))
             async for chunk in session.output():
                 captured[chunk.stream.value] += chunk.data
             return session.exit_code, bytes(captured["stdout"]), bytes(captured["stderr"])
@@ -124,7 +124,7 @@ class Exec:
     measure = stats  # The old name remains for backward compatibility.
 
 
-async def _feed(session: ExecSession, data: bytes) -> None:
+async def _write_and_close_input(session: ExecSession, data: bytes) -> None:
     try:
         await session.write(data)
         await session.close_input()

@@ -21,12 +21,12 @@ from swarmbus.kit.model.security.users import (
     TOKEN_BYTES,
     User,
     UserRole,
+    build_user_token,
     decode_user,
-    digest_of,
+    encode_user_resource,
+    hash_token,
     is_user_name,
-    make_token,
-    resource_name,
-    resource_of,
+    user_resource_name,
 )
 from swarmbus.kit.model.stacks import is_stack_pattern
 from swarmbus.kit.model.states import Role
@@ -47,12 +47,12 @@ class Users:
 
         >>> credential = await client.users.create("ana", UserRole.VIEWER, ttl_s=86400.0)  # doctest: +SKIP
         """
-        from swarmbus.kit.bus.node_key import new_key  # noqa: PLC0415 - avoids loading cryptography at startup
+        from swarmbus.kit.bus.node_key import generate_key  # noqa: PLC0415 - avoids loading cryptography at startup
 
         if not is_user_name(name):
             hint = "use up to 63 lowercase letters, digits, periods, hyphens, and underscores, starting with a letter"
             raise InvalidArgument.of((Problem(path="name", reason="is not a valid username", value=name, hint=hint),))
-        reject(_stack_problems(role, stacks))
+        reject(_validate_stack_patterns(role, stacks))
         if ttl_s <= 0:
             raise InvalidArgument.of((Problem(path="ttl_s", reason="must be more than 0", value=f"{ttl_s:g}"),))
         cluster = await Clusters(self._connection).get()
@@ -60,19 +60,19 @@ class Users:
         if not managers:
             raise FailedPrecondition("no manager has an address that is reachable from other hosts")
         now = (await self._connection.call(VERSION, Empty())).at or self._connection.clock.wall()
-        key, token = new_key(), make_token(self._connection.ids.secret("token", TOKEN_BYTES))
+        key, token = generate_key(), build_user_token(self._connection.ids.generate_secret("token", TOKEN_BYTES))
         user = User(
             name=name,
             role=role,
             public_key=key.public,
             ends_at=now + ttl_s,
-            token_digest=digest_of(token),
+            token_digest=hash_token(token),
             stacks=tuple(stacks),
         )
         with suppress(AlreadyExists):
             await Extensions(self._connection).create(KIND_SPEC)
         try:
-            await self._resources.create(resource_of(user))
+            await self._resources.create(encode_user_resource(user))
         except AlreadyExists:
             hint = f"remove it with `swarmctl user rm {name}`, or choose another name"
             raise AlreadyExists(f"user {name} already exists: {hint}") from None
@@ -98,12 +98,12 @@ class Users:
     async def remove(self, name: str) -> Resource:
         """Revoke a user's access immediately on all managers, and return their record. Raises NotFound."""
         try:
-            return await self._resources.remove(resource_name(name))
+            return await self._resources.remove(user_resource_name(name))
         except NotFound:
             raise NotFound(f"there is no user {name!r}") from None
 
 
-def _stack_problems(role: UserRole, stacks: Collection[str]) -> Iterator[Problem]:
+def _validate_stack_patterns(role: UserRole, stacks: Collection[str]) -> Iterator[Problem]:
     for stack in stacks:
         if not is_stack_pattern(stack):
             hint = "use a stack name such as site, or a pattern such as pr-*"

@@ -15,7 +15,7 @@ from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import local_mounts
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
 
@@ -42,12 +42,12 @@ class Volumes:
     async def update(self, ref: str, change: Callable[[VolumeSpec], VolumeSpec]) -> Volume:
         """Update a volume's labels and availability. Other fields are immutable."""
 
-        def changed(volume: Volume) -> volumes.UpdateVolumeRequest:
+        def build_request(volume: Volume) -> volumes.UpdateVolumeRequest:
             return volumes.UpdateVolumeRequest(
                 volume_id=volume.id, version=volume.meta.version, spec=change(volume.spec)
             )
 
-        return await self._all.update(ref, volumes.UPDATE_VOLUME, changed)
+        return await self._all.update(ref, volumes.UPDATE_VOLUME, build_request)
 
     async def remove(self, ref: str, *, force: bool = False) -> Volume:
         """Remove a volume and return its last state.
@@ -76,7 +76,7 @@ class Volumes:
         For example, a warning can name the node that a service is pinned to, or note that a new name creates an empty
         volume.
         """
-        concerned = tuple(spec for spec in specs if any(True for _ in local_mounts(spec.task)))
+        concerned = tuple(spec for spec in specs if any(True for _ in find_local_volume_mounts(spec.task)))
         if not concerned:
             return ()
         try:

@@ -74,7 +74,7 @@ async def watch_progress(
         while last_reported is None or not last_reported.ended:
             item = await changes.next(timeout_s=left_s)
             if item is OPENED or view is None:
-                view = await _load_convergence(connection, service_id, rollback=rollback)
+                view = await _load_convergence_tracker(connection, service_id, rollback=rollback)
             elif isinstance(item, control.ObjectEvents):
                 for change in changes_of(item):
                     view.absorb(change.action, change.object)
@@ -84,13 +84,15 @@ async def watch_progress(
             last = progress
             if progress.stage is Stage.WORKING:
                 left_s = DIAGNOSE_AFTER_S
-            diagnosed = await _with_diagnosis(connection, progress, stalled_s=now - changed_at, idle_s=idle_s)
+            diagnosed = await _add_diagnosis_to_progress(
+                connection, progress, stalled_s=now - changed_at, idle_s=idle_s
+            )
             if diagnosed != last_reported:
                 yield diagnosed
             last_reported = diagnosed
 
 
-async def _with_diagnosis(
+async def _add_diagnosis_to_progress(
     connection: ControlConnection, progress: Progress, *, stalled_s: float, idle_s: float | None
 ) -> Progress:
     """Add the findings of ``swarmctl why`` to the progress report if the service has converged, failed, or stalled."""
@@ -113,7 +115,7 @@ async def _diagnose_stall(connection: ControlConnection, progress: Progress, *, 
     if not progress.slots and not progress.desired:
         return replace(progress, stage=Stage.CONVERGED, message="no node is eligible yet")
     blocking = next((finding for finding in idle if finding.needs_user or (finding.volume and is_timed_out)), None)
-    if blocking is not None and not any(map(_is_busy, findings)):
+    if blocking is not None and not any(map(_is_task_still_progressing, findings)):
         return replace(
             progress,
             stage=Stage.FAILED,
@@ -129,7 +131,7 @@ async def _diagnose_stall(connection: ControlConnection, progress: Progress, *, 
     return progress
 
 
-def _is_busy(finding: Finding) -> bool:
+def _is_task_still_progressing(finding: Finding) -> bool:
     """Return whether a finding describes a task that is still making progress."""
     return not (finding.is_idle or finding.port or finding.about.startswith("service "))
 
@@ -150,7 +152,9 @@ async def _with_final_details(connection: ControlConnection, progress: Progress)
     return replace(progress, notes=(f"last log lines: {' / '.join(log_lines)}", f"full logs: `swarmctl logs {failed}`"))
 
 
-async def _load_convergence(connection: ControlConnection, service_id: ServiceId, *, rollback: bool) -> Convergence:
+async def _load_convergence_tracker(
+    connection: ControlConnection, service_id: ServiceId, *, rollback: bool
+) -> Convergence:
     service = await connection.call(control.GET_SERVICE, control.GetRequest(ref=service_id))
     filters = control.Filters(service_ids=(service_id,))
     tasks = await connection.call(control.LIST_TASKS, control.ListRequest(filters=filters))

@@ -120,7 +120,7 @@ class Watcher:
         self._owner = TaskOwner("watcher")
 
     async def __aenter__(self) -> Self:
-        self._owner.spawn("pump", self._pump())
+        self._owner.spawn("pump", self._receive_events_with_retry())
         return self
 
     async def __aexit__(
@@ -142,7 +142,7 @@ class Watcher:
             raise item
         return item
 
-    async def _pump(self) -> None:
+    async def _receive_events_with_retry(self) -> None:
         retry_budget = RetryBudget(self._connection)
         try:
             while True:

@@ -8,5 +8,5 @@ from swarmbus.kit.lifecycle.process import run_process
 from swarmbus.kit.runtime import interpreter
 
 if __name__ == "__main__":
-    interpreter.collect_rarely(interpreter.PLANNER)
+    interpreter.reduce_gc_frequency(interpreter.PLANNER)
     run_process("dispatcher", DispatcherSettings, partial(DispatcherApp, monitors_failures=True))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from swarmbus.kit.bus.ports import NodePorts, node_ports
+from swarmbus.kit.bus.ports import NodePorts, derive_node_ports
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
@@ -38,7 +38,7 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
 
     @property
     def ports(self) -> NodePorts:
-        return node_ports(self.listen_remote_api)
+        return derive_node_ports(self.listen_remote_api)
 
     @property
     def reserved_ports(self) -> frozenset[str]:
@@ -56,5 +56,5 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
         return self.ports.remote.host
 
     @property
-    def workers(self) -> int:
+    def worker_count(self) -> int:
         return self.plane_workers or max(1, min(4, (os.cpu_count() or 1) // 2))

@@ -34,13 +34,13 @@ class ProgressEvent(Value, frozen=True, kw_only=True):
 ProgressCallback = Callable[[ProgressEvent], None]
 
 
-class Reporter(Protocol):
+class ProgressReporter(Protocol):
     """Receives a workflow's messages."""
 
     on_interrupt: str
     """A description of the state that the cluster is left in if the workflow is interrupted at this point."""
 
-    def note(self, text: str, /) -> None:
+    def print_to_stderr(self, text: str, /) -> None:
         """Report progress or a warning."""
 
 
@@ -66,7 +66,7 @@ class CallbackReporter:
         self.on_interrupt = ""
         self._progress = progress
 
-    def note(self, text: str, /) -> None:
+    def print_to_stderr(self, text: str, /) -> None:
         if self._progress is not None:
             try:
                 self._progress(ProgressEvent(message=text))
@@ -77,16 +77,16 @@ class CallbackReporter:
 class Context:
     """One run of a workflow."""
 
-    def __init__(self, client: Client, output: Reporter, clock: Clock | None = None) -> None:
+    def __init__(self, client: Client, output: ProgressReporter, clock: Clock | None = None) -> None:
         self.client = client
         self.output = output
         self.clock = clock or SystemClock()
 
-    async def node_names(self, *, resolve: bool = True) -> dict[NodeId, str]:
+    async def fetch_node_names(self, *, resolve: bool = True) -> dict[NodeId, str]:
         """Return hostnames by node ID, or an empty mapping if ``resolve`` is false."""
-        return {node.id: node.name for node in await self.nodes()} if resolve else {}
+        return {node.id: node.name for node in await self.list_nodes()} if resolve else {}
 
-    async def nodes(self) -> tuple[Node, ...]:
+    async def list_nodes(self) -> tuple[Node, ...]:
         """Return all nodes from the connected manager's copy of the state."""
         return await self.client.nodes.list(Filters(archived=True), stale=True)
 
@@ -98,7 +98,7 @@ class Context:
         """
         raise InvalidArgument.at(path, reason, hint="pass force=True to confirm")
 
-    async def own_stacks(self) -> tuple[str, ...]:
+    async def get_permitted_stacks(self) -> tuple[str, ...]:
         """Return the stack names or patterns that the user is limited to; empty if the user has no such limit."""
         try:
             return (await self.client.whoami()).stacks
@@ -135,6 +135,6 @@ class Workflow(Generic[P, R]):
 
 async def run_blocking(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a function in a thread, or directly if the command has not started an event loop."""
-    if lazy_event_loop.is_missing():
+    if lazy_event_loop.is_loop_not_started():
         return function(*args, **kwargs)
     return await asyncio.to_thread(function, *args, **kwargs)

@@ -19,11 +19,11 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow, run_blocking
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
-from swarmbus.operations.stack.apply import services_of, with_failed_jobs
-from swarmbus.operations.stack.deployment import Deployment, Observer
-from swarmbus.operations.stack.directory import check_name, load_directory, roll_back
-from swarmbus.operations.stack.options import DeployOptions, load_stack, read_source
-from swarmbus.operations.stack.plan import Plan, Verb
+from swarmbus.operations.stack.apply import list_stack_services, with_failed_jobs
+from swarmbus.operations.stack.deployment import Deployment, DeploymentObserver
+from swarmbus.operations.stack.directory import check_app_name, load_app_directory, roll_back
+from swarmbus.operations.stack.options import DeployOptions, load_stack, read_stack_file
+from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction
 from swarmbus.operations.stack.planner import plan_stack
 
 StrPath = str | os.PathLike[str]
@@ -90,8 +90,8 @@ async def deploy_stack(
     if resolve_image not in {ALWAYS, CHANGED, NEVER}:
         raise InvalidArgument.at("resolve_image", f"must be {ALWAYS}, {CHANGED}, or {NEVER}", str(resolve_image))
     options = replace(
-        _options(name, environment, ttl_s, timeout_s, stable_s),
-        env_files=_paths(env_files),
+        _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s),
+        env_files=_to_absolute_paths(env_files),
         profiles=(profiles,) if isinstance(profiles, str) else tuple(profiles),
         prune=prune,
         resolve_image=resolve_image,
@@ -99,13 +99,13 @@ async def deploy_stack(
         wait=wait and not dry_run,
     )
     inline = [] if content is None else [(str(Path.cwd() / "<content>"), content)]
-    sources = [await run_blocking(read_source, str(path)) for path in _paths(files)] + inline
+    sources = [await run_blocking(read_stack_file, str(path)) for path in _to_absolute_paths(files)] + inline
     if not sources:
         raise InvalidArgument.at("files", "must name a stack file", hint="pass a path, or the file's text as content")
-    deployment = _deployment(client, options, progress)
+    deployment = _create_deployment(client, options, progress)
     file = await load_stack(deployment.context, sources, options)
     plan = (await plan_stack(deployment.context, file, options))[1] if dry_run else await deployment.run(file)
-    return await _result(deployment, plan)
+    return await _build_deploy_result(deployment, plan)
 
 
 @Workflow
@@ -132,32 +132,34 @@ async def deploy_directory(
     uploaded: True runs the previous version, and a string runs the version with that name. The other options and the
     errors are the same as for ``deploy_stack``.
     """
-    path = await run_blocking(Path.resolve, _paths(directory)[0])
+    path = await run_blocking(Path.resolve, _to_absolute_paths(directory)[0])
     if not path.is_dir():
         raise InvalidArgument.at("directory", "must be a directory", str(path))
     if name is not None:
-        check_name(name)
+        check_app_name(name)
     if rollback == "":
         raise InvalidArgument.at("rollback", "must be a version or True")
     if rollback and (prune or replace_existing or dry_run or ttl_s is not None):
         raise InvalidArgument.at("rollback", "cannot be combined with prune, replace_existing, ttl_s, or dry_run")
-    options = _options(name, environment, ttl_s, timeout_s, stable_s)
+    options = _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s)
     options = replace(options, prune=prune, take_over=replace_existing, wait=wait and not dry_run)
-    deployment = _deployment(client, options, progress)
+    deployment = _create_deployment(client, options, progress)
     if rollback:
-        return await _result(deployment, await roll_back(deployment, path, "" if rollback is True else rollback))
-    file, app = await load_directory(deployment.context, path, options)
+        return await _build_deploy_result(
+            deployment, await roll_back(deployment, path, "" if rollback is True else rollback)
+        )
+    file, app = await load_app_directory(deployment.context, path, options)
     if not dry_run:
-        return await _result(deployment, await deployment.run(file, app))
+        return await _build_deploy_result(deployment, await deployment.run(file, app))
     _, plan = await plan_stack(deployment.context, file, options)
-    return await _result(deployment, await with_failed_jobs(deployment.context, plan))
+    return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
 
 
-def _paths(paths: StrPath | Iterable[StrPath]) -> tuple[Path, ...]:
+def _to_absolute_paths(paths: StrPath | Iterable[StrPath]) -> tuple[Path, ...]:
     return tuple(Path(each).absolute() for each in ((paths,) if isinstance(paths, str | os.PathLike) else paths))
 
 
-def _options(
+def _build_deploy_options(
     name: str | None,
     environment: Mapping[str, str] | None,
     ttl_s: float | None,
@@ -174,26 +176,26 @@ def _options(
     return DeployOptions(name=name or "", environment=variables, ttl=ttl, timeout_s=timeout_s, stable_s=stable_s)
 
 
-class _ProgressMessages(Observer):
+class _ProgressObserver(DeploymentObserver):
     def __init__(self, reporter: CallbackReporter) -> None:
         self._reporter = reporter
 
-    def watch(self, service: Service, pending: Sequence[str]) -> Callable[[Progress], None]:
-        def report(step: Progress) -> None:
+    def make_progress_callback(self, service: Service, pending: Sequence[str]) -> Callable[[Progress], None]:
+        def report_progress(step: Progress) -> None:
             reasons = dict.fromkeys(filter(None, (step.message, *(slot.reason for slot in step.slots))))
-            self._reporter.note(
+            self._reporter.print_to_stderr(
                 "; ".join((f"{step.name}: {step.done} of {step.desired} tasks, {step.stage}", *reasons))
             )
 
-        return report
+        return report_progress
 
 
-def _deployment(client: Client, options: DeployOptions, progress: ProgressCallback | None) -> Deployment:
+def _create_deployment(client: Client, options: DeployOptions, progress: ProgressCallback | None) -> Deployment:
     reporter = CallbackReporter(progress)
-    return Deployment(Context(client, reporter), options, _ProgressMessages(reporter))
+    return Deployment(Context(client, reporter), options, _ProgressObserver(reporter))
 
 
-async def _result(deployment: Deployment, plan: Plan) -> DeployResult:
+async def _build_deploy_result(deployment: Deployment, plan: DeploymentPlan) -> DeployResult:
     """Return the result, or raise the error if a service did not converge."""
     if errors := list(deployment.failures.values()):
         if isinstance(errors[0], DeadlineExceeded):
@@ -204,6 +206,8 @@ async def _result(deployment: Deployment, plan: Plan) -> DeployResult:
         raise failed
     steps = [(each.verb, each.noun, each.name) for each in plan.payloads]
     steps += [(step.verb.value, "service", step.name) for step in plan.steps]
-    changes = tuple(DeployChange(action=verb, kind=kind, name=name) for verb, kind, name in steps if verb != Verb.LEAVE)
-    services = await services_of(deployment.context, plan.stack)
+    changes = tuple(
+        DeployChange(action=verb, kind=kind, name=name) for verb, kind, name in steps if verb != PlanAction.LEAVE
+    )
+    services = await list_stack_services(deployment.context, plan.stack)
     return DeployResult(stack=plan.stack, changes=changes, services=services, converged=deployment.options.wait)

@@ -8,19 +8,19 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.time_format import ago, size
+from swarmbus.kit.model.languages.time_format import format_time_ago, size
 from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_names, key_of
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.operations.context import Context
 
 Nodes = Mapping[NodeId, Node]
 
 
-async def pinned_key(context: Context, name: str) -> VolumeKey:
+async def get_pinned_volume_key(context: Context, name: str) -> VolumeKey:
     """Return the key of the pinned volume with this name. Raises NotFound, or FailedPrecondition if it isn't pinned."""
     found = await context.client.volumes.list_local(Filters(names=(name,)))
-    keys = {key_of(entry.volume.held) for entry in found}
+    keys = {get_volume_key(entry.volume.held) for entry in found}
     if not keys:
         raise NotFound(f"no node has a volume {name!r}: run `swarmctl volume ls` to list volumes")
     if len(keys) > 1:
@@ -34,21 +34,21 @@ async def pinned_key(context: Context, name: str) -> VolumeKey:
     return keys.pop()
 
 
-async def copies_of(context: Context, key: VolumeKey) -> tuple[LocalVolumeEntry, ...]:
+async def list_volume_copies(context: Context, key: VolumeKey) -> tuple[LocalVolumeEntry, ...]:
     """Return the copies of a volume on all nodes."""
-    return await context.client.volumes.list_local(Filters(names=(key_names(key)[1],)))
+    return await context.client.volumes.list_local(Filters(names=(get_volume_reference_names(key)[1],)))
 
 
-def node_name(volume: LocalVolume, nodes: Nodes) -> str:
-    return node_label(volume.node_id, nodes)
+def get_volume_node_name(volume: LocalVolume, nodes: Nodes) -> str:
+    return get_node_display_name(volume.node_id, nodes)
 
 
-def node_label(node_id: NodeId, nodes: Nodes) -> str:
+def get_node_display_name(node_id: NodeId, nodes: Nodes) -> str:
     node = nodes.get(node_id)
     return node_id if node is None else node.name or node.id
 
 
-def problem_suffix(volume: LocalVolume, nodes: Nodes) -> str:
+def format_unavailable_suffix(volume: LocalVolume, nodes: Nodes) -> str:
     """Return the reason that a volume is unavailable, as a suffix for its node's name."""
     node = nodes.get(volume.node_id)
     if node is None:
@@ -60,13 +60,13 @@ def problem_suffix(volume: LocalVolume, nodes: Nodes) -> str:
     return " (drained)" if node.spec.availability is Availability.DRAIN else ""
 
 
-def removal_prompt(entry: LocalVolumeEntry, nodes: Nodes, now: float) -> str:
+def format_removal_prompt(entry: LocalVolumeEntry, nodes: Nodes, now: float) -> str:
     """Return the confirmation prompt for removing a volume, which describes the data that will be lost."""
     held, moved_to = entry.volume.held, entry.volume.moved_to
     details = [size(held.size_bytes)] if held.size_bytes else []
-    details += [f"last written {ago(held.written_at, now)}"] if held.written_at else []
-    details += [f"created {ago(held.made_at, now)}"] if held.made_at and not held.written_at else []
-    details += [f"an old copy: the data was moved to {node_label(moved_to, nodes)}"] if moved_to else []
+    details += [f"last written {format_time_ago(held.written_at, now)}"] if held.written_at else []
+    details += [f"created {format_time_ago(held.made_at, now)}"] if held.made_at and not held.written_at else []
+    details += [f"an old copy: the data was moved to {get_node_display_name(moved_to, nodes)}"] if moved_to else []
     details += [f"used by {', '.join(entry.used_by)}"] if entry.volume.kept and entry.used_by else []
     suffix = f" ({', '.join(details)})" if details else ""
-    return f"Remove {held.name} from {node_name(entry.volume, nodes)}{suffix}? This cannot be undone [y/N] "
+    return f"Remove {held.name} from {get_volume_node_name(entry.volume, nodes)}{suffix}? This cannot be undone [y/N] "

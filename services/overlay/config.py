@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
@@ -14,4 +14,4 @@ class OverlaySettings(ProcessSettings, frozen=True, kw_only=True):
 
     @property
     def port(self) -> int:
-        return self.overlay_port or node_ports(self.listen_remote_api).remote.port + 3
+        return self.overlay_port or derive_node_ports(self.listen_remote_api).remote.port + 3

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.bus.ports import HostPort, node_ports
+from swarmbus.kit.bus.ports import HostPort, derive_node_ports
 from swarmbus.kit.lifecycle.settings import Positive, PositiveInt, ProcessSettings
 
 
@@ -35,10 +35,10 @@ class RaftSettings(ProcessSettings, frozen=True, kw_only=True):
     """The maximum time for a joining member to catch up before it must retry."""
 
     @property
-    def listen(self) -> HostPort:
-        return node_ports(self.listen_remote_api).raft
+    def listen_address(self) -> HostPort:
+        return derive_node_ports(self.listen_remote_api).raft
 
     @property
-    def heartbeat_s(self) -> float:
+    def effective_heartbeat_interval_s(self) -> float:
         """The heartbeat interval, capped because pysyncobj requires three heartbeats per election timeout."""
         return min(self.heartbeat_interval_s, self.election_timeout_s / 3.1)

@@ -19,14 +19,14 @@ import msgspec
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import DataLoss, DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 from swarmbus.kit.messages import store
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.raft.shell.inspection import Inspection, MemberPosition, retry_on_deleted_files
-from swarmbus.raft.shell.recovery_advice import advise, explain
+from swarmbus.raft.shell.inspection import MemberLogPosition, RaftFileInspector, retry_on_deleted_files
+from swarmbus.raft.shell.recovery_advice import compute_recovery_advice, format_recovery_advice
 
 LINES_MAX = 50
 STATE_DIR = "/var/lib/swarmbus"
@@ -37,7 +37,7 @@ REMOVED = (
 )
 
 
-class NoResponse(StrEnum):
+class NoResponseReason(StrEnum):
     """Why the raft process didn't respond."""
 
     ENDED = "not running"
@@ -45,12 +45,12 @@ class NoResponse(StrEnum):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parsed = command_line().parse_args(arguments)
+    parsed = build_parser().parse_args(arguments)
     try:
         output: str = retry_on_deleted_files(lambda: parsed.verb(parsed))
     except SwarmError as error:
         sys.stderr.write(f"raft: {error}\n")
-        return exit_code_of(error)
+        return exit_code_from_error(error)
     except OSError as error:
         hint = ": run this as the user that the node runs as" if isinstance(error, PermissionError) else ""
         sys.stderr.write(f"raft: {error.filename}: {error.strerror}{hint}\n")
@@ -59,17 +59,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return ExitCode.OK
 
 
-def command_line() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="supervisor raft", description="Inspect this manager's Raft log and snapshots."
     )
     subparsers = parser.add_subparsers(title="commands", required=True)
     for name, handler, help_text in (
-        ("status", _status, "show this manager's Raft status, which is read from disk if the manager isn't running"),
-        ("log", _log, "list Raft log entries"),
-        ("snapshot", _snapshot, "summarize the Raft snapshots"),
-        ("verify", _verify, "check the integrity of every Raft file and record, and replay every log entry"),
-        ("recover", _recover, "recommend which manager to recover from after a loss of quorum"),
+        (
+            "status",
+            _run_status_command,
+            "show this manager's Raft status, which is read from disk if the manager isn't running",
+        ),
+        ("log", _run_log_command, "list Raft log entries"),
+        ("snapshot", _run_snapshot_command, "summarize the Raft snapshots"),
+        (
+            "verify",
+            _run_verify_command,
+            "check the integrity of every Raft file and record, and replay every log entry",
+        ),
+        ("recover", _run_recover_command, "recommend which manager to recover from after a loss of quorum"),
     ):
         verb = subparsers.add_parser(name, help=help_text, description=help_text)
         verb.set_defaults(verb=handler)
@@ -94,66 +102,66 @@ def command_line() -> argparse.ArgumentParser:
     return parser
 
 
-def _inspect(parsed: argparse.Namespace) -> Inspection:
+def _inspect_raft_files(parsed: argparse.Namespace) -> RaftFileInspector:
     """Read the member's files. The unlock key comes from the environment, because all users can see arguments."""
     written = os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY", "")
-    return Inspection(Path(parsed.state_dir).absolute(), parse_unlock_key(written) if written else b"")
+    return RaftFileInspector(Path(parsed.state_dir).absolute(), parse_unlock_key(written) if written else b"")
 
 
-def _status(parsed: argparse.Namespace) -> str:
+def _run_status_command(parsed: argparse.Namespace) -> str:
     if parsed.json:
-        return _json(_inspect(parsed).position())
+        return _format_json(_inspect_raft_files(parsed).compute_log_position())
     running = asyncio.run(_fetch_status(parsed.state_dir))
-    if isinstance(running, NoResponse):
-        return _describe(_inspect(parsed).position(), running)
+    if isinstance(running, NoResponseReason):
+        return _format_offline_status(_inspect_raft_files(parsed).compute_log_position(), running)
     rows = [("member", running.node_id), ("state", running.state), ("leader", running.leader or "-")]
     rows += [("term", str(running.term)), ("committed", str(running.commit_index))]
     rows += [("applied", str(running.applied_index)), ("version", str(running.version))]
     rows += [("manager", f"{m.node_id} {m.raft_addr} {m.reachability.value}") for m in running.members]
-    return _table(rows) + (f"\n\n{REMOVED}" if running.state == "removed" else "")
+    return _format_table(rows) + (f"\n\n{REMOVED}" if running.state == "removed" else "")
 
 
-async def _fetch_status(state_dir: Path) -> store.RaftStatus | NoResponse:
+async def _fetch_status(state_dir: Path) -> store.RaftStatus | NoResponseReason:
     bus = ZmqBus(process="raft tool", clock=SystemClock())
     try:
         connection = await bus.dial(LocalAddress(path=str(state_dir / "run" / "raft.sock")))
         return await connection.call(store.STATUS, Empty())
     except Unavailable:
-        return NoResponse.ENDED
+        return NoResponseReason.ENDED
     except DeadlineExceeded:
-        return NoResponse.BUSY
+        return NoResponseReason.BUSY
     finally:
         await bus.close()
 
 
-def _describe(status: MemberPosition, reason: NoResponse) -> str:
+def _format_offline_status(status: MemberLogPosition, reason: NoResponseReason) -> str:
     rows = [("state", reason.value), ("term", str(status.term)), ("voted for", status.vote or "-")]
     rows += [("log", f"{status.first_index} to {status.last_index}, last term {status.last_term}")]
     rows += [("committed", f"at least {status.commit_index}"), ("snapshot", str(status.snapshot_index or "-"))]
     rows += [("version", str(status.version)), ("objects", str(status.objects))]
     rows += [("torn tail", f"{status.torn_bytes} bytes, never acknowledged")] if status.torn_bytes else []
-    return _table(rows + [("manager", str(member)) for member in status.members])
+    return _format_table(rows + [("manager", str(member)) for member in status.members])
 
 
-def _log(parsed: argparse.Namespace) -> str:
-    inspection = _inspect(parsed)
-    last = parsed.last or inspection.log.entries.last
+def _run_log_command(parsed: argparse.Namespace) -> str:
+    inspection = _inspect_raft_files(parsed)
+    last = parsed.last or inspection.log.entries.last_index
     first = parsed.first or last - LINES_MAX + 1
-    lines = list(inspection.lines(first, last))
+    lines = list(inspection.summarize_entries(first, last))
     if parsed.json:
-        return _json(lines)
+        return _format_json(lines)
     if not lines:
         entries = inspection.log.entries
-        return f"no entries in that range: the log has entries {entries.first} to {entries.last}"
+        return f"no entries in that range: the log has entries {entries.first_index} to {entries.last_index}"
     head = f"{'ENTRY':>10} {'TERM':>6} {'KIND':<12} {'BYTES':>9}  DETAILS"
     rows = (f"{e.index:>10} {e.term:>6} {e.kind:<12} {e.bytes:>9}  {'; '.join(e.what)}" for e in lines)
     return "\n".join((head, *rows))
 
 
-def _snapshot(parsed: argparse.Namespace) -> str:
-    lines = _inspect(parsed).snapshots()
+def _run_snapshot_command(parsed: argparse.Namespace) -> str:
+    lines = _inspect_raft_files(parsed).summarize_snapshots()
     if parsed.json:
-        return _json(lines)
+        return _format_json(lines)
     if not lines:
         return "no snapshot yet: all entries are in the log"
     output = []
@@ -161,56 +169,56 @@ def _snapshot(parsed: argparse.Namespace) -> str:
         objects = ", ".join(f"{count} {table}" for table, count in line.objects.items()) or "none"
         rows = [("snapshot", f"{line.index}, term {line.term}, {line.bytes} bytes"), ("version", str(line.version))]
         rows += [("objects", objects), *(("manager", str(member)) for member in line.members)]
-        output.append(_table(rows))
+        output.append(_format_table(rows))
     return "\n\n".join(output)
 
 
-def _verify(parsed: argparse.Namespace) -> str:
-    inspection = _inspect(parsed)
+def _run_verify_command(parsed: argparse.Namespace) -> str:
+    inspection = _inspect_raft_files(parsed)
     if inspection.log.is_new:
         raise DataLoss(
             f"{parsed.state_dir}/raft/log is empty: this manager has lost its log or has never joined. If the "
             "other managers are running, start it to rejoin"
         )
-    snapshots = inspection.snapshots()
-    machine = inspection.replay(inspection.log.entries.last)
+    snapshots = inspection.summarize_snapshots()
+    machine = inspection.replay_log(inspection.log.entries.last_index)
     entries = inspection.log.entries
     if parsed.json:
-        return _json({"entries": len(entries), "snapshots": len(snapshots), "torn_bytes": inspection.torn_bytes})
+        return _format_json({"entries": len(entries), "snapshots": len(snapshots), "torn_bytes": inspection.torn_bytes})
     torn = f"; {inspection.torn_bytes} torn bytes at the end were never acknowledged" if inspection.torn_bytes else ""
     return (
-        f"ok: entries {entries.first} to {entries.last}, {len(snapshots)} snapshots, {len(machine.state)} objects "
+        f"ok: entries {entries.first_index} to {entries.last_index}, {len(snapshots)} snapshots, {len(machine.state)} objects "
         f"after replay{torn}"
     )
 
 
-def _recover(parsed: argparse.Namespace) -> str:
+def _run_recover_command(parsed: argparse.Namespace) -> str:
     running = asyncio.run(_fetch_status(parsed.state_dir))
-    if not isinstance(running, NoResponse) and running.leader:
+    if not isinstance(running, NoResponseReason) and running.leader:
         raise FailedPrecondition(f"nothing to recover: {running.leader} is the leader and has a quorum")
-    if running is NoResponse.BUSY:
+    if running is NoResponseReason.BUSY:
         raise Unavailable(
             "this node's raft process is running but not responding. Run `swarmctl node ls` on another manager "
             "to check for a leader. If there is no leader, stop this node and try again"
         )
     others = [_read_member_status(path) for path in parsed.other]
-    statuses = [_inspect(parsed).position(), *others]
-    advice = advise(statuses)
-    return _json(advice) if parsed.json else explain(advice, statuses)
+    statuses = [_inspect_raft_files(parsed).compute_log_position(), *others]
+    advice = compute_recovery_advice(statuses)
+    return _format_json(advice) if parsed.json else format_recovery_advice(advice, statuses)
 
 
-def _read_member_status(path: Path) -> MemberPosition:
+def _read_member_status(path: Path) -> MemberLogPosition:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=MemberPosition)
+        return msgspec.json.decode(path.read_bytes(), type=MemberLogPosition)
     except (OSError, msgspec.MsgspecError) as error:
         raise InvalidArgument(f"{path} is not valid output of `supervisor raft status --json`: {error}") from None
 
 
-def _table(rows: list[tuple[str, str]]) -> str:
+def _format_table(rows: list[tuple[str, str]]) -> str:
     return "\n".join(f"{name:<12} {value}" for name, value in rows)
 
 
-def _json(value: object) -> str:
+def _format_json(value: object) -> str:
     return msgspec.json.format(msgspec.json.encode(value), indent=2).decode()
 
 

@@ -61,7 +61,7 @@ def parse_destination(text: str, path: str = TO) -> Destination:
     raise InvalidArgument.at(path, "is not a valid backup destination", text, HINT)
 
 
-def repository_of(destination: SftpDestination | S3Destination, name: str) -> str:
+def format_restic_repository(destination: SftpDestination | S3Destination, name: str) -> str:
     """Return the restic repository URL for a volume."""
     if isinstance(destination, S3Destination):
         return f"s3:{destination.server}/{destination.path}/{name}"

@@ -45,14 +45,14 @@ class BackupOptions(Struct, frozen=True, kw_only=True):
     after: str | None = None
 
 
-def read_variable(text: str, path: str) -> str:
+def parse_restic_variable_name(text: str, path: str) -> str:
     """Return the name of a variable that restic reads from a secret; raises InvalidArgument."""
     if not re.fullmatch(r"[A-Z][A-Z0-9_]*", text):
         raise InvalidArgument.at(path, "must be an uppercase variable name", text, "for example, AWS_ACCESS_KEY_ID")
     return text
 
 
-def read_cron(text: str, path: str) -> str:
+def parse_cron_expression(text: str, path: str) -> str:
     """Validate and return a cron expression. Raises InvalidArgument."""
     try:
         parse_cron(text)
@@ -61,7 +61,7 @@ def read_cron(text: str, path: str) -> str:
     return text
 
 
-def read_zone(text: str, path: str) -> str:
+def parse_time_zone(text: str, path: str) -> str:
     """Validate and return a time zone name. Raises InvalidArgument."""
     try:
         parse_zone(text)
@@ -70,5 +70,5 @@ def read_zone(text: str, path: str) -> str:
     return text
 
 
-def schedule_of(cron: str, zone: str) -> CronSchedule:
+def build_backup_schedule(cron: str, zone: str) -> CronSchedule:
     return CronSchedule(cron=cron, time_zone=zone, missed_window_s=MISSED_WINDOW_S, keep_last=RUN_HISTORY_LIMIT)

@@ -13,12 +13,12 @@ Parse = Callable[[str, str], ValueT]
 
 
 class ErrorCollector:
-    """Collects validation errors until ``finish`` is called."""
+    """Collects validation errors until ``raise_if_errors`` is called."""
 
     def __init__(self) -> None:
         self.problems: list[Problem] = []
 
-    def one(self, parse: Parse[ValueT], text: str | None, path: str, default: ValueT) -> ValueT:
+    def parse_or_default(self, parse: Parse[ValueT], text: str | None, path: str, default: ValueT) -> ValueT:
         """Parse one value. Returns ``default`` if the text is None or invalid."""
         if text is None:
             return default
@@ -28,7 +28,7 @@ class ErrorCollector:
             self.problems += error.problems
             return default
 
-    def all(self, parse: Parse[ValueT], texts: Iterable[str], path: str) -> tuple[ValueT, ...]:
+    def parse_each(self, parse: Parse[ValueT], texts: Iterable[str], path: str) -> tuple[ValueT, ...]:
         """Parse several values, skipping the invalid ones."""
         found: list[ValueT] = []
         for text in texts:
@@ -38,9 +38,9 @@ class ErrorCollector:
                 self.problems += error.problems
         return tuple(found)
 
-    def reject(self, path: str, reason: str, value: object = "", hint: str = "") -> None:
+    def add_error(self, path: str, reason: str, value: object = "", hint: str = "") -> None:
         self.problems.append(Problem(path=path, reason=reason, value=str(value)[:80], hint=hint))
 
-    def finish(self, more: Iterable[Problem] = ()) -> None:
+    def raise_if_errors(self, more: Iterable[Problem] = ()) -> None:
         """Raise InvalidArgument with all collected problems and those in ``more``, if there are any."""
         reject((*self.problems, *more))

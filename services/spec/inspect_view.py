@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from swarmbus.spec.settings import PartT, Setting, Table
-from swarmbus.spec.value_types import Shape
+from swarmbus.spec.settings import PartT, SettingDefinition, SpecSectionSettings
+from swarmbus.spec.value_types import ValueShape
 
 
-def lines(table: Table[PartT], part: PartT, **own: object) -> list[tuple[str, object]]:
+def format_section_settings(table: SpecSectionSettings[PartT], part: PartT, **own: object) -> list[tuple[str, object]]:
     """Return (label, value) pairs. ``own`` has values that the caller formatted. Empty settings are omitted."""
     return [
         (each.page, own[each.field] if each.field in own else _format_value(each, value))
@@ -17,11 +17,11 @@ def lines(table: Table[PartT], part: PartT, **own: object) -> list[tuple[str, ob
     ]
 
 
-def _format_value(setting: Setting, value: Any) -> object:
+def _format_value(setting: SettingDefinition, value: Any) -> object:
     match setting.kind.shape:
-        case Shape.LIST:
+        case ValueShape.LIST:
             return tuple(value)
-        case Shape.MAP:
+        case ValueShape.MAP:
             return tuple(setting.kind.show(pair) for pair in sorted(value.items()))
         case _:
             return setting.kind.show(value)

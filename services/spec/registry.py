@@ -19,7 +19,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.languages.image_names import host_of
+from swarmbus.kit.model.languages.image_names import parse_registry_host
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime.text_files import read_text
 
@@ -28,59 +28,61 @@ HELPER_TIMEOUT_S = 30.0
 _TOKEN_USER = "<token>"
 
 
-class _Entry(Struct, frozen=True):
+class _RegistryAuthEntry(Struct, frozen=True):
     auth: str | None = None
     identitytoken: str | None = None
 
 
-class _Config(Struct, frozen=True):
-    auths: dict[str, _Entry | None] | None = None
+class _DockerConfigFile(Struct, frozen=True):
+    auths: dict[str, _RegistryAuthEntry | None] | None = None
     helpers: dict[str, str] | None = field(default=None, name="credHelpers")
     store: str | None = field(default=None, name="credsStore")
 
 
-def registry_of(image: str) -> str:
-    host = host_of(image)
+def get_image_registry(image: str) -> str:
+    host = parse_registry_host(image)
     return HUB if host in {"", "docker.io", "index.docker.io"} else host
 
 
-def credentials(image: str, environment: Mapping[str, str] = os.environ) -> str:
+def load_registry_auth(image: str, environment: Mapping[str, str] = os.environ) -> str:
     """Return the encoded credentials that an engine needs to pull ``image``, or "" if Docker has none."""
-    registry = registry_of(image)
-    config = _config(environment)
+    registry = get_image_registry(image)
+    config = _load_docker_config(environment)
     helper = (config.helpers or {}).get(registry) or config.store
-    auth = _from_helper(helper, registry) if helper else _from_file(_entry(config.auths or {}, registry))
+    auth = (
+        _run_credential_helper(helper, registry) if helper else _decode_auth_entry(_entry(config.auths or {}, registry))
+    )
     if not auth:
         return ""
     return base64.urlsafe_b64encode(json.dumps({**auth, "serveraddress": registry}).encode()).decode()
 
 
-def with_credentials(spec: ServiceSpec) -> ServiceSpec:
+def add_registry_auth(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with registry credentials for its image, or unchanged if Docker has none."""
     container = spec.task.container
-    auth = credentials(container.image) if container.image else ""
+    auth = load_registry_auth(container.image) if container.image else ""
     return replace(spec, task=replace(spec.task, container=replace(container, registry_auth=auth))) if auth else spec
 
 
-def _config(environment: Mapping[str, str]) -> _Config:
+def _load_docker_config(environment: Mapping[str, str]) -> _DockerConfigFile:
     directory = environment.get("DOCKER_CONFIG") or Path(environment.get("HOME", "")) / ".docker"
     path = Path(directory) / "config.json"
     try:
-        return msgspec.json.decode(read_text(path), type=_Config)
+        return msgspec.json.decode(read_text(path), type=_DockerConfigFile)
     except FileNotFoundError:
-        return _Config()
+        return _DockerConfigFile()
     # ValueError includes msgspec's ValidationError, whose message has the position of the problem.
     except (OSError, ValueError) as error:
         raise FailedPrecondition(f"cannot read the Docker configuration {path}: {error}") from None
 
 
-def _entry(auths: Mapping[str, _Entry | None], registry: str) -> _Entry:
+def _entry(auths: Mapping[str, _RegistryAuthEntry | None], registry: str) -> _RegistryAuthEntry:
     """Return the entry for a registry. Older logins use a URL as the key, instead of the host name."""
     by_host = {re.sub(r"^https?://", "", key).partition("/")[0]: entry for key, entry in auths.items()}
-    return auths.get(registry) or by_host.get(registry) or _Entry()
+    return auths.get(registry) or by_host.get(registry) or _RegistryAuthEntry()
 
 
-def _from_file(entry: _Entry) -> dict[str, str]:
+def _decode_auth_entry(entry: _RegistryAuthEntry) -> dict[str, str]:
     if entry.identitytoken:
         return {"identitytoken": entry.identitytoken}
     try:
@@ -92,7 +94,7 @@ def _from_file(entry: _Entry) -> dict[str, str]:
     return {"username": user, "password": password} if user else {}
 
 
-def _from_helper(helper: str, registry: str) -> dict[str, str]:
+def _run_credential_helper(helper: str, registry: str) -> dict[str, str]:
     executable = f"docker-credential-{helper}"
     try:
         result = subprocess.run(

@@ -22,7 +22,7 @@ ReadFile = Callable[[str], str]
 """Reads a file that an option refers to. Raises OSError or UnicodeDecodeError."""
 
 
-def with_option(old: Privileges, option: str, path: str, *, read: ReadFile) -> Privileges:
+def apply_security_option(old: Privileges, option: str, path: str, *, read: ReadFile) -> Privileges:
     """Return the privileges with one option applied. Raises InvalidArgument."""
     name, _, value = re.sub(r"^([a-z-]+):", r"\1=", option.strip()).partition("=")
     match name:
@@ -31,7 +31,7 @@ def with_option(old: Privileges, option: str, path: str, *, read: ReadFile) -> P
         case "seccomp" if value == "unconfined":
             return replace(old, seccomp_mode="unconfined", seccomp_profile="")
         case "seccomp" if value:
-            return replace(old, seccomp_mode="custom", seccomp_profile=_profile(value, path, read))
+            return replace(old, seccomp_mode="custom", seccomp_profile=_load_seccomp_profile(value, path, read))
         case "apparmor" if value:
             return replace(old, apparmor_mode=value)
         case "label" if value == "disable":
@@ -43,7 +43,7 @@ def with_option(old: Privileges, option: str, path: str, *, read: ReadFile) -> P
             raise InvalidArgument.at(path, "is not a security option", value=option[:80], hint=KNOWN)
 
 
-def _profile(name: str, path: str, read: ReadFile) -> str:
+def _load_seccomp_profile(name: str, path: str, read: ReadFile) -> str:
     try:
         profile = read(name)
         json.loads(profile)

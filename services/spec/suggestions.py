@@ -7,7 +7,7 @@ from collections.abc import Iterable
 SIMILARITY_MIN = 0.6
 
 
-def nearest(name: str, known: Iterable[str], similarity_min: float = SIMILARITY_MIN) -> str:
+def find_closest_name(name: str, known: Iterable[str], similarity_min: float = SIMILARITY_MIN) -> str:
     """Return the most similar known name, or "" if none is similar enough."""
     import difflib  # noqa: PLC0415 - only needed for errors
 
@@ -17,5 +17,5 @@ def nearest(name: str, known: Iterable[str], similarity_min: float = SIMILARITY_
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint, or "" if no known name is similar enough."""
-    suggestion = nearest(name, known)
+    suggestion = find_closest_name(name, known)
     return f"did you mean {suggestion}?" if suggestion else ""

@@ -8,7 +8,7 @@ from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.runtime.text_files import read_text
 
 
-def text_of(path: Path | str, where: str) -> str:
+def read_user_file(path: Path | str, where: str) -> str:
     """Return a file's text.
 
     Raises InvalidArgument. ``where`` is the flag or stack file location that refers to the file.
@@ -16,10 +16,10 @@ def text_of(path: Path | str, where: str) -> str:
     try:
         return read_text(Path(path))
     except (OSError, UnicodeDecodeError) as error:
-        raise InvalidArgument.of((unreadable(error, path, where),)) from None
+        raise InvalidArgument.of((make_unreadable_file_problem(error, path, where),)) from None
 
 
-def unreadable(error: OSError | UnicodeDecodeError, path: Path | str, where: str) -> Problem:
+def make_unreadable_file_problem(error: OSError | UnicodeDecodeError, path: Path | str, where: str) -> Problem:
     """Return the problem to report for an unreadable file. If ``path`` is empty, ``where`` is the file's name."""
     if isinstance(error, OSError):
         return Problem(path=where, reason=f"cannot be read: {error.strerror}", value=str(path))

@@ -15,10 +15,10 @@ from msgspec import Struct
 
 from swarmbus.client import parsing
 from swarmbus.kit.model.languages.value_parsing import NUMBER_MAX, format_duration, size
-from swarmbus.spec.json import Body, nanoseconds
+from swarmbus.spec.json import JsonObjectReader, seconds_to_nanoseconds
 
 
-class Shape(Enum):
+class ValueShape(Enum):
     ONE = "one"
     LIST = "list"
     """A list of strings, which flags add and remove one at a time."""
@@ -28,7 +28,7 @@ class Shape(Enum):
     """A complex value that the tables can't convert. Each input format parses it with its own function."""
 
 
-class Kind(Struct, frozen=True, kw_only=True):
+class SettingValueType(Struct, frozen=True, kw_only=True):
     parse: Callable[[str, str], Any]
     """The function that parses user text. Its second argument is the location for error messages, such as a flag or a
     line of a file.
@@ -36,35 +36,35 @@ class Kind(Struct, frozen=True, kw_only=True):
     For a list, it parses one item.
     """
     show: Callable[[Any], str] = str
-    read: Callable[[Body, str], Any]
+    read: Callable[[JsonObjectReader, str], Any]
     write: Callable[[Any], Any]
-    shape: Shape = Shape.ONE
+    shape: ValueShape = ValueShape.ONE
 
 
-def number(*, minimum: int = 0, maximum: int = NUMBER_MAX) -> Kind:
+def make_integer_type(*, minimum: int = 0, maximum: int = NUMBER_MAX) -> SettingValueType:
     def parse(value: str, path: str) -> int:
         found = parsing.parse_int(value, path, least=minimum)
         if found > maximum:
             parsing.reject_value(path, f"must be {maximum} or less", value)
         return found
 
-    return Kind(parse=parse, read=Body.number, write=int)
+    return SettingValueType(parse=parse, read=JsonObjectReader.get_int, write=int)
 
 
-def choice(enum: type[StrEnum]) -> Kind:
-    return Kind(
+def make_enum_type(enum: type[StrEnum]) -> SettingValueType:
+    return SettingValueType(
         parse=parsing.one_of(enum),
         show=str,
-        read=lambda body, name: body.choice(name, enum),
+        read=lambda body, name: body.get_enum(name, enum),
         write=lambda member: member.value,
     )
 
 
-def _unchanged(value: str, _: str) -> str:
+def _return_unchanged(value: str, _: str) -> str:
     return value
 
 
-def switch(value: str, path: str) -> bool:
+def parse_bool(value: str, path: str) -> bool:
     if value.lower() not in {"true", "false", "yes", "no", "on", "off"}:
         parsing.reject_value(path, "must be true or false", value)
     return value.lower() in {"true", "yes", "on"}
@@ -77,35 +77,54 @@ def _split_command(value: str, path: str) -> tuple[str, ...]:
         parsing.reject_value(path, f"cannot be split into arguments: {error}", value)
 
 
-def _factor(value: str, path: str) -> float:
+def _parse_float(value: str, path: str) -> float:
     try:
         return float(value)
     except ValueError:
         parsing.reject_value(path, "is not a number", value)
 
 
-def _swap(value: str, path: str) -> int:
+def _parse_swap_size(value: str, path: str) -> int:
     return -1 if value.strip() == "-1" else parsing.size_bytes(value, path)
 
 
-def _unsupported(*_: object) -> Any:
+def _raise_unsupported_conversion(*_: object) -> Any:
     raise AssertionError(
         "internal error: this value type has no generic parser, so each input format must provide its own"
     )
 
 
-TEXT = Kind(parse=_unchanged, read=Body.text, write=str)
-YES_NO = Kind(parse=switch, show=lambda on: "yes" if on else "no", read=Body.flag, write=bool)
-NUMBER = number()
-LEVEL = number(minimum=-(2**31))
-SCORE = number(minimum=-1000, maximum=1000)
-FACTOR = Kind(parse=_factor, show="{:g}".format, read=Body.ratio, write=float)
-RATIO = Kind(parse=parsing.ratio, show="{:g}".format, read=Body.ratio, write=float)
-SECONDS = Kind(parse=parsing.duration_s, show=format_duration, read=Body.seconds, write=nanoseconds)
-BYTES = Kind(parse=parsing.size_bytes, show=size, read=Body.number, write=int)
-SWAP = Kind(parse=_swap, show=lambda count: "-1" if count < 0 else size(count), read=Body.number, write=int)
-CPUS = Kind(parse=parsing.nano_cpus, show=lambda count: f"{count / 1e9:g}", read=Body.number, write=int)
-COMMAND = Kind(parse=_split_command, show=shlex.join, read=Body.texts, write=list)
-TEXTS = Kind(parse=_unchanged, read=Body.texts, write=list, shape=Shape.LIST)
-MAP = Kind(parse=parsing.pair, show="{0[0]}={0[1]}".format, read=Body.mapping, write=dict, shape=Shape.MAP)
-OWN = Kind(parse=_unsupported, show=_unsupported, read=_unsupported, write=_unsupported, shape=Shape.OWN)
+TEXT = SettingValueType(parse=_return_unchanged, read=JsonObjectReader.get_str, write=str)
+YES_NO = SettingValueType(
+    parse=parse_bool, show=lambda on: "yes" if on else "no", read=JsonObjectReader.get_bool, write=bool
+)
+NUMBER = make_integer_type()
+LEVEL = make_integer_type(minimum=-(2**31))
+SCORE = make_integer_type(minimum=-1000, maximum=1000)
+FACTOR = SettingValueType(parse=_parse_float, show="{:g}".format, read=JsonObjectReader.get_float, write=float)
+RATIO = SettingValueType(parse=parsing.ratio, show="{:g}".format, read=JsonObjectReader.get_float, write=float)
+SECONDS = SettingValueType(
+    parse=parsing.duration_s, show=format_duration, read=JsonObjectReader.get_duration_s, write=seconds_to_nanoseconds
+)
+BYTES = SettingValueType(parse=parsing.size_bytes, show=size, read=JsonObjectReader.get_int, write=int)
+SWAP = SettingValueType(
+    parse=_parse_swap_size,
+    show=lambda count: "-1" if count < 0 else size(count),
+    read=JsonObjectReader.get_int,
+    write=int,
+)
+CPUS = SettingValueType(
+    parse=parsing.nano_cpus, show=lambda count: f"{count / 1e9:g}", read=JsonObjectReader.get_int, write=int
+)
+COMMAND = SettingValueType(parse=_split_command, show=shlex.join, read=JsonObjectReader.texts, write=list)
+TEXTS = SettingValueType(parse=_return_unchanged, read=JsonObjectReader.texts, write=list, shape=ValueShape.LIST)
+MAP = SettingValueType(
+    parse=parsing.pair, show="{0[0]}={0[1]}".format, read=JsonObjectReader.get_str_map, write=dict, shape=ValueShape.MAP
+)
+OWN = SettingValueType(
+    parse=_raise_unsupported_conversion,
+    show=_raise_unsupported_conversion,
+    read=_raise_unsupported_conversion,
+    write=_raise_unsupported_conversion,
+    shape=ValueShape.OWN,
+)

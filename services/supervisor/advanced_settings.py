@@ -20,7 +20,7 @@ from swarmbus.supervisor.core.plan import CHILDREN, OPTIONAL
 from swarmbus.supervisor.shell.children_settings import children_settings
 
 
-def settings_classes() -> Iterator[tuple[str, type[ProcessSettings]]]:
+def iter_process_settings_classes() -> Iterator[tuple[str, type[ProcessSettings]]]:
     """Yield each process's name and settings class.
 
     Only the lightweight config modules are imported, not the processes.
@@ -31,17 +31,17 @@ def settings_classes() -> Iterator[tuple[str, type[ProcessSettings]]]:
                 yield process, kind
 
 
-def _options() -> dict[str, Option]:
+def _collect_advanced_options() -> dict[str, Option]:
     derived = {*OPTIONS, *children_settings(NodeSettings())}
     return {
-        field.name: _option(field)
-        for _, settings in settings_classes()
+        field.name: _build_option_from_field(field)
+        for _, settings in iter_process_settings_classes()
         for field in fields(settings)
         if field.name not in derived
     }
 
 
-def _option(field: msgspec.structs.FieldInfo) -> Option:
+def _build_option_from_field(field: msgspec.structs.FieldInfo) -> Option:
     kind: Any = field.type
     bounds = next((each for each in get_args(kind)[1:] if isinstance(each, Meta)), None)
     return Option(kind if bounds is None else get_args(kind)[0], field.default, "", bounds)
@@ -52,7 +52,7 @@ def format_value(value: object) -> str:
     return msgspec.json.encode(value).decode() if isinstance(value, tuple | bool) else str(value)
 
 
-ADVANCED_OPTIONS = _options()
+ADVANCED_OPTIONS = _collect_advanced_options()
 assert all(get_origin(each.kind) in {None, tuple} for each in ADVANCED_OPTIONS.values()), (
     "advanced settings must be simple values"
 )

@@ -16,11 +16,11 @@ from msgspec.structs import FieldInfo, fields
 
 from swarmbus.client.external_ca import FORM
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.lifecycle.settings import LogLevel, Secret
-from swarmbus.kit.model.languages.value_parsing import duration_s
+from swarmbus.kit.lifecycle.settings import LogLevel, SecretString
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX
-from swarmbus.kit.runtime.log import Format, is_journal
+from swarmbus.kit.runtime.log import Format, is_stderr_journald
 
 TICK_S = 0.06
 MESH_PORT = 4240
@@ -35,14 +35,14 @@ LogFormat = Literal["auto", "text", "json", "journal"]
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True):
-    """All startup settings of a node. ``settings_from`` builds and validates them."""
+    """All startup settings of a node. ``load_node_settings`` builds and validates them."""
 
     state_dir: Annotated[Path, "directory for the node's identity, store, and tasks; each node needs its own"] = Path(
         "/var/lib/swarmbus"
     )
     join_token: Annotated[
-        Secret, "join token of the cluster to join, which also sets the node's role; requires --join-addr"
-    ] = Secret()
+        SecretString, "join token of the cluster to join, which also sets the node's role; requires --join-addr"
+    ] = SecretString()
     join_token_file: Annotated[
         str, "file that contains the join token, or - for standard input; not needed after the node has joined"
     ] = ""
@@ -84,7 +84,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
     autolock: Annotated[
         bool, "enable autolock for a new cluster, so that each manager needs the unlock key to start"
     ] = False
-    unlock_key: Annotated[Secret, "unlock key of a locked manager, SWMKEY-1-…"] = Secret()
+    unlock_key: Annotated[SecretString, "unlock key of a locked manager, SWMKEY-1-…"] = SecretString()
     unlock_key_file: Annotated[str, "file that contains the unlock key, or - for standard input"] = ""
     listen_http: Annotated[
         tuple[str, ...],
@@ -159,7 +159,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
         """The effective log format of this node's processes."""
         if self.log_format != "auto":
             return self.log_format
-        return "journal" if not self.log_file and is_journal() else "text"
+        return "journal" if not self.log_file and is_stderr_journald() else "text"
 
     @property
     def restart_grace_s(self) -> float:
@@ -175,7 +175,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
         return str(self.run_dir / "supervisor.sock")
 
     @property
-    def has_joined(self) -> bool:
+    def has_joined_cluster(self) -> bool:
         """Whether the state directory holds the identity of a node."""
         return os.path.exists(self.state_dir / "certificates" / "swarm-node.crt")
 
@@ -185,7 +185,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
         return self.listen_control_api or str(self.state_dir / "control.sock")
 
     @property
-    def local_sockets(self) -> tuple[str, ...]:
+    def unix_socket_paths(self) -> tuple[str, ...]:
         unix = "unix://"
         return (self.control_socket, *(each.removeprefix(unix) for each in self.listen_http if each.startswith(unix)))
 
@@ -199,17 +199,17 @@ class Option(NamedTuple):
     bounds: Meta | None = None
 
 
-def _option(field: FieldInfo) -> Option:
+def _build_option_from_field(field: FieldInfo) -> Option:
     kind, *more, description = get_args(field.type)
     return Option(kind, field.default, description, next((each for each in more if isinstance(each, Meta)), None))
 
 
-OPTIONS = {field.name: _option(field) for field in fields(NodeSettings) if field.name != "inside"}
+OPTIONS = {field.name: _build_option_from_field(field) for field in fields(NodeSettings) if field.name != "inside"}
 
 
 def parse_grace_period_s(text: str, path: str) -> float:
     """Parse a restart grace period, which is how long the cluster waits for a stopped node. Raises InvalidArgument."""
-    time_s = duration_s(text, path)
+    time_s = parse_duration_s(text, path)
     if not 0 < time_s <= RESTART_GRACE_S_MAX:
         raise InvalidArgument.at(
             path,

@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.msgpack import Decoder
 
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.lifecycle.settings import ProcessSettings, load_settings
 from swarmbus.kit.messages.session import Assignments
 from swarmbus.kit.messages.store import WatchItem
@@ -44,7 +44,7 @@ from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.runtime.host.processes import close_inherited_descriptors
 from swarmbus.kit.runtime.log import load_logger, set_up
-from swarmbus.supervisor.release_snapshot import load_from
+from swarmbus.supervisor.release_snapshot import redirect_imports_to
 
 NAME_BYTES_MAX = 64
 SETUP_BYTES_MAX = 1 << 17
@@ -73,15 +73,15 @@ def load() -> None:
         import_module(module)
     # Run the lazy initialization now, so that forked processes share its memory too: 6 MiB for OpenSSL and 2 MiB for
     # decoders.
-    new_key()
+    generate_key()
     load_logger()
     redact_credentials("a line that is long enough to compile the patterns")
-    _verify_certificate()
+    _warm_up_certificate_code()
     for kind in (Order, WatchItem, Assignments, Cluster, Node):
         Decoder(kind)
 
 
-def _verify_certificate() -> None:
+def _warm_up_certificate_code() -> None:
     """Create, parse, and verify a certificate of the kind that nodes use."""
     key, empty_name, date = ec.generate_private_key(ec.SECP256R1()), x509.Name([]), datetime(2000, 1, 1, tzinfo=UTC)
     certificate = x509.CertificateBuilder(empty_name, empty_name, key.public_key(), 1, date, date).sign(
@@ -98,7 +98,7 @@ def run_in_fork(supervisor: socket.socket, parent: int) -> NoReturn:
     os.dup2(2, 1)
     close_inherited_descriptors()
     _wipe_environment()
-    _set_title("swarmbus.supervisor.fork_server")
+    _set_process_title("swarmbus.supervisor.fork_server")
     sys.argv[1:] = []
     if not sys.flags.safe_path:
         del sys.path[0]
@@ -131,18 +131,18 @@ def serve(supervisor: socket.socket) -> None:
     os.chdir(setup["directory"])
     os.environ.clear()
     os.environ.update(setup["environment"])
-    load_from(os.environ["PYTHONPATH"].split(os.pathsep)[0])
+    redirect_imports_to(os.environ["PYTHONPATH"].split(os.pathsep)[0])
     settings = load_settings(ProcessSettings)
     set_up("template", settings.log_level, settings.log_format)
-    while names := _receive_names(supervisor):
+    while names := _receive_process_names(supervisor):
         # Import the code of all requested processes before the first fork, so that they all share it.
-        results = [(name, _load(name)) for name in names]
+        results = [(name, _import_process_module(name)) for name in names]
         gc.freeze()
         # Empty the type cache before forking. Otherwise, a forked process that replaced an entry would write to the
         # cached name, which copies a shared memory page.
         clear_type_cache()
         for name, load_error in results:
-            supervisor.send(f"{name} {f'0 {load_error}' if load_error else _start(name, supervisor)}".encode())
+            supervisor.send(f"{name} {f'0 {load_error}' if load_error else _fork_process(name, supervisor)}".encode())
 
 
 def clear_type_cache() -> None:
@@ -151,7 +151,7 @@ def clear_type_cache() -> None:
     clear()
 
 
-def _receive_names(supervisor: socket.socket) -> list[str]:
+def _receive_process_names(supervisor: socket.socket) -> list[str]:
     """Wait for a batch of process names. Return an empty list if the supervisor has disconnected."""
     names = [supervisor.recv(NAME_BYTES_MAX).decode()]
     while names[-1] and select.select([supervisor], [], [], BATCH_WINDOW_S)[0]:
@@ -159,7 +159,7 @@ def _receive_names(supervisor: socket.socket) -> list[str]:
     return names if names[-1] else []
 
 
-def _load(name: str) -> str:
+def _import_process_module(name: str) -> str:
     """Import a process's code.
 
     On failure, return an error message, and the supervisor then starts the process in a new interpreter.
@@ -171,7 +171,7 @@ def _load(name: str) -> str:
     return ""
 
 
-def _start(name: str, supervisor: socket.socket) -> int:
+def _fork_process(name: str, supervisor: socket.socket) -> int:
     """Start the named process with a double fork, and return its PID.
 
     The intermediate process exits, so the new process is reparented to the supervisor.
@@ -190,7 +190,7 @@ def _start(name: str, supervisor: socket.socket) -> int:
         for descriptor in (gate_read, pid_read, pid_write):
             os.close(descriptor)
         supervisor.close()
-        _run_as(name)
+        _run_process_as_main(name)
     os.close(gate_read)
     os.close(pid_write)
     pid = int(os.read(pid_read, NAME_BYTES_MAX))
@@ -200,13 +200,13 @@ def _start(name: str, supervisor: socket.socket) -> int:
     return pid
 
 
-def _run_as(name: str) -> NoReturn:
+def _run_process_as_main(name: str) -> NoReturn:
     """Run the process as if it had been started with ``python -m``."""
     os.setpgid(0, 0)
     devnull = os.open(os.devnull, os.O_RDONLY)
     os.dup2(devnull, 0)
     os.close(devnull)
-    _set_title(f"swarmbus.{name}")
+    _set_process_title(f"swarmbus.{name}")
     random.seed()
     gc.enable()
     del sys.modules[f"swarmbus.{name}.__main__"]
@@ -225,12 +225,12 @@ def _run_as(name: str) -> NoReturn:
         os._exit(code)
 
 
-def _set_title(module: str) -> None:
+def _set_process_title(module: str) -> None:
     """Make ``ps`` show this module's command line, by overwriting the process's original arguments and environment.
 
     setproctitle isn't used, because it first copies the environment to memory that is never overwritten.
     """
-    start, end, end_of_variables = _argument_area()
+    start, end, end_of_variables = _get_argv_memory_range()
     argv = (sys.executable.encode(), b"-P", b"-m", module.encode())
     line = b"\0".join(argv)
     if len(line) >= end - start:
@@ -241,7 +241,7 @@ def _set_title(module: str) -> None:
         ctypes.memmove(start, line.ljust(end_of_variables - start, b"\0"), end_of_variables - start)
 
 
-def _argument_area() -> tuple[int, int, int]:
+def _get_argv_memory_range() -> tuple[int, int, int]:
     """Return the memory addresses of the start of the arguments, the start of the environment, and its end."""
     with open("/proc/self/stat", encoding="utf-8") as file:
         fields = file.read().rpartition(")")[2].split()
@@ -256,7 +256,7 @@ def _wipe_environment() -> None:
         if len(value) > 1:  # Don't overwrite empty or one-byte values, because Python shares those objects globally.
             ctypes.memset(value, 0, len(value))
     os.environ.clear()
-    _, start, end = _argument_area()
+    _, start, end = _get_argv_memory_range()
     ctypes.memset(start, 0, end - start)
 
 

@@ -30,7 +30,7 @@ def main() -> None:
     logger.add(
         path,
         format=lambda _: "{message}",
-        rotation=_rotation_predicate(bytes_max, age_max_s),
+        rotation=_make_rotation_predicate(bytes_max, age_max_s),
         retention=int(file_count) - 1,
         encoding="utf-8",
         errors="replace",
@@ -41,25 +41,25 @@ def main() -> None:
             logger.info(line)
 
 
-def _rotation_predicate(bytes_max: float, age_max_s: float) -> Callable[[Message, TextIO], bool]:
+def _make_rotation_predicate(bytes_max: float, age_max_s: float) -> Callable[[Message, TextIO], bool]:
     """Return the predicate that decides whether to rotate before a line. A multiline event is never split."""
     created_at: dict[int, float] = {}
 
-    def rotate(message: Message, file: TextIO) -> bool:
+    def should_rotate(message: Message, file: TextIO) -> bool:
         now = message.record["time"].timestamp()
         status = os.fstat(file.fileno())
         # For a file that already existed, take the creation time from the timestamp of its first line.
         if status.st_ino not in created_at:
             created_at.clear()
-            created_at[status.st_ino] = _first_time(file.name) or now
+            created_at[status.st_ino] = _read_first_line_timestamp(file.name) or now
         is_new_event = not message.startswith((" ", "Traceback"))
         is_full = status.st_size + len(message.encode()) > bytes_max or now - created_at[status.st_ino] > age_max_s
         return bool(status.st_size) and is_full and is_new_event
 
-    return rotate
+    return should_rotate
 
 
-def _first_time(path: str) -> float | None:
+def _read_first_line_timestamp(path: str) -> float | None:
     """Return the timestamp of a file's first line, or None if it has none."""
     from datetime import datetime  # noqa: PLC0415 - needed only once per file
 

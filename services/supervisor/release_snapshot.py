@@ -39,7 +39,7 @@ def create_snapshot(snapshot: Path, installed: Path = INSTALLED) -> None:
     if not snapshot.exists():
         staging = snapshot.with_name("new")
         shutil.rmtree(staging, ignore_errors=True)
-        shutil.copytree(installed / _PACKAGE, staging / _PACKAGE, copy_function=_link)
+        shutil.copytree(installed / _PACKAGE, staging / _PACKAGE, copy_function=_hard_link_or_copy)
         staging.replace(snapshot)
     os.utime(snapshot)
     releases = sorted(snapshot.parent.iterdir(), key=lambda path: path.stat().st_mtime, reverse=True)
@@ -47,7 +47,7 @@ def create_snapshot(snapshot: Path, installed: Path = INSTALLED) -> None:
         shutil.rmtree(older, ignore_errors=True)
 
 
-def load_from(source: str) -> None:
+def redirect_imports_to(source: str) -> None:
     """Make this process import all further swarmbus modules from ``source``, if that directory has the package."""
     if not os.path.isdir(os.path.join(source, _PACKAGE)):
         return
@@ -56,7 +56,7 @@ def load_from(source: str) -> None:
             module.__path__ = [os.path.join(source, *name.split("."))]
 
 
-def _link(source: str, target: str) -> None:
+def _hard_link_or_copy(source: str, target: str) -> None:
     """Hard-link a file, which uses no disk space, or copy it if that fails.
 
     A hard link is safe, because installers replace files instead of modifying them.

@@ -43,14 +43,14 @@ from pydantic_settings import (
 )
 
 from swarmbus.client.external_ca import read_external_ca
-from swarmbus.kit.bus.ports import node_ports, parse_address
+from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
-from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX, Secret, checked_state_dir
+from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX, SecretString, checked_state_dir
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec, NetworkingConfig
-from swarmbus.kit.model.languages.value_parsing import duration_s, size_bytes
-from swarmbus.kit.model.security.credential_text import credential_kind
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s, parse_size_bytes
+from swarmbus.kit.model.security.credential_text import detect_credential_kind
 from swarmbus.kit.model.states import Availability
-from swarmbus.kit.model.validation.validate import cluster_problems
+from swarmbus.kit.model.validation.validate import validate_cluster_spec
 from swarmbus.kit.runtime.text_files import read_input_line, read_text
 from swarmbus.supervisor.advanced_settings import ADVANCED_OPTIONS, format_value
 from swarmbus.supervisor.config import (
@@ -68,10 +68,10 @@ STANDARD_INPUT = "-"
 ResultT = TypeVar("ResultT")
 
 
-def settings_from(flags: Mapping[str, object], settings_file: Path | None) -> NodeSettings:
+def load_node_settings(flags: Mapping[str, object], settings_file: Path | None) -> NodeSettings:
     """Return the settings from the flags, environment, and file. Raises InvalidArgument listing every error."""
     if settings_file is not None and not settings_file.is_file():
-        raise _bad_file(f"file {settings_file} does not exist")
+        raise _make_settings_file_error(f"file {settings_file} does not exist")
     model = (
         _SettingsModel
         if settings_file is None
@@ -80,8 +80,8 @@ def settings_from(flags: Mapping[str, object], settings_file: Path | None) -> No
     try:
         read = model(**flags)
     except ValidationError as error:
-        raise InvalidArgument.of(tuple(map(_problem, error.errors(include_url=False)))) from None
-    reject(_pasted_credentials({name: getattr(read, name) for name in OPTIONS if name not in SECRETS}))
+        raise InvalidArgument.of(tuple(map(_pydantic_error_to_problem, error.errors(include_url=False)))) from None
+    reject(_find_misplaced_credentials({name: getattr(read, name) for name in OPTIONS if name not in SECRETS}))
     inside = {name: format_value(getattr(read, name)) for name in ADVANCED_OPTIONS if name in read.model_fields_set}
     settings = NodeSettings(**{name: getattr(read, name) for name in OPTIONS}, inside=inside)
     if settings.election_tick <= settings.heartbeat_tick:
@@ -92,7 +92,7 @@ def settings_from(flags: Mapping[str, object], settings_file: Path | None) -> No
     return settings
 
 
-def _pasted_credentials(values: Mapping[str, object]) -> Iterator[Problem]:
+def _find_misplaced_credentials(values: Mapping[str, object]) -> Iterator[Problem]:
     """Yield a problem for each non-secret setting that contains a credential, which would end up in logs and directory
     names.
     """
@@ -102,12 +102,12 @@ def _pasted_credentials(values: Mapping[str, object]) -> Iterator[Problem]:
             texts = [str(value.relative_to(Path.cwd()))]
         else:
             texts = [str(each) for each in (value if isinstance(value, tuple | list) else (value,))]
-        if kind := next(filter(None, map(credential_kind, texts)), ""):
+        if kind := next(filter(None, map(detect_credential_kind, texts)), ""):
             hint = "pass a join token with --join-token, and an unlock key with --unlock-key"
             yield Problem(path=name, reason=f"must be a path, address, or name, but is {kind}", hint=hint)
 
 
-def with_secrets(settings: NodeSettings, flags: Container[str], wanted: Iterable[str] = SECRETS) -> NodeSettings:
+def load_secret_files(settings: NodeSettings, flags: Container[str], wanted: Iterable[str] = SECRETS) -> NodeSettings:
     """Return the settings with the secrets read from their files. Raises InvalidArgument.
 
     A file that is specified by a flag overrides the environment. Otherwise, a secret that is already set overrides its
@@ -118,17 +118,17 @@ def with_secrets(settings: NodeSettings, flags: Container[str], wanted: Iterable
         file = f"{name}_file"
         path = getattr(settings, file)
         if path and (file in flags or not getattr(settings, name)):
-            read[name] = Secret(_secret(settings, name, path))
+            read[name] = SecretString(_read_secret_file(settings, name, path))
     return replace(settings, **read)
 
 
-def _secret(settings: NodeSettings, name: str, path: str) -> str:
+def _read_secret_file(settings: NodeSettings, name: str, path: str) -> str:
     try:
         text = read_input_line() if path == STANDARD_INPUT else read_text(Path(path))
         reason = "" if text.strip() else "is empty"
     except (OSError, UnicodeDecodeError) as error:
         text, reason = "", f"cannot be read: {getattr(error, 'strerror', None) or 'not a text file'}"
-    if reason and not (name == "join_token" and settings.has_joined):
+    if reason and not (name == "join_token" and settings.has_joined_cluster):
         raise InvalidArgument.of((Problem(path=f"{name}_file", reason=reason, value=path[:VALUE_CHARACTERS_MAX]),))
     return clean_pasted_secret(text)
 
@@ -139,7 +139,7 @@ def clean_pasted_secret(text: str) -> str:
     return "".join(each for each in plain if each.isascii() and each.isprintable() and each not in " \"'`")
 
 
-class _Sources(BaseSettings):
+class _SettingsSources(BaseSettings):
     """The sources of settings, in order of precedence."""
 
     model_config = SettingsConfigDict(env_prefix=ENVIRONMENT_PREFIX, extra="forbid", validate_default=False)
@@ -153,35 +153,35 @@ class _Sources(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        return init_settings, env_settings, _SettingsFile(settings_cls)
+        return init_settings, env_settings, _TomlSettingsSource(settings_cls)
 
 
-class _SettingsFile(TomlConfigSettingsSource):
+class _TomlSettingsSource(TomlConfigSettingsSource):
     def _read_file(self, file_path: Any) -> dict[str, Any]:
         """Parse the file, accepting the encodings that common editors use."""
         try:
             return tomllib.loads(read_text(file_path))
         except (OSError, ValueError) as error:
-            raise _bad_file(str(error)) from None
+            raise _make_settings_file_error(str(error)) from None
 
 
-def _bad_file(reason: str) -> InvalidArgument:
+def _make_settings_file_error(reason: str) -> InvalidArgument:
     return InvalidArgument.of((Problem(path="settings_file", reason=f"cannot be read: {reason}"),))
 
 
-def _problem(error: ErrorDetails) -> Problem:
+def _pydantic_error_to_problem(error: ErrorDetails) -> Problem:
     """Convert a pydantic error to a Problem that has the expected format and, unless it is a secret, the given value."""
     name = str(error["loc"][0])
     if name not in _ALL:
         close = difflib.get_close_matches(name, _ALL, 1)
         return Problem(path=name, reason="is not a known setting", hint=f"did you mean {close[0]}?" if close else "")
     own = error.get("ctx", {}).get("error")
-    reason = str(own) if isinstance(own, ValueError) else f"must be {_describe_expected(_ALL[name])}"
+    reason = str(own) if isinstance(own, ValueError) else f"must be {_describe_expected_format(_ALL[name])}"
     value = "" if name in SECRETS else str(error["input"])[:VALUE_CHARACTERS_MAX]
     return Problem(path=name, reason=reason, value=value)
 
 
-def _describe_expected(option: Option) -> str:
+def _describe_expected_format(option: Option) -> str:
     kind = option.kind
     if kind is Availability or get_origin(kind) is Literal:
         return ", ".join(map(str, kind if kind is Availability else get_args(kind)))
@@ -199,21 +199,21 @@ def _describe_bounds(bounds: Meta | None) -> str:
 # -- the pydantic model
 
 
-def _field(name: str, option: Option) -> tuple[Any, Any]:
+def _build_pydantic_field(name: str, option: Option) -> tuple[Any, Any]:
     """Return the pydantic field definition of a setting: its type with validators, and its default."""
     kind = option.kind
-    if kind is Secret:
-        kind = Annotated[Any, PlainValidator(lambda text: Secret(clean_pasted_secret(str(text))))]
+    if kind is SecretString:
+        kind = Annotated[Any, PlainValidator(lambda text: SecretString(clean_pasted_secret(str(text))))]
     elif kind is Path:
         kind = Annotated[kind, AfterValidator(checked_state_dir)]
     elif isinstance(option.default, tuple):
         kind = Annotated[kind, NoDecode, BeforeValidator(partial(_split_values, _DELIMITERS.get(name, ",")))]
     elif kind is not str:
-        kind = Annotated[kind, BeforeValidator(_stripped)]
+        kind = Annotated[kind, BeforeValidator(_strip_if_string)]
     if name == "external_ca":
         kind = Annotated[kind, AfterValidator(_check_external_cas)]
     if name in _CHECKS:
-        kind = Annotated[kind, AfterValidator(partial(_checked, _CHECKS[name]))]
+        kind = Annotated[kind, AfterValidator(partial(_validate_and_return, _CHECKS[name]))]
     bounds = option.bounds or Meta()
     return kind, Field(option.default, gt=bounds.gt, ge=bounds.ge, le=bounds.le, description=option.description)
 
@@ -228,11 +228,11 @@ def _split_values(delimiter: str, value: object) -> object:
     return tuple(part.strip() for part in value.split(delimiter) if part.strip())
 
 
-def _stripped(value: object) -> object:
+def _strip_if_string(value: object) -> object:
     return value.strip() if isinstance(value, str) else value
 
 
-def _checked(check: Callable[[Any], object], value: ResultT) -> ResultT:
+def _validate_and_return(check: Callable[[Any], object], value: ResultT) -> ResultT:
     check(value)
     return value
 
@@ -244,7 +244,7 @@ _DELIMITERS = {"external_ca": ";"}
 def _check_addresses(value: str | tuple[str, ...]) -> None:
     for address in (value,) if isinstance(value, str) else value:
         if address:
-            _valid(node_ports, address)
+            _parse_or_raise_value_error(derive_node_ports, address)
 
 
 def _check_external_cas(value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
@@ -252,32 +252,32 @@ def _check_external_cas(value: tuple[str, ...], info: ValidationInfo) -> tuple[s
 
     The setting applies only to a new cluster. It is ignored afterward, because the files that it refers to may be gone.
     """
-    if _is_initialized(info.data.get("state_dir", Path())):
+    if _is_node_initialized(info.data.get("state_dir", Path())):
         return ()
-    signers = tuple(_valid(read_external_ca, text) for text in value)
+    signers = tuple(_parse_or_raise_value_error(read_external_ca, text) for text in value)
     if any(not signer.ca_cert for signer in signers) or len({signer.ca_cert for signer in signers}) > 1:
         raise ValueError("a new cluster has one root: specify the same certificate with cacert= for each external CA")
-    _check_spec(ClusterSpec(ca=CaConfig(external_cas=signers)))
+    _check_cluster_spec(ClusterSpec(ca=CaConfig(external_cas=signers)))
     return value
 
 
-def _is_initialized(state_dir: Path) -> bool:
+def _is_node_initialized(state_dir: Path) -> bool:
     """Return whether a node has joined and its root key file is gone, which happens once the store has the key."""
     root_key = state_dir / "certificates" / "swarm-root-ca.key"
-    return NodeSettings(state_dir=state_dir).has_joined and not root_key.exists()
+    return NodeSettings(state_dir=state_dir).has_joined_cluster and not root_key.exists()
 
 
-def _check_pools(value: tuple[str, ...]) -> None:
+def _check_address_pools(value: tuple[str, ...]) -> None:
     if value:
-        _check_spec(ClusterSpec(networking=NetworkingConfig(default_address_pools=value)))
+        _check_cluster_spec(ClusterSpec(networking=NetworkingConfig(default_address_pools=value)))
 
 
-def _check_engine(value: str) -> None:
+def _check_engine_address(value: str) -> None:
     if not value.startswith("unix:///"):
         raise ValueError("must be a local socket: use unix:///path")
 
 
-def _check_collector(value: str) -> None:
+def _check_trace_collector_url(value: str) -> None:
     if value and not value.startswith(("http://", "https://")):
         raise ValueError("must be a URL, such as http://host:4318/v1/traces")
     if value and not all(map(find_spec, TRACING_PACKAGES)):
@@ -286,14 +286,14 @@ def _check_collector(value: str) -> None:
         )
 
 
-def _check_local(value: str) -> None:
+def _check_loopback_address(value: str) -> None:
     _check_addresses(value)
     host = parse_address(value).host if value else "localhost"
     if host != "localhost" and not _is_loopback(host):
         raise ValueError("must be a loopback address: listen on 127.0.0.1")
 
 
-def _valid(read: Callable[[str], ResultT], text: str) -> ResultT:
+def _parse_or_raise_value_error(read: Callable[[str], ResultT], text: str) -> ResultT:
     try:
         return read(text)
     except InvalidArgument as error:
@@ -301,8 +301,8 @@ def _valid(read: Callable[[str], ResultT], text: str) -> ResultT:
         raise ValueError("; ".join(filter(None, (problem.reason, problem.hint)))) from None
 
 
-def _check_spec(spec: ClusterSpec) -> None:
-    for problem in cluster_problems(spec):
+def _check_cluster_spec(spec: ClusterSpec) -> None:
+    for problem in validate_cluster_spec(spec):
         raise ValueError(f"{problem.value} {problem.reason}{f'; {problem.hint}' if problem.hint else ''}".strip())
 
 
@@ -320,17 +320,19 @@ _CHECKS: Mapping[str, Callable[[Any], object]] = {
     "listen_metrics": _check_addresses,
     "listen_discovery": _check_addresses,
     "listen_dns": _check_addresses,
-    "listen_debug": _check_local,
-    "default_addr_pool": _check_pools,
-    "engine_addr": _check_engine,
-    "trace_endpoint": _check_collector,
-    "restart_grace": lambda value: _valid(partial(parse_grace_period_s, path="restart_grace"), value),
-    "log_file_size": lambda value: _valid(partial(size_bytes, path="log_file_size"), value),
-    "log_file_age": lambda value: _valid(partial(duration_s, path="log_file_age"), value),
+    "listen_debug": _check_loopback_address,
+    "default_addr_pool": _check_address_pools,
+    "engine_addr": _check_engine_address,
+    "trace_endpoint": _check_trace_collector_url,
+    "restart_grace": lambda value: _parse_or_raise_value_error(
+        partial(parse_grace_period_s, path="restart_grace"), value
+    ),
+    "log_file_size": lambda value: _parse_or_raise_value_error(partial(parse_size_bytes, path="log_file_size"), value),
+    "log_file_age": lambda value: _parse_or_raise_value_error(partial(parse_duration_s, path="log_file_age"), value),
 }
 """The validators that apply to a setting in addition to its type."""
 
 
 _ALL = {**OPTIONS, **ADVANCED_OPTIONS}
-_FIELDS: dict[str, Any] = {name: _field(name, option) for name, option in _ALL.items()}
-_SettingsModel = create_model("NodeSettings", __base__=_Sources, **_FIELDS)
+_FIELDS: dict[str, Any] = {name: _build_pydantic_field(name, option) for name, option in _ALL.items()}
+_SettingsModel = create_model("NodeSettings", __base__=_SettingsSources, **_FIELDS)

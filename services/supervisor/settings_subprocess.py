@@ -16,7 +16,7 @@ import msgspec
 
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
-from swarmbus.kit.lifecycle.settings import Secret, read_value
+from swarmbus.kit.lifecycle.settings import SecretString, parse_setting_value
 from swarmbus.kit.model.validation import validate  # noqa: F401 - imported before the fork, because the parent and the child both need it
 from swarmbus.supervisor import advanced_settings  # noqa: F401 - imported before the fork, because the parent and the child both need it
 from swarmbus.supervisor.config import NodeSettings
@@ -31,7 +31,7 @@ class SettingsSubprocess:
             _read_and_send(read, write_pipe)
         os.close(write_pipe)
 
-    def get(self) -> NodeSettings:
+    def wait_for_settings(self) -> NodeSettings:
         """Wait for the settings. Raises InvalidArgument listing every error."""
         try:
             return receive_settings(self._read_pipe)
@@ -43,7 +43,7 @@ def send_settings(pipe: int, result: NodeSettings | InvalidArgument) -> None:
     """Write the settings, or their problems, to a pipe and close it."""
     message = {"problems": result.problems} if isinstance(result, InvalidArgument) else {"settings": result}
     with open(pipe, "wb") as stream:
-        stream.write(msgspec.json.encode(message, enc_hook=_plain))
+        stream.write(msgspec.json.encode(message, enc_hook=_encode_secret_or_path))
 
 
 def receive_settings(pipe: int) -> NodeSettings:
@@ -55,7 +55,7 @@ def receive_settings(pipe: int) -> NodeSettings:
     message = msgspec.json.decode(data)
     if "problems" in message:
         raise InvalidArgument.of(msgspec.convert(message["problems"], tuple[Problem, ...]))
-    return read_value(NodeSettings, message["settings"])  # type: ignore[return-value]
+    return parse_setting_value(NodeSettings, message["settings"])  # type: ignore[return-value]
 
 
 def _read_and_send(read: Callable[[], NodeSettings], write_pipe: int) -> None:
@@ -71,8 +71,8 @@ def _read_and_send(read: Callable[[], NodeSettings], write_pipe: int) -> None:
         os._exit(0)
 
 
-def _plain(value: Any) -> str:
-    if isinstance(value, Secret):
+def _encode_secret_or_path(value: Any) -> str:
+    if isinstance(value, SecretString):
         return value.get_secret_value()
     assert isinstance(value, Path), f"settings do not hold {type(value)}"
     return str(value)

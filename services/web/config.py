@@ -31,7 +31,7 @@ class WebSettings(ProcessSettings, frozen=True, kw_only=True):
         return self.listen_control_api or str(self.state_dir / "control.sock")
 
     @property
-    def addresses(self) -> tuple[str, ...]:
+    def listen_addresses(self) -> tuple[str, ...]:
         return tuple(part.strip() for part in self.listen_http.split(",") if part.strip())
 
     @property

@@ -32,7 +32,7 @@ from swarmbus.agent.drivers.docker import EXPENSIVE_CALLS_MAX
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.driver_fields import SANDBOX
-from swarmbus.kit.runtime.log import send_to
+from swarmbus.kit.runtime.log import set_log_sink
 from tests.bench.taskd import cpu_s, pss_bytes
 from tests.support import docker_engine, rootfs
 from tests.support.agents import ScriptedDispatcher, make_spec, make_task, one_world, task_id
@@ -66,7 +66,7 @@ async def agent_of(state_dir: Path, driver: str, docker_socket: str) -> AsyncIte
         yield world.dispatcher
         everything = tuple(task_id(number) for number in range(1, 1001))
         world.dispatcher.assign(removed=everything)
-        await eventually(lambda: not agent.tasks.describe(), DEADLINE_S)
+        await eventually(lambda: not agent.tasks.describe_tasks(), DEADLINE_S)
     stop_all(state_dir / "worker", state_dir / "run" / "taskd.sock")
 
 
@@ -294,7 +294,7 @@ PARTS = {
 
 def main() -> None:
     """Run all benchmarks, or the named ones."""
-    send_to(lambda _: None)
+    set_log_sink(lambda _: None)
     for part in sys.argv[1:] or PARTS:
         PARTS[part]()
 

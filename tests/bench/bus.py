@@ -21,7 +21,7 @@ from pathlib import Path
 
 from swarmbus.kit.bus.api import Address, LocalAddress, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.identity import load_identity, save_node, save_roots
+from swarmbus.kit.bus.identity import load_identity, save_key_and_certificate, save_root_certificates
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.runtime.clock import SystemClock
@@ -135,8 +135,8 @@ async def bench_zmq(names: list[str]) -> None:
     authority = Authority()
     manager, worker = authority.manager(), authority.worker()
     with tempfile.TemporaryDirectory() as directory:
-        save_roots(Path(directory) / "server", manager.roots)
-        save_node(Path(directory) / "server", manager.key, manager.certificate)
+        save_root_certificates(Path(directory) / "server", manager.roots)
+        save_key_and_certificate(Path(directory) / "server", manager.key, manager.certificate)
         async with other_process(directory) as (endpoint, cpu):
             host, port = parse_address(endpoint)
             addresses: dict[str, Address] = {

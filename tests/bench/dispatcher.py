@@ -21,13 +21,13 @@ from typing import TypeVar
 import msgspec
 
 from swarmbus.dispatcher.core.control.networks import create_network
-from swarmbus.dispatcher.core.loops import all_loops
-from swarmbus.dispatcher.core.planning.passes import Planning, load_planning
-from swarmbus.dispatcher.core.planning.pending_state import Proposal
+from swarmbus.dispatcher.core.loops import create_control_loops
+from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner, load_control_loop_runner
+from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
-from swarmbus.dispatcher.core.specs import template_of
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.session import Assignments, StatusUpdate, UpdateTaskStatus
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, SessionId, TaskId
@@ -35,8 +35,8 @@ from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, NetworkSpec, Replicated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.ids import SystemIds
-from swarmbus.kit.state.state import Event, State
-from swarmbus.kit.state.transaction import Change, Op, Transaction, create, remove, update
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
+from swarmbus.kit.state.transaction import Op, StoredObjectChange, Transaction, build_remove_op, build_update_op, create
 from swarmbus.kit.wire.codec import decode, encode
 from tests.support.convergence import a_node, a_service_spec
 
@@ -49,8 +49,8 @@ class Run:
     """One service on a new cluster."""
 
     def __init__(self, nodes: int) -> None:
-        self.store = State()
-        self.view = State()
+        self.store = StoreState()
+        self.view = StoreState()
         self.spent: Counter[str] = Counter()
         self.log_bytes = 0
         self.transactions = 0
@@ -60,10 +60,12 @@ class Run:
         self.statuses = TaskStatusLoop(NodeId("manager"))
         names = [NodeId(f"node-{number:05}") for number in range(nodes)]
         self._sequence = 0
-        self.planning: Planning | None = None
+        self.planning: ControlLoopRunner | None = None
         for start in range(0, nodes, 1000):
             self.write(tuple(create(a_node(name, cpus=1000)) for name in names[start : start + 1000]))
-        self.planning = load_planning(self.view, all_loops(lambda: TaskId(ids.new("task")), (self.statuses,)))
+        self.planning = load_control_loop_runner(
+            self.view, create_control_loops(lambda: TaskId(ids.new("task")), (self.statuses,))
+        )
         self.books = {name: AssignmentsBuilder(name, self.view) for name in names}
         for book in self.books.values():
             book.next_message(self.view)
@@ -87,22 +89,22 @@ class Run:
         assert result.conflict is None, result
         self.absorb(result.version, changes, received.at)
 
-    def absorb(self, version: int, changes: tuple[Change, ...], at: float) -> None:
+    def absorb(self, version: int, changes: tuple[StoredObjectChange, ...], at: float) -> None:
         """Process a batch as the dispatcher does."""
-        events = self.timed("absorb in the replica", lambda: self.view.absorb(version, changes, at))
+        events = self.timed("absorb in the replica", lambda: self.view.apply_committed_changes(version, changes, at))
         if self.planning is not None:
             planning = self.planning
-            self.timed("take in", lambda: planning.absorb(events, time.time()))
+            self.timed("take in", lambda: planning.on_events_applied(events, time.time()))
             self.timed("assignments", lambda: self.note(events))
 
-    def note(self, events: list[Event]) -> None:
+    def note(self, events: list[ObjectChangeEvent]) -> None:
         """Update the assignments, and remove stored statuses from the inbox."""
         for event in events:
             if event.table == "task":
-                self.statuses.stored(event)
+                self.statuses.on_task_stored(event)
                 node = getattr(event.new, "node_id", None)
                 if node is not None:
-                    self.books[node].notice(event)
+                    self.books[node].on_task_change(event)
 
     def agents(self) -> None:
         """Simulate the agents: each node with new assignments reports its task statuses."""
@@ -126,14 +128,16 @@ class Run:
             statuses = self.timed("decode statuses", lambda report=report: decode(UpdateTaskStatus, report))  # type: ignore[misc]
             tasks = self.timed(
                 "take statuses",
-                lambda node=node, statuses=statuses: self.statuses.offer(planning.pending, node, statuses.updates),  # type: ignore[misc]
+                lambda node=node, statuses=statuses: self.statuses.queue_status_updates(
+                    planning.pending, node, statuses.updates
+                ),  # type: ignore[misc]
             )
-            planning.mark_due(self.statuses, tasks)
+            planning.enqueue_keys(self.statuses, tasks)
 
     def create(self, tasks: int) -> float:
         """Create the service and return the seconds until all of its tasks run."""
         service = Service(id=ServiceId(SystemIds().new("service")), spec=a_service_spec(replicas=tasks))
-        spent = self.write_and_settle(create(service), create(template_of(service)))
+        spent = self.write_and_settle(create(service), create(build_spec_version(service)))
         running = sum(task.status.state is TaskState.RUNNING for task in self.view.tasks.values())
         assert running == tasks, f"only {running} of {tasks} tasks are running"
         return spent
@@ -142,14 +146,14 @@ class Run:
         """Scale the service and return the seconds until it converges."""
         (service,) = self.view.services.values()
         spec = _replace(service.spec, mode=Replicated(replicas=tasks))
-        spent = self.write_and_settle(update(_replace(service, spec=spec), base=service.meta.version))
+        spent = self.write_and_settle(build_update_op(_replace(service, spec=spec), base=service.meta.version))
         assert len(self.view.tasks) == tasks, f"{len(self.view.tasks)} tasks are left, not {tasks}"
         return spent
 
     def remove(self) -> float:
         """Remove the service and return the seconds until all of its tasks are gone."""
         (service,) = self.view.services.values()
-        spent = self.write_and_settle(remove(service))
+        spent = self.write_and_settle(build_remove_op(service))
         assert not self.view.tasks, f"{len(self.view.tasks)} tasks are left"
         return spent
 
@@ -159,9 +163,9 @@ class Run:
         assert planning is not None
         start = time.process_time()
         self.write(ops)
-        while planning.due() == 0.0 or planning.pending.proposals:
+        while planning.next_pass_time() == 0.0 or planning.pending.in_flight_count:
             started_at = time.process_time()
-            proposals: list[Proposal] = self.timed(
+            proposals: list[TransactionProposal] = self.timed(
                 "plan and pack", lambda: run_to_completion(planning.run(time.time()))
             )
             self.longest_pass_s = max(self.longest_pass_s, time.process_time() - started_at)
@@ -177,7 +181,7 @@ def _next(task: Task) -> TaskStatus | None:
     return _replace(task.status, state=state, pid=4711) if task.status.state < state else None
 
 
-def measure_subnet_allocation(state: State) -> float:
+def measure_subnet_allocation(state: StoreState) -> float:
     """Return the seconds needed to allocate a subnet for a new network, which shouldn't depend on the number of tasks."""
     request = CreateNetworkRequest(spec=NetworkSpec(annotations=Annotations(name="back")))
     start = time.process_time()

@@ -31,7 +31,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.ca.shell.crypto import make_root
+from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
@@ -284,7 +284,7 @@ async def main(rounds: int, wanted: list[str]) -> None:
 def routes_to_task(work_dir: Path) -> Iterator[list[Candidate]]:
     """Run a gateway on each of two hosts, and the same task both without a network and on an overlay network."""
     make_files(work_dir)
-    root = make_root(SystemClock().wall())
+    root = create_root_ca(SystemClock().wall())
     with Machines(2, (network(1),)) as machines, ExitStack() as stack:
         machines.switch(encrypted=machines.machines[0].kernel.endpoint.tunnel == "wireguard")
         one, two = machines.machines
@@ -322,7 +322,9 @@ def routes_to_task(work_dir: Path) -> Iterator[list[Candidate]]:
         yield [
             Candidate(name="no network", pids=both, port=8000, host=one.addr, space=one.space),
             Candidate(name="own node", pids=both, port=8001, host=one.addr, space=one.space),
-            Candidate(name=machines.machines[0].kernel.carrier, pids=both, port=8002, host=one.addr, space=one.space),
+            Candidate(
+                name=machines.machines[0].kernel.encapsulation, pids=both, port=8002, host=one.addr, space=one.space
+            ),
             Candidate(name="both gateways", pids=both, port=8003, host=one.addr, space=one.space),
         ]
 

@@ -13,18 +13,18 @@ import random
 import time
 from typing import TypeVar
 
-from swarmbus.dispatcher.core.loops import all_loops
-from swarmbus.dispatcher.core.planning.passes import Planning
+from swarmbus.dispatcher.core.loops import create_control_loops
+from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
-from swarmbus.dispatcher.core.specs import template_of
-from swarmbus.dispatcher.shell.term import time_sliced
+from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.shell.term import run_in_time_slices
 from swarmbus.kit.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Service, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.runtime.interpreter import PLANNER, collect_rarely
-from swarmbus.kit.state.packed import Packer
-from swarmbus.kit.state.state import State
+from swarmbus.kit.runtime.interpreter import PLANNER, reduce_gc_frequency
+from swarmbus.kit.state.packed import TaskWritePacker
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import OPS_MAX, Op, Transaction, create
 from tests.bench.scheduler import a_node
 from tests.support.convergence import a_service_spec
@@ -39,18 +39,18 @@ class Swarm:
     """The store of a cluster in which all tasks are running."""
 
     def __init__(self, nodes: int, services: int, replicas: int) -> None:
-        self.state = State()
+        self.state = StoreState()
         self._ops: list[Op] = [create(Cluster(id=ClusterId("c"))), *(create(a_node(number)) for number in range(nodes))]
         self._sequence = 0
         rng = random.Random(1)
         status = TaskStatus(state=TaskState.RUNNING, timestamp=1.0, message="started")
-        packer = Packer()
+        packer = TaskWritePacker()
         count = 0
         for number in range(services):
             service = Service(
                 id=ServiceId(f"service-{number:05}"), spec=a_service_spec(f"s{number}", replicas=replicas)
             )
-            self._ops += (create(service), create(template_of(service)))
+            self._ops += (create(service), create(build_spec_version(service)))
             for slot in range(1, replicas + 1):
                 node = NodeId(f"node-{rng.randrange(nodes):06}")
                 task_id = TaskId(f"task-{number:05}-{slot:06}")
@@ -60,11 +60,11 @@ class Swarm:
                 count += 1
                 if count % OPS_MAX == 0:
                     self._write(packer)
-                    packer = Packer()
+                    packer = TaskWritePacker()
         self._write(packer)
 
-    def _write(self, packer: Packer) -> None:
-        packed = packer.op()
+    def _write(self, packer: TaskWritePacker) -> None:
+        packed = packer.build_operation()
         batches = [self._ops[first : first + OPS_MAX] for first in range(0, len(self._ops), OPS_MAX)]
         for ops in (*batches, [] if packed is None else [packed]):
             self._sequence += 1
@@ -82,7 +82,7 @@ class Stopwatch:
 
     def time(self, work: Slices[ResultT]) -> ResultT:
         """Run the work to completion, and record its total time and longest slice."""
-        turns = time_sliced(work, time.monotonic)
+        turns = run_in_time_slices(work, time.monotonic)
         while True:
             start = time.process_time()
             try:
@@ -98,7 +98,7 @@ class Stopwatch:
 
 def main() -> None:
     """Print a line for each shape."""
-    collect_rarely(PLANNER)
+    reduce_gc_frequency(PLANNER)
     print("CPU time in ms, and the longest event loop iteration")
     print(
         f"{'nodes':>8} {'services':>9} {'tasks':>9} {'startup':>8} {'longest':>8} {'first passes':>13} {'longest':>8}"
@@ -108,12 +108,12 @@ def main() -> None:
         gc.collect()
         gc.freeze()
         ids = SeededIds(1)
-        planning = Planning(
-            swarm.state, all_loops(lambda ids=ids: TaskId(ids.new("task")), (TaskStatusLoop(NodeId("n")),))
+        planning = ControlLoopRunner(
+            swarm.state, create_control_loops(lambda ids=ids: TaskId(ids.new("task")), (TaskStatusLoop(NodeId("n")),))
         )  # type: ignore[misc]
         startup, passes = Stopwatch(), Stopwatch()
         startup.time(planning.load())
-        while (due := planning.due()) is not None and due <= 1.0:
+        while (due := planning.next_pass_time()) is not None and due <= 1.0:
             passes.time(planning.run(1.0))  # this writes almost nothing
         print(
             f"{nodes:>8} {services:>9} {services * replicas:>9} {startup.spent_ms:>8.0f} {startup.longest_ms:>8.1f}"

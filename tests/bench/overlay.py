@@ -250,7 +250,7 @@ def spent() -> float:
 def wire() -> None:
     """Print the cost of networking between two hosts, and the time until their kernels route to a new task."""
     with Machines(2, (network(1),)) as machines:
-        print("carrier:", machines.machines[0].kernel.carrier)
+        print("carrier:", machines.machines[0].kernel.encapsulation)
         measure_paths(machines)
         measure_first_response(machines)
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmbus.client.blocking import BlockingClient
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.model.states import Reachability, Role
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.fake_agents import FakeAgent
@@ -50,7 +50,7 @@ def main(rounds: int = ROUNDS) -> None:
         _report("demote to a clean worker", demoted)
         token = swarm.token("worker")
         quiet = [_joined_s(first, token, directory / f"quiet{number}") for number in range(rounds)]
-        with UnknownPeers(*node_ports(first.remote_api)):
+        with UnknownPeers(*derive_node_ports(first.remote_api)):
             beset = [_joined_s(first, token, directory / f"beset{number}") for number in range(rounds)]
         _report("a certificate for a joining node", quiet)
         _report("the same, beset by strangers", beset)

@@ -29,16 +29,22 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from swarmbus.dispatcher.core.loops import all_loops
-from swarmbus.dispatcher.core.planning.passes import Planning, load_planning
+from swarmbus.dispatcher.core.loops import create_control_loops
+from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner, load_control_loop_runner
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.planner import Plan, plan, undo
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, GENERIC, MEMORY, Group, requirements_of
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.planner import PlacementPlan, plan_placement, undo_placement
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
+    CPU,
+    GENERIC,
+    MEMORY,
+    SchedulingGroup,
+    build_requirements,
+)
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
-from swarmbus.dispatcher.core.specs import template_of
-from swarmbus.dispatcher.shell.term import time_sliced
+from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.shell.term import run_in_time_slices
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
@@ -69,9 +75,9 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.specs import Placement as PlacementSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.runtime.interpreter import PLANNER, collect_rarely
-from swarmbus.kit.state.packed import Packer
-from swarmbus.kit.state.state import State
+from swarmbus.kit.runtime.interpreter import PLANNER, reduce_gc_frequency
+from swarmbus.kit.state.packed import TaskWritePacker
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import OPS_MAX, Op, Transaction, create
 from swarmbus.kit.wire.codec import decode, encode
@@ -142,14 +148,14 @@ class Run:
     """One case on a new store."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
-        self.store = State()
-        self.view = State()
+        self.store = StoreState()
+        self.view = StoreState()
         self.log_bytes = 0
         self.spent: Counter[str] = Counter()
         self.longest_ms = 0.0
         """The longest uninterrupted time that the leader spent loading, planning, or absorbing one transaction."""
         self._sequence = 0
-        self._planning: Planning | None = None
+        self._planning: ControlLoopRunner | None = None
         ops = map(create, nodes)
         while some := tuple(islice(ops, OPS_MAX)):
             self.write(some)
@@ -157,14 +163,14 @@ class Run:
     def create_service(self, name: str, task: TaskSpec, tasks: int) -> None:
         """Create a service and its PENDING tasks."""
         service = Service(id=ServiceId(f"service-{name}"), spec=a_service_spec(name, task=task))
-        self.write((create(service), create(template_of(service))))
+        self.write((create(service), create(build_spec_version(service))))
         status = TaskStatus(state=TaskState.PENDING)
         for first in range(1, tasks + 1, OPS_MAX):
-            packer = Packer()
+            packer = TaskWritePacker()
             for slot in range(first, min(first + OPS_MAX, tasks + 1)):
                 task_id = TaskId(f"task-{name}-{slot:06}")
                 packer.create(Task(id=task_id, service_id=service.id, spec_version=1, slot=slot, status=status))
-            op = packer.op()
+            op = packer.build_operation()
             assert op is not None
             self.write((op,))
 
@@ -179,10 +185,10 @@ class Run:
             result, changes = self.store.apply(received)
         assert result.conflict is None, result
         with self.charge("replica"):
-            events = self.view.absorb(result.version, changes, received.at)
+            events = self.view.apply_committed_changes(result.version, changes, received.at)
         if self._planning is not None:
             with self.charge("pending"):
-                self._planning.absorb(events, 1.0)
+                self._planning.on_events_applied(events, 1.0)
 
     @contextmanager
     def charge(self, category: str) -> Iterator[None]:
@@ -198,10 +204,10 @@ class Run:
         self.log_bytes = 0
         self.spent.clear()
         self.longest_ms = 0.0
-        self._planning = planning = Planning(self.view, (Scheduler(),))
+        self._planning = planning = ControlLoopRunner(self.view, (Scheduler(),))
         self._in_slices(planning.load(), "start")
         number = 0
-        while (due := planning.due()) is not None and due <= 1.0:
+        while (due := planning.next_pass_time()) is not None and due <= 1.0:
             proposals = self._in_slices(planning.run(1.0), "plan, pack")
             for proposal in proposals:
                 self.write(proposal.ops)
@@ -210,7 +216,7 @@ class Run:
 
     def _in_slices(self, work: Slices[ResultT], category: str) -> ResultT:
         """Run work in time slices, as the dispatcher's shell does."""
-        turns = time_sliced(work, time.monotonic)
+        turns = run_in_time_slices(work, time.monotonic)
         while True:
             with self.charge(category):
                 try:
@@ -311,23 +317,23 @@ def timed(work: Callable[[], object]) -> float:
 # -- decisions without the store
 
 
-def fleet_of(nodes: int, rng: random.Random | None = None) -> Fleet:
-    fleet = Fleet(1)
+def fleet_of(nodes: int, rng: random.Random | None = None) -> NodeIndex:
+    fleet = NodeIndex(1)
     for number in range(nodes):
-        fleet.put(a_node(number, rng))
+        fleet.add_or_update_node(a_node(number, rng))
     return fleet
 
 
-def single(fleet: Fleet, services: int, **requirements: object) -> Callable[[], None]:
+def single(fleet: NodeIndex, services: int, **requirements: object) -> Callable[[], None]:
     """Return a function that places this many single-task services."""
-    groups = [Group(service=ServiceId(f"s{n}"), name=f"s{n}", **requirements) for n in range(services)]  # type: ignore[arg-type]
+    groups = [SchedulingGroup(service=ServiceId(f"s{n}"), name=f"s{n}", **requirements) for n in range(services)]  # type: ignore[arg-type]
 
     def work() -> None:
-        planned = [plan(fleet, group, 1, 0.0) for group in groups]
+        planned = [plan_placement(fleet, group, 1, 0.0) for group in groups]
         assert not any(each.unplaced for each in planned)
         placed.extend(planned)
 
-    placed: list[Plan] = []
+    placed: list[PlacementPlan] = []
     work.placed = placed  # type: ignore[attr-defined]
     return work
 
@@ -335,7 +341,7 @@ def single(fleet: Fleet, services: int, **requirements: object) -> Callable[[], 
 def decisions(rounds: int) -> None:
     requirements: dict[str, dict[str, object]] = {
         "nothing asked": {},
-        "cpu, memory": {"needs": requirements_of({CPU: CORE // 1000, MEMORY: MIB})},
+        "cpu, memory": {"needs": build_requirements({CPU: CORE // 1000, MEMORY: MIB})},
         "2 constraints": {"constraints": parse_constraints(("node.labels.disk==ssd", "node.labels.dc!=dc3"))},
         "dc, rack": {"preferences": ("node.labels.dc", "node.labels.rack")},
     }
@@ -351,7 +357,7 @@ def decisions(rounds: int) -> None:
                 work = single(fleet, 2000, **fields)
                 times[nodes, name].append(timed(work))
                 for each in work.placed:  # type: ignore[attr-defined]
-                    undo(fleet, each)
+                    undo_placement(fleet, each)
     for nodes, theirs in GO_DECISIONS.items():
         cells = (spread_of([2 / seconds for seconds in times[nodes, name]]) for name in requirements)
         print(f"{nodes:>8} " + " ".join(f"{cell:>20}" for cell in cells) + f" {theirs:>9}", flush=True)
@@ -375,14 +381,16 @@ def exponent(small: int, at_small: float, large: int, at_large: float) -> float:
 def sizes(rounds: int) -> None:
     print("one group of many tasks on 10,000 nodes: ms")
     fleet, times = fleet_of(10_000), {}
-    group = Group(service=ServiceId("big"), name="big", needs=requirements_of({CPU: CORE // 1000, MEMORY: MIB}))
+    group = SchedulingGroup(
+        service=ServiceId("big"), name="big", needs=build_requirements({CPU: CORE // 1000, MEMORY: MIB})
+    )
     for tasks in (10, 100, 1_000, 10_000, 100_000):
         spent = []
         for _ in range(rounds):
-            made: list[Plan] = []
-            spent.append(timed(lambda made=made, tasks=tasks: made.append(plan(fleet, group, tasks, 0.0))))  # type: ignore[misc]
+            made: list[PlacementPlan] = []
+            spent.append(timed(lambda made=made, tasks=tasks: made.append(plan_placement(fleet, group, tasks, 0.0))))  # type: ignore[misc]
             assert not made[0].unplaced
-            undo(fleet, made[0])
+            undo_placement(fleet, made[0])
         times[tasks] = statistics.median(spent)
         print(
             f"  {tasks:>7} tasks {1e3 * times[tasks]:>8.2f} ({1e3 * min(spent):.2f} to {1e3 * max(spent):.2f}),"
@@ -398,17 +406,17 @@ RULES = ((), (), (), ("node.labels.disk==ssd",), ("node.platform.os==linux",), (
          ("node.labels.zone==z1", "node.labels.disk==ssd"), ("node.platform.os==windows",))  # fmt: skip
 
 
-def mixed_group(rng: random.Random, number: int) -> Group:
+def mixed_group(rng: random.Random, number: int) -> SchedulingGroup:
     amounts = {
         CPU: rng.choice((50, 100, 250, 500, 1000)) * CORE // 1000,
         MEMORY: rng.choice((128, 256, 512, 1024, 2048)) * MIB,
     }
     if rng.random() < 0.05:
         amounts[GENERIC + "gpu"] = 1
-    return Group(
+    return SchedulingGroup(
         service=ServiceId(f"m{number}"),
         name=f"m{number}",
-        needs=requirements_of(amounts),
+        needs=build_requirements(amounts),
         drivers=("/driver/fake",),
         constraints=parse_constraints(rng.choice(RULES)),
         preferences=rng.choice(((), (), ("node.labels.dc",), ("node.labels.zone", "node.labels.rack"))),
@@ -442,27 +450,27 @@ def simulate_workload(nodes: int) -> tuple[list[float], int, int]:
     gc.collect()
     gc.freeze()
     latencies: list[float] = []
-    live: list[tuple[Group, int]] = []
+    live: list[tuple[SchedulingGroup, int]] = []
     tasks = pending = services = 0
     clock = time.process_time
     while tasks < 20 * nodes:
         group, wanted = mixed_group(rng, services), min(500, max(1, int(rng.paretovariate(0.9))))
         services += 1
         start = clock()
-        planned = plan(fleet, group, wanted, 0.0)
+        planned = plan_placement(fleet, group, wanted, 0.0)
         latencies.append(clock() - start)
         pending += planned.unplaced
         tasks += wanted - planned.unplaced
         live.extend(endings(planned, rng))
         for _ in range(min(len(live), 3)):
             ended, row = live.pop(rng.randrange(len(live)))
-            fleet.discount(ended, row)
-            fleet.vacate(ended, row)
+            fleet.decrement_task_count(ended, row)
+            fleet.release_task_resources(ended, row)
     gc.unfreeze()
     return latencies, tasks, pending
 
 
-def endings(planned: Plan, rng: random.Random) -> Iterator[tuple[Group, int]]:
+def endings(planned: PlacementPlan, rng: random.Random) -> Iterator[tuple[SchedulingGroup, int]]:
     """Yield a sample of the placed tasks, which exit later."""
     for row in planned.rows:
         if rng.random() < 0.1:
@@ -508,7 +516,7 @@ def started(services: int, replicas: int) -> None:
     run.start(services, replicas)
     tasks = services * replicas
     log = f"{run.placed_bytes / tasks:.0f} placed, {(run.log_bytes - run.placed_bytes) / tasks:.0f} running"
-    run.store = State()  # only the leader's replica remains
+    run.store = StoreState()  # only the leader's replica remains
     gc.collect()
     used = tracemalloc.get_traced_memory()[0] - empty
     run.discard_loops()
@@ -526,17 +534,19 @@ class Started:
     """Runs all control loops with 100 nodes, which report running tasks in small batches."""
 
     def __init__(self) -> None:
-        self.store, self.view = State(), State()
+        self.store, self.view = StoreState(), StoreState()
         self.log_bytes = self.placed_bytes = 0
         self._now = 1000.0
         self._sequence = 0
         self._ids = SeededIds(1)
-        self._planning: Planning | None = None
+        self._planning: ControlLoopRunner | None = None
         names = (NodeId(self._ids.new("node")) for _ in range(100))
         self._write([create(Cluster(id=ClusterId("c")))])
         self._write([create(replace(a_node(number), id=name)) for number, name in enumerate(names)])
         self._statuses = TaskStatusLoop(NodeId(self._ids.new("node")))
-        self._planning = load_planning(self.view, all_loops(lambda: TaskId(self._ids.new("task")), (self._statuses,)))
+        self._planning = load_control_loop_runner(
+            self.view, create_control_loops(lambda: TaskId(self._ids.new("task")), (self._statuses,))
+        )
         self._settle()
 
     def start(self, services: int, replicas: int) -> None:
@@ -546,7 +556,7 @@ class Started:
                 a_service_spec(f"s{number}", task=TaskSpec(driver="fake")), mode=Replicated(replicas=replicas)
             )
             service = Service(id=ServiceId(self._ids.new("service")), spec=spec)
-            self._write([create(service), create(template_of(service))])
+            self._write([create(service), create(build_spec_version(service))])
         self.log_bytes = 0
         self._settle()
         self.placed_bytes = self.log_bytes
@@ -570,7 +580,7 @@ class Started:
             at, pid = self._now - rng.random() / 100, rng.randrange(1000, 40_000)
             status = TaskStatus(state=TaskState.RUNNING, timestamp=at, message="started", pid=pid)
             update = StatusUpdate(task_id=task_id, status=status)
-            planning.mark_due(self._statuses, self._statuses.offer(self.view, node, (update,)))
+            planning.enqueue_keys(self._statuses, self._statuses.queue_status_updates(self.view, node, (update,)))
         self._settle()
         assert all(self.view.tasks[task_id].status.state is TaskState.RUNNING for task_id in tasks)
 
@@ -586,19 +596,19 @@ class Started:
         self.log_bytes += len(sent)
         result, changes = self.store.apply(decode(Transaction, sent))
         assert result.conflict is None, result
-        events = self.view.absorb(result.version, changes, self._now)
+        events = self.view.apply_committed_changes(result.version, changes, self._now)
         if self._planning is not None:
-            self._planning.absorb(events, self._now)
+            self._planning.on_events_applied(events, self._now)
             for event in events:
                 if event.table is Table.TASK:
-                    self._statuses.stored(event)
+                    self._statuses.on_task_stored(event)
 
 
 def memory() -> None:
     """Measure the scheduler's memory per placed task, excluding the store's objects."""
     run = run_of(Shape(1_000, 20_000))
     run.schedule()
-    pending = load_planning(run.view, ()).pending
+    pending = load_control_loop_runner(run.view, ()).pending
     gc.collect()
     tracemalloc.start()
     fresh = Scheduler()
@@ -611,7 +621,7 @@ def memory() -> None:
 
 def main(rounds: int = 5) -> None:
     """Run all benchmarks."""
-    collect_rarely(PLANNER)
+    reduce_gc_frequency(PLANNER)
     with swarmkit.built() as peer:
         shapes(rounds, peer)
     decisions(rounds)

@@ -23,8 +23,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmbus.agent.drivers.task_files import FileStore
-from swarmbus.agent.taskd.processes import become_subreaper, descendants
+from swarmbus.agent.drivers.task_files import TaskFileStore
+from swarmbus.agent.taskd.processes import become_subreaper, find_descendant_pids
 from tests.support.ports import free_remote_api
 from tests.support.swarm import ROOT, SUPERVISOR, clean_environment, send
 
@@ -93,10 +93,10 @@ def _cleanup(tree: Path, state_dir: Path) -> Iterator[None]:
     finally:
         with suppress(ChildProcessError):  # no child is left
             while True:
-                for pid in descendants(os.getpid()):
+                for pid in find_descendant_pids(os.getpid()):
                     send(pid, signal.SIGKILL)
                 os.wait()
-        shutil.rmtree(FileStore.of(state_dir).base, ignore_errors=True)
+        shutil.rmtree(TaskFileStore.of(state_dir).base_directory, ignore_errors=True)
         shutil.rmtree(state_dir, ignore_errors=True)
         for cache in () if is_compiled else list(tree.glob("services/**/__pycache__")):
             shutil.rmtree(cache)
@@ -108,7 +108,7 @@ def _descendant_cpu_s() -> float:
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
     ticks = 0
-    for pid in descendants(os.getpid()):
+    for pid in find_descendant_pids(os.getpid()):
         with suppress(OSError):
             ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
     exited = resource.getrusage(resource.RUSAGE_CHILDREN)

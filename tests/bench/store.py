@@ -89,7 +89,7 @@ def swarmbus_operations(client: StoreClient) -> dict[str, Work]:
     return {
         "one object": lambda number: client.propose((op(f"one-{number}", 960),)),
         "two objects": lambda number: client.propose((op(f"a-{number}", 460), op(f"b-{number}", 460))),
-        "read": lambda _: client.barrier(),
+        "read": lambda _: client.read_barrier(),
     }
 
 

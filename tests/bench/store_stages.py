@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any
 
 from swarmbus.kit.bus.channel import Channel
-from swarmbus.kit.runtime.files import Disk
-from swarmbus.raft.member.proposing import Proposing
-from swarmbus.raft.shell.links import Links
+from swarmbus.kit.runtime.files import DurableFileSystem
+from swarmbus.raft.member.proposing import ProposalHandler
+from swarmbus.raft.shell.links import PeerConnections
 from tests.bench.store import swarmbus_operations
 from tests.support.raft_processes import RaftProcesses
 
@@ -64,9 +64,9 @@ def run_member() -> None:
     """Run the raft process, and save its timestamps."""
     marks: Marks = defaultdict(list)
     instrument(marks, Channel, "feed", before="hears")
-    instrument(marks, Links, "send", before="sends")
-    instrument(marks, Disk, "sync", before="syncs", after="synced")
-    instrument(marks, Proposing, "deliver_outcomes", after="answers")
+    instrument(marks, PeerConnections, "send", before="sends")
+    instrument(marks, DurableFileSystem, "sync", before="syncs", after="synced")
+    instrument(marks, ProposalHandler, "deliver_outcomes", after="answers")
 
     def leave_behind() -> None:
         lines = (f"{name} {at}\n" for name, times in marks.items() for at in times)

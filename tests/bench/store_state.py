@@ -96,10 +96,10 @@ def _lengthen(directory: Path) -> None:
     log = Log(directory / "log", (directory / "data.key").read_bytes(), entropy=bytes)
     for number in range(ENTRIES):
         transaction = Transaction(client="bench", sequence=number, at=1.0, ops=(_op(f"e-{number}"),))
-        log.append(Entry(encode_transactions([transaction]), log.entries.last + 1, log.term))
+        log.append(Entry(encode_transactions([transaction]), log.entries.last_index + 1, log.term))
         if not number % 1000:
             log.sync()
-    log.set_commit_index(log.entries.last)
+    log.set_commit_index(log.entries.last_index)
     log.close()
 
 

@@ -48,9 +48,9 @@ def bench(tasks: int) -> float:
     swarm.settle()
     watch = Stopwatch()
     swarm.plan = watch.wrap(swarm.plan)  # type: ignore[method-assign]
-    swarm.planning.absorb = watch.wrap(swarm.planning.absorb)  # type: ignore[method-assign]
+    swarm.planning.on_events_applied = watch.wrap(swarm.planning.on_events_applied)  # type: ignore[method-assign]
     swarm.set_image("web", "v2", UpdateConfig(parallelism=PARALLELISM, monitor_s=1.0))
-    swarm.pass_time(2.0)
+    swarm.advance_time(2.0)
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.COMPLETED

@@ -179,7 +179,7 @@ def run_in_vm(tests: list[str]) -> None:
     )
     print_line(f"Linux {os.uname().release}, up for {up_s()} s")
     # Firewall rules make the kernel load a dozen modules, which on an emulated CPU exceeds swarmbus's timeouts.
-    subprocess.run(["nft", "-f", "-"], input=nftables_rules.namespace_rules("a", "b"), text=True, check=True)
+    subprocess.run(["nft", "-f", "-"], input=nftables_rules.build_namespace_rules("a", "b"), text=True, check=True)
     subprocess.run(["nft", "flush", "ruleset"], check=True)
     print_line(f"modules are there after {up_s()} s")
     arguments = [

@@ -7,12 +7,12 @@ from typing import Any
 import yaml
 from hypothesis import strategies as st
 
-from swarmbus.kit.model.security.tokens import make_token
+from swarmbus.kit.model.security.tokens import build_join_token
 from tests.fuzz.values import DAMAGES, SPOILS, TEXTS, damaged, spoiled
 
 # -- user input
 
-TOKEN = make_token("0" * 50, bytes(16)).encode()
+TOKEN = build_join_token("0" * 50, bytes(16)).encode()
 TOKENS = st.builds(damaged, st.just(TOKEN), DAMAGES).map(lambda data: data.decode(errors="replace")) | TEXTS
 UNLOCK_KEYS = TEXTS | TEXTS.map("SWMKEY-1-{}".format)
 ZONES = TEXTS | st.sampled_from(["Europe/Berlin", "../etc/passwd", "/", "UTC\0"])

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import h11
 
-from swarmbus.gateway.core.http_headers import BadRequest, as_origin
-from swarmbus.gateway.core.http_messages import MalformedMessage, Reader, Request, Response
+from swarmbus.gateway.core.http_headers import BadRequest, to_origin_form
+from swarmbus.gateway.core.http_messages import HttpMessageParser, MalformedMessage, Request, Response
 
 HEAD_BYTES_MAX = 4096
 LIMIT = 1 << 20
@@ -49,7 +49,7 @@ class Outcome(NamedTuple):
 
 def parse_with_gateway(data: bytes, cuts: Sequence[int], method: bytes = b"") -> Outcome:
     """Parse requests, or the response to ``method``, with the gateway's parser. The input is split at ``cuts``."""
-    reader, found = Reader(HEAD_BYTES_MAX), []
+    reader, found = HttpMessageParser(HEAD_BYTES_MAX), []
     head: Request | Response | None = None
     body = b""
     offsets = [0, *cuts, len(data)]
@@ -60,7 +60,7 @@ def parse_with_gateway(data: bytes, cuts: Sequence[int], method: bytes = b"") ->
                 reader.end()
             while True:
                 if head is None:
-                    head, body = (reader.response(method) if method else reader.request()), b""
+                    head, body = (reader.read_response(method) if method else reader.request()), b""
                     if head is None:
                         break
                 body += reader.body()
@@ -153,7 +153,7 @@ def _theirs(head: h11.Request | h11.Response | h11.InformationalResponse, body: 
     if not isinstance(head, h11.Request):
         return Message((head.status_code, bytes(head.reason)), _sorted(headers), body)
     known = dict(headers)
-    target, host = as_origin(bytes(head.method), bytes(head.target), known.get(b"host"))
+    target, host = to_origin_form(bytes(head.method), bytes(head.target), known.get(b"host"))
     if host is not None:
         headers = [*((name, value) for name, value in headers if name != b"host"), (b"host", host)]
     return Message((bytes(head.method), target, bytes(head.http_version)), _sorted(headers), body)
@@ -371,11 +371,11 @@ def _below(rng: Random, end: int) -> int:
 
 def _is_fast_path_safe(data: bytes) -> bool:
     """Return whether a response that takes the gateway's fast path has the same meaning when it is fully parsed."""
-    quick, close = Reader(HEAD_BYTES_MAX), Reader(HEAD_BYTES_MAX)
+    quick, close = HttpMessageParser(HEAD_BYTES_MAX), HttpMessageParser(HEAD_BYTES_MAX)
     quick.data = close.data = data
-    if not quick.simple_response():
+    if not quick.read_passthrough_response():
         return True
-    response = close.response(b"GET")
+    response = close.read_response(b"GET")
     assert response is not None, "the fast path accepted an incomplete response"
     body = close.body()
     about_hop = {name: value for name, value in response.known.items() if name != b"content-length"}

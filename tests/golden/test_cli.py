@@ -8,17 +8,29 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import service_spec
-from swarmbus.cli.formatting.inspect_views import cluster_page, node_page, service_page, task_page
+from swarmbus.cli.formatting.inspect_views import (
+    format_cluster_details,
+    format_node_details,
+    format_service_details,
+    format_task_details,
+)
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import Cell, Style, table_lines
-from swarmbus.cli.formatting.progress import frame, overall_line, reason_lines
-from swarmbus.cli.formatting.tables import NODE_HEADER, SERVICE_HEADER, TASK_HEADER, node_rows, service_rows, task_rows
+from swarmbus.cli.formatting.output import TableCell, TextStyle, format_table_lines
+from swarmbus.cli.formatting.progress import format_overall_progress, format_slot_reasons, render_progress_frame
+from swarmbus.cli.formatting.tables import (
+    NODE_HEADER,
+    SERVICE_HEADER,
+    TASK_HEADER,
+    build_node_rows,
+    build_service_rows,
+    build_task_rows,
+)
 from swarmbus.cli.subcommands import extension, resource
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.convergence import Progress, SlotProgress, Stage
 from swarmbus.kit.messages.control import ServiceStatus, TaskReply
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import ClusterId, ExtensionId, NodeId, ResourceId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ClusterId, ExtensionId, NodeId, ResourceId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
     Endpoint,
@@ -142,47 +154,52 @@ def text(lines: list[str]) -> str:
 def test_service_ls() -> None:
     status = ServiceStatus(service_id=WEB, desired=3, running=2)
     check_golden(
-        "cli/service-ls.txt", text(table_lines(SERVICE_HEADER, service_rows([service()], [status], no_trunc=False)))
+        "cli/service-ls.txt",
+        text(format_table_lines(SERVICE_HEADER, build_service_rows([service()], [status], no_trunc=False))),
     )
 
 
 def test_service_ls_untruncated_with_color() -> None:
     status = ServiceStatus(service_id=WEB, desired=3, running=3)
-    rows = service_rows([service()], [status], no_trunc=True)
-    check_golden("cli/service-ls-whole.txt", text(table_lines(SERVICE_HEADER, rows, color=True)))
+    rows = build_service_rows([service()], [status], no_trunc=True)
+    check_golden("cli/service-ls-whole.txt", text(format_table_lines(SERVICE_HEADER, rows, color=True)))
 
 
 def test_service_ps() -> None:
-    rows = task_rows(tasks(), names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False)
-    check_golden("cli/service-ps.txt", text(table_lines(TASK_HEADER, rows)))
+    rows = build_task_rows(tasks(), names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False)
+    check_golden("cli/service-ps.txt", text(format_table_lines(TASK_HEADER, rows)))
 
 
 def test_service_ps_without_names() -> None:
-    rows = task_rows(tasks(), names={}, nodes={}, now=NOW, no_trunc=True)
-    check_golden("cli/service-ps-ids.txt", text(table_lines(TASK_HEADER, rows)))
+    rows = build_task_rows(tasks(), names={}, nodes={}, now=NOW, no_trunc=True)
+    check_golden("cli/service-ps-ids.txt", text(format_table_lines(TASK_HEADER, rows)))
 
 
 def test_node_ls() -> None:
     check_golden(
         "cli/node-ls.txt",
-        text(table_lines(NODE_HEADER, node_rows(nodes(), local_node_id=ALPHA, now=NOW, no_trunc=False))),
+        text(format_table_lines(NODE_HEADER, build_node_rows(nodes(), local_node_id=ALPHA, now=NOW, no_trunc=False))),
     )
 
 
 def test_service_inspect() -> None:
-    check_golden("cli/service-inspect.txt", text(service_page(service())))
+    check_golden("cli/service-inspect.txt", text(format_service_details(service())))
 
 
 def test_node_inspect() -> None:
-    check_golden("cli/node-inspect.txt", text(node_page(nodes()[0])))
+    check_golden("cli/node-inspect.txt", text(format_node_details(nodes()[0])))
 
 
 def test_task_inspect() -> None:
     template = SpecVersion(
-        id=spec_version_id(WEB, 2), service_id=WEB, version=2, annotations=Annotations(name="web"), task=spec().task
+        id=build_spec_version_id(WEB, 2),
+        service_id=WEB,
+        version=2,
+        annotations=Annotations(name="web"),
+        task=spec().task,
     )
     reply = TaskReply(task=tasks()[0], spec=template)
-    check_golden("cli/task-inspect.txt", text(task_page(reply, service_name="web", nodes=NODES)))
+    check_golden("cli/task-inspect.txt", text(format_task_details(reply, service_name="web", nodes=NODES)))
 
 
 def test_extensions_and_resources() -> None:
@@ -200,12 +217,12 @@ def test_extensions_and_resources() -> None:
             annotations=Annotations(name="lamp", labels={"room": "hall"}), kind="widget", payload=b"watts: 9\nred: no\n"
         ),
     )
-    kinds = [extension.EXTENSION.row(kind, NOW, no_trunc=False)]
-    check_golden("cli/extension-ls.txt", text(table_lines(extension.EXTENSION.header, kinds)))
-    check_golden("cli/extension-inspect.txt", text(extension.extension_page(kind)))
-    rows = [resource.RESOURCE.row(item, NOW, no_trunc=False)]
-    check_golden("cli/resource-ls.txt", text(table_lines(resource.RESOURCE.header, rows)))
-    check_golden("cli/resource-inspect.txt", text(resource.resource_page(item)))
+    kinds = [extension.EXTENSION.build_table_row(kind, NOW, no_trunc=False)]
+    check_golden("cli/extension-ls.txt", text(format_table_lines(extension.EXTENSION.table_header, kinds)))
+    check_golden("cli/extension-inspect.txt", text(extension.format_extension_details(kind)))
+    rows = [resource.RESOURCE.build_table_row(item, NOW, no_trunc=False)]
+    check_golden("cli/resource-ls.txt", text(format_table_lines(resource.RESOURCE.table_header, rows)))
+    check_golden("cli/resource-inspect.txt", text(resource.format_resource_details(item)))
 
 
 def test_cluster_inspect() -> None:
@@ -214,7 +231,7 @@ def test_cluster_inspect() -> None:
         meta=META,
         root_ca=RootCa(digest="d1g35t", join_tokens=JoinTokens(worker="SWMTKN-1-w", manager="SWMTKN-1-m")),
     )
-    check_golden("cli/cluster-inspect.txt", text(cluster_page(cluster)))
+    check_golden("cli/cluster-inspect.txt", text(format_cluster_details(cluster)))
 
 
 def test_service_as_json() -> None:
@@ -247,19 +264,19 @@ def progress(stage: Stage) -> Progress:
 
 
 def test_progress_on_terminal() -> None:
-    check_golden("cli/progress.txt", text(frame(progress(Stage.WORKING), width=60, color=False)))
+    check_golden("cli/progress.txt", text(render_progress_frame(progress(Stage.WORKING), width=60, color=False)))
 
 
 def test_progress_of_many_tasks_is_collapsed() -> None:
     one = progress(Stage.WORKING)
     many = replace(one, slots=tuple(replace(one.slots[2], slot=n) for n in range(1, 40)), desired=39, done=0)
-    check_golden("cli/progress-many.txt", text(frame(many, width=60, color=False)))
+    check_golden("cli/progress-many.txt", text(render_progress_frame(many, width=60, color=False)))
 
 
 @pytest.mark.parametrize("stage", list(Stage))
 def test_progress_without_terminal(stage: Stage) -> None:
     step = replace(progress(stage), message="the update is paused" if stage is Stage.FAILED else "")
-    check_golden(f"cli/progress-{stage.value}.txt", text([overall_line(step), *reason_lines(step)]))
+    check_golden(f"cli/progress-{stage.value}.txt", text([format_overall_progress(step), *format_slot_reasons(step)]))
 
 
 @pytest.mark.parametrize(
@@ -274,7 +291,7 @@ def test_help(name: str, args: list[str], capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_table_strips_terminal_escape_sequences() -> None:
-    lines = table_lines(("A",), [("\x1b[2Jgone\nnext",)])
+    lines = format_table_lines(("A",), [("\x1b[2Jgone\nnext",)])
     assert lines == ["A", " [2Jgone next"]
 
 
@@ -290,9 +307,9 @@ def test_preempted_task_shows_reason_and_resources() -> None:
         reason="made room for service db",
         generic=(GenericResource(kind="gpu", count=2, names=("U1", "U2")), GenericResource(kind="fpga", count=1)),
     )
-    (row,) = task_rows([task], names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False)
-    assert "preempted by service db" in table_lines(TASK_HEADER, [row])[1]
-    page = text(task_page(TaskReply(task=task), service_name="web", nodes=NODES))
+    (row,) = build_task_rows([task], names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False)
+    assert "preempted by service db" in format_table_lines(TASK_HEADER, [row])[1]
+    page = text(format_task_details(TaskReply(task=task), service_name="web", nodes=NODES))
     assert "preempted by service db" in page
     assert "gpu: U1, U2" in page
     assert "fpga: 1" in page
@@ -300,11 +317,11 @@ def test_preempted_task_shows_reason_and_resources() -> None:
 
 def test_tasks_on_unreachable_nodes_do_not_count_as_running() -> None:
     status = ServiceStatus(service_id=WEB, running=3, desired=3, completed=0, unknown=2)
-    ((_, _, _, replicas, *_),) = service_rows([service()], [status], no_trunc=False)
-    assert replicas == Cell("1/3 (2 unreachable)", Style.WAITING)
+    ((_, _, _, replicas, *_),) = build_service_rows([service()], [status], no_trunc=False)
+    assert replicas == TableCell("1/3 (2 unreachable)", TextStyle.WAITING)
     [task, *_] = tasks()
     assert task.node_id is not None
-    (row,) = task_rows(
+    (row,) = build_task_rows(
         [task], names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False, node_states={task.node_id: "down"}
     )
-    assert Cell("Node down, was running", Style.WAITING) in row
+    assert TableCell("Node down, was running", TextStyle.WAITING) in row

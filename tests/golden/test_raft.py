@@ -12,7 +12,7 @@ import pytest
 
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.state.transaction import TxResult
-from swarmbus.raft.core.members import ChangeKind, MembershipChange
+from swarmbus.raft.core.members import MembershipChange, MembershipChangeKind
 from swarmbus.raft.member.member import Member
 from tests.golden.golden import FOLDER, check_golden
 from tests.support.raft_group import Group, names, record, use_clock
@@ -74,17 +74,17 @@ class ScenarioRunner:
     def read(self, member: str) -> list[str]:
         """Request a read index from a member."""
         result: list[int | SwarmError] = []
-        self._member(member).reading.find_index(
+        self._member(member).reading.request_read_index(
             lambda index: result.append(LEADERSHIP_LOST if index is None else index)
         )
         return self._submit(f"read at {member}", result)
 
     def add(self, member: str, leader: str) -> list[str]:
         """Request that a leader add a member."""
-        return self._change(ChangeKind.ADD, member, leader)
+        return self._change(MembershipChangeKind.ADD, member, leader)
 
     def remove(self, member: str, leader: str) -> list[str]:
-        return self._change(ChangeKind.REMOVE, member, leader)
+        return self._change(MembershipChangeKind.REMOVE, member, leader)
 
     def show(self) -> list[str]:
         """Print each member's state."""
@@ -97,10 +97,10 @@ class ScenarioRunner:
     def _member(self, name: str) -> Member:
         return self.group.members[name]
 
-    def _change(self, kind: ChangeKind, member: str, leader: str) -> list[str]:
+    def _change(self, kind: MembershipChangeKind, member: str, leader: str) -> list[str]:
         outcome: list[SwarmError | None] = []
         change = MembershipChange(kind=kind, member=record(member))
-        self._member(leader).observe(record(member))
+        self._member(leader).add_observer(record(member))
         self._member(leader).proposing.change_members(change, outcome.append)
         return self._submit(f"{kind.name.lower()} {member}", outcome)
 

@@ -23,7 +23,7 @@ GUARDS = (
     _guard(
         "kit/bus/input_limits.py",
         "input limits are not applied to a node's requests",
-        "return handler(context, bounded(request, self._clock.wall()))\n\n        super().on_call",
+        "return handler(context, clamp_message(request, self._clock.wall()))\n\n        super().on_call",
         "return handler(context, request)\n\n        super().on_call",
         "unit/kit/test_bounds.py",
     ),
@@ -117,7 +117,7 @@ GUARDS = (
     _guard(
         "kit/runtime/host/ownership.py",
         "a directory that another user owns is trusted",
-        "        if not _is_trusted(found.st_uid):",
+        "        if not _is_trusted_uid(found.st_uid):",
         "        if False:",
         "unit/kit/test_ownership.py",
     ),
@@ -138,14 +138,14 @@ GUARDS = (
     _guard(
         "kit/bus/zmq_dialer.py",
         "a client sends HELLO to another user's listener",
-        "(os.geteuid() == 0 or is_allowed(uid))",
+        "(os.geteuid() == 0 or is_uid_allowed(uid))",
         "True",
         "shell/test_bus_local.py",
     ),
     _guard(
         "kit/bus/local_connect.py",
         "a client connects to a socket regardless of the listener's user",
-        "if os.geteuid() != 0 and not is_allowed(user_of(connected)):",
+        "if os.geteuid() != 0 and not is_uid_allowed(get_peer_uid(connected)):",
         "if False:",
         "shell/test_bus_local.py",
         "shell/test_bus_blocking.py",
@@ -153,7 +153,7 @@ GUARDS = (
     _guard(
         "agent/drivers/task_files.py",
         "another user can block secrets by creating their directory first",
-        "if self.in_memory and _is_foreign(self.base):",
+        "if self.in_memory and _is_untrusted_path(self.base_directory):",
         "if False:",
         "unit/agent/test_task_files.py",
     ),
@@ -168,7 +168,7 @@ GUARDS = (
     _guard(
         "kit/model/security/cross_origin.py",
         "a cross-origin request is treated as same-origin",
-        "return site not in _TRUSTED_FETCH_SITES and not _follows_link(method, last)",
+        "return site not in _TRUSTED_FETCH_SITES and not _is_link_navigation(method, last)",
         "return False",
         "unit/kit/test_cross_origin_requests.py",
     ),

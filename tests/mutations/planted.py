@@ -129,14 +129,14 @@ PLANTED = (
     _raft(
         "core/reads.py",
         "a read is served without confirmation from a quorum",
-        "            elif self._confirmed(round_, members) and leading.commit_term == leading.term:",
+        "            elif self._is_confirmed_by_quorum(round_, members) and leading.commit_term == leading.term:",
         "            elif leading.commit_term == leading.term:",
     ),
     _raft(
         "core/reads.py",
         "a read is served before an entry from the leader's term is committed",
-        "            elif self._confirmed(round_, members) and leading.commit_term == leading.term:",
-        "            elif self._confirmed(round_, members):",
+        "            elif self._is_confirmed_by_quorum(round_, members) and leading.commit_term == leading.term:",
+        "            elif self._is_confirmed_by_quorum(round_, members):",
     ),
     _raft(
         "core/reads.py",
@@ -153,7 +153,7 @@ PLANTED = (
     _raft(
         "member/log.py",
         "log segments recovered after a crash are not synced",
-        "            self._disk.settle(path)",
+        "            self._disk.sync_existing_file(path)",
         "            pass",
     ),
     _raft(
@@ -165,13 +165,13 @@ PLANTED = (
     _raft(
         "member/log.py",
         "a log truncation is not persisted",
-        "            self._buffer.append(records.cut(index))\n",
+        "            self._buffer.append(records.encode_truncation(index))\n",
         "",
     ),
     _raft(
         "member/log.py",
         "the vote is not persisted",
-        "            self._buffer.append(records.hard_state(term, vote))\n",
+        "            self._buffer.append(records.encode_hard_state(term, vote))\n",
         "",
     ),
     _raft(
@@ -195,8 +195,8 @@ PLANTED = (
     _raft(
         "member/proposing.py",
         "a proposal that may have been executed is reported as not executed",
-        "done(self._member.not_leader(maybe_executed=key not in queued))",
-        "done(self._member.not_leader(maybe_executed=False))",
+        "done(self._member.make_not_leader_error(maybe_executed=key not in queued))",
+        "done(self._member.make_not_leader_error(maybe_executed=False))",
     ),
     _raft(
         "member/proposing.py",
@@ -263,8 +263,8 @@ PLANTED = (
     _raft(
         "core/audit_log.py",
         "the audit log evicts the newest block first",
-        "            self.bytes -= _size(self._blocks.popleft())",
-        "            self.bytes -= _size(self._blocks.pop())",
+        "            self.bytes -= _block_size_bytes(self._blocks.popleft())",
+        "            self.bytes -= _block_size_bytes(self._blocks.pop())",
     ),
     _state(
         "state/audit.py",
@@ -294,8 +294,8 @@ PLANTED = (
     _dispatcher(
         "orchestrator/update.py",
         "an update ignores its parallelism limit",
-        "        free_capacity = progress.todo if config.parallelism == 0 else config.parallelism - active",
-        "        free_capacity = progress.todo",
+        "        free_capacity = progress.remaining_slot_count if config.parallelism == 0 else config.parallelism - active",
+        "        free_capacity = progress.remaining_slot_count",
     ),
     _dispatcher(
         "orchestrator/update_progress.py",
@@ -324,15 +324,15 @@ PLANTED = (
     _dispatcher(
         "orchestrator/task_reaper.py",
         "a task is removed while its node still runs it",
-        "            elif needs_no_stop(task):\n                steps.append(Step(key=key, removes=(task,)))",
+        "            elif needs_no_stop(task):\n                steps.append(AtomicWriteStep(key=key, removes=(task,)))",
         "            elif task.desired_state is TaskState.SHUTDOWN or needs_no_stop(task):\n"
-        "                steps.append(Step(key=key, removes=(task,)))",
+        "                steps.append(AtomicWriteStep(key=key, removes=(task,)))",
     ),
     _dispatcher(
         "orchestrator/task_reaper.py",
         "task history retains the oldest tasks instead of the newest",
-        "(spare, key=lambda task: (ended_at(task), task.id))",
-        "(spare, key=lambda task: (-ended_at(task), task.id))",
+        "(spare, key=lambda task: (get_task_finish_time(task), task.id))",
+        "(spare, key=lambda task: (-get_task_finish_time(task), task.id))",
     ),
     _dispatcher(
         "sessions/statuses.py",
@@ -343,7 +343,7 @@ PLANTED = (
     _dispatcher(
         "sessions/statuses.py",
         "a pending status is overwritten by an older one",
-        "                if known is None or _is_newer(known, status):\n",
+        "                if known is None or _is_newer_status(known, status):\n",
         "                if known is None or known:\n",
     ),
     _dispatcher(
@@ -440,14 +440,14 @@ PLANTED = (
     _dispatcher(
         "scheduler/node_index/preempt.py",
         "more tasks are evicted than needed",
-        "tuple(_without_superfluous(victims, missing))",
+        "tuple(_drop_unneeded_victims(victims, missing))",
         "tuple(victims)",
     ),
     _dispatcher(
         "scheduler/node_index/spread.py",
         "a node with repeated task failures is not penalized",
-        "    failing = bits_of(draft.penalties) & rows",
-        "    failing = bits_of(()) & rows",
+        "    failing = indexes_to_bitset(draft.penalties) & rows",
+        "    failing = indexes_to_bitset(()) & rows",
     ),
     _dispatcher(
         "scheduler/node_index/water_filling.py",
@@ -538,8 +538,8 @@ PLANTED = (
     _gateway(
         "forwarding.py",
         "a call is forwarded twice",
-        "or origin in {Origin.NODE, Origin.MANAGER_GATEWAY}:",
-        "or origin in {Origin.NODE}:",
+        "or origin in {RequestOrigin.NODE, RequestOrigin.MANAGER_GATEWAY}:",
+        "or origin in {RequestOrigin.NODE}:",
     ),
     _gateway(
         "route_table.py",

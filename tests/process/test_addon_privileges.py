@@ -85,4 +85,4 @@ def test_image_registry_imports_nothing_after_dropping_privileges(tmp_path: Path
     ):
         assert request(second_port, "GET", f"/v2/app/manifests/{digest}") == 200
         assert request(second_port, "GET", f"/v2/app/blobs/{digest}") == 200
-    assert store_for_task(second).find(digest).read_bytes() == CONTENT
+    assert store_for_task(second).find_blob_path(digest).read_bytes() == CONTENT

@@ -57,7 +57,7 @@ def test_full_disk_delays_statuses_but_loses_none(disk: SmallDisk) -> None:
             await dispatcher.saw(task_id(3), TaskState.RUNNING)
             await eventually(lambda: not (directory / "worker" / "tasks" / task_id(2)).exists())
         async with world.agent(drivers=("process",)) as app:
-            await eventually(lambda: [each["task"] for each in app.tasks.describe()] == [task_id(1), task_id(3)])
-            assert [each["state"] for each in app.tasks.describe()] == ["SHUTDOWN", "RUNNING"]
+            await eventually(lambda: [each["task"] for each in app.tasks.describe_tasks()] == [task_id(1), task_id(3)])
+            assert [each["state"] for each in app.tasks.describe_tasks()] == ["SHUTDOWN", "RUNNING"]
 
     run_async(scenario(), timeout_s=50.0)

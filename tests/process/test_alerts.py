@@ -24,7 +24,7 @@ from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.model.objects import Cluster
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.status.alerts import AlertFormat
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 from tests.shell.test_fork_server_children import memory_contains
 from tests.support.swarm import CLOCK, Swarm, SwarmNode, send
 from tests.support.waiting import wait_until
@@ -73,7 +73,7 @@ def is_recorded(node: SwarmNode) -> bool:
 async def read_cluster(node: SwarmNode) -> Cluster:
     """Return the stored cluster object, which includes its keys."""
     bus = ZmqBus(clock=CLOCK)
-    replica = Replica(local(bus, str(node.state_dir / "run" / "raft.sock")))
+    replica = StoreReplica(local(bus, str(node.state_dir / "run" / "raft.sock")))
     try:
         async with aclosing(replica.watch()) as batches:
             await anext(batches)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.transparent_proxy import replies_table, reply_mark
+from swarmbus.gateway.core.transparent_proxy import reply_firewall_mark, reply_nftables_table_name
 from swarmbus.gateway.shell import transparent_proxy
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -101,8 +101,10 @@ def on_two_nodes(hosts: BridgedHosts, directory: Path, scenario: Callable[[TwoNo
         async with two_nodes(directory) as nodes:
             await scenario(nodes)
         for node in ("n1", "n2"):
-            assert _kernel("nft", "list", "tables").find(replies_table(node)) < 0, "no nftables rules may remain"
-            assert not _kernel("ip", "rule", "list", "fwmark", hex(reply_mark(node)))
+            assert _kernel("nft", "list", "tables").find(reply_nftables_table_name(node)) < 0, (
+                "no nftables rules may remain"
+            )
+            assert not _kernel("ip", "rule", "list", "fwmark", hex(reply_firewall_mark(node)))
 
     in_network(hosts.wrapper(0)[3], lambda: run_async(run_in_namespace(), timeout_s=50))
 
@@ -171,7 +173,7 @@ def test_gateway_uses_node_address_when_task_replies_do_not_return(hosts: Bridge
             await publish(nodes, node_address, "n2")
             assert await reported_source(hosts, node_address) == client
             for _ in range(5):  # the gateway periodically restores the rule, and can do so before the request
-                _kernel("ip", "rule", "del", "fwmark", hex(reply_mark("n2")))
+                _kernel("ip", "rule", "del", "fwmark", hex(reply_firewall_mark("n2")))
                 if (source := await reported_source(hosts, node_address)) != client:
                     break
             assert source == node_address

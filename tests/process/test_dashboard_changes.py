@@ -18,7 +18,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, CronSchedule, ReplicatedJob, SecretSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer
 from tests.support.page_browser import (
     CHROMIUM,
@@ -50,7 +50,7 @@ def with_long_values(server: ControlServer, service: Service) -> None:
     """Give a service multiline values, such as scripts and keys."""
     container = replace(service.spec.task.container, args=("sh", "-c", "  one\n\n  two\n"), env=(KEY,))
     task = replace(service.spec.task, container=container)
-    server.commit(update(replace(service, spec=replace(service.spec, task=task))))
+    server.commit(build_update_op(replace(service, spec=replace(service.spec, task=task))))
 
 
 def test_change_is_previewed_and_stored_as_version(dashboard: Dashboard, browser: Browser) -> None:
@@ -218,7 +218,7 @@ def with_address(server: ControlServer) -> None:
     """Give the manager a remote API address."""
     node = server.state.nodes[server.node]
     certificate = replace(node.certificate, certificate=b"PEM")
-    server.commit(update(replace(node, remote_addr="127.0.0.1:4242", certificate=certificate)))
+    server.commit(build_update_op(replace(node, remote_addr="127.0.0.1:4242", certificate=certificate)))
 
 
 def test_new_user_key_is_shown_only_once(dashboard: Dashboard, browser: Browser) -> None:

@@ -15,14 +15,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.agent.core.credentials import registry_of
-from swarmbus.agent.core.health import BadCheck
+from swarmbus.agent.core.credentials import parse_image_registry
+from swarmbus.agent.core.health import InvalidHealthCheck
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.drivers.api import Command, Failed, Rejected, Temporary, Unsupported
 from swarmbus.agent.drivers.docker_spec import IMAGE_LABEL
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.app import AgentApp
-from swarmbus.agent.shell.health import Health, run_command
+from swarmbus.agent.shell.health import HealthCheckRunner, run_command
 from swarmbus.agent.shell.port_locator import PortLocator
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.session import RegistryAuth
@@ -172,7 +172,7 @@ def test_tasks_get_network_addresses_and_last_task_removes_networks(engine: Dock
     front = make_network("front", "10.213.8.0/24", "10.213.8.1")
 
     async def names(node: Node) -> list[str]:
-        found = await node.driver._loaded()._call(lambda client: client.networks())
+        found = await node.driver._require_engine()._call_in_thread_pool(lambda client: client.networks())
         return [each["Name"] for each in found if each["Name"].startswith("swarmbus-")]
 
     async def scenario() -> None:
@@ -315,7 +315,7 @@ def test_spec_health_check_runs_in_agent_first_then_in_engine(engine: DockerEngi
             container = ContainerSpec(
                 health_check=msgspec.structs.replace(check, start_period_s=10), stop_grace_period_s=0.2
             )
-            health = Health(SystemClock(), "127.0.0.1")
+            health = HealthCheckRunner(SystemClock(), "127.0.0.1")
             script = (
                 "sleep 0.6; echo > /tmp/well; while [ ! -e /tmp/ill ]; do sleep 0.05; done; rm /tmp/well; sleep 100000"
             )
@@ -342,7 +342,7 @@ def test_http_health_check_reaches_container_port(engine: DockerEngine, tmp_path
             script = "echo hello > /tmp/index.html; exec httpd -f -h /tmp -p 8000"
             controller = await node.task(script, container, options={})
             await prepare_and_start(controller)
-            await Health(SystemClock(), "127.0.0.1").wait_until_healthy(controller, container)
+            await HealthCheckRunner(SystemClock(), "127.0.0.1").wait_until_healthy(controller, container)
 
     run_async(scenario())
 
@@ -355,7 +355,7 @@ def test_container_reaches_host_ports_only_on_host_network(engine: DockerEngine,
             for controller in (offline, on_host):
                 await prepare_and_start(controller)
             ports = PortLocator("127.0.0.1")
-            with pytest.raises(BadCheck, match="it has no network"):
+            with pytest.raises(InvalidHealthCheck, match="it has no network"):
                 await ports.locate("8000", await offline.inspect())
             assert await ports.locate("8000", await on_host.inspect()) == ("127.0.0.1", 8000)
 
@@ -443,7 +443,7 @@ def test_image_pull_uses_service_credentials_and_reports_progress(engine: Docker
                 assert all(line.startswith(f"pulling {image}: ") for line in reported)
                 await controller.remove()
                 engine.cli("image", "rm", image)
-                node.credentials.replace((RegistryAuth(registry=registry_of(image), auth=credentials()),))
+                node.credentials.replace((RegistryAuth(registry=parse_image_registry(image), auth=credentials()),))
                 with_the_swarms = await node.task("", ContainerSpec(image=image))
                 await with_the_swarms.prepare()
                 await with_the_swarms.remove()
@@ -573,7 +573,7 @@ async def check_docker_task_waits_for_engine(app: AgentApp, dispatcher: Scripted
     dispatcher.assign(make_task(), specs=(make_spec(task=task),))
     await dispatcher.saw(task_id(1), TaskState.PREPARING)
     await eventually(lambda: "no Docker engine" in dispatcher.status(task_id(1)).error)
-    assert app.tasks.describe()[0]["state"] == "PREPARING"
+    assert app.tasks.describe_tasks()[0]["state"] == "PREPARING"
 
 
 def test_gpu_request_is_rejected_when_engine_has_no_gpu_driver(engine: DockerEngine, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from swarmbus.agent.drivers.api import Controller
 from swarmbus.kit.model.ids import NetworkId
-from swarmbus.kit.model.networking.engine_names import NODE_LABEL, STANDALONE_LABEL, engine_network
+from swarmbus.kit.model.networking.engine_names import NODE_LABEL, STANDALONE_LABEL, to_engine_network_name
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import Annotations, DriverConfig, IpamConfig, NetworkSpec
 from swarmbus.kit.model.workloads.standalone_containers import STANDALONE_OPTION
@@ -26,7 +26,7 @@ BACK = Network(
     spec=NetworkSpec(annotations=Annotations(name="back"), driver=DriverConfig(name="bridge"), attachable=True),
     ipam=(IpamConfig(subnet="10.214.7.0/24", gateway="10.214.7.1"),),
 )
-ENGINE_NETWORK = engine_network("back")
+ENGINE_NETWORK = to_engine_network_name("back")
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ def test_placeholder_task_lasts_from_before_container_creation_until_removal(
         async with node_on(engine, tmp_path) as node:
             placeholder = await prepare_placeholder(node)
             start = asyncio.ensure_future(placeholder.start())
-            await node.driver._loaded().drop_unused([ENGINE_NETWORK])
+            await node.driver._require_engine().remove_unused_networks([ENGINE_NETWORK])
             create_container(engine, node, "box")
             assert not start.done(), "the task must wait until the container is created"
             engine.cli("start", "box")
@@ -70,7 +70,7 @@ def test_placeholder_task_lasts_from_before_container_creation_until_removal(
             assert (await placeholder.inspect()).address == ADDRESS
             end = asyncio.ensure_future(placeholder.wait())
             engine.cli("kill", "box")
-            await node.driver._loaded().drop_unused([ENGINE_NETWORK])
+            await node.driver._require_engine().remove_unused_networks([ENGINE_NETWORK])
             engine.cli("start", "box")
             assert not end.done(), "the task must continue whether or not the container is running"
             engine.cli("rm", "-f", "box")
@@ -111,7 +111,7 @@ def test_standalone_container_keeps_running_without_network_after_placeholder_re
             else:
                 (orphan,) = [each async for each in node.driver.recover()]
                 assert (orphan.task_id, orphan.running) == (task_id(1), False)
-                node.driver._loaded().reserved_networks.clear()  # as after an agent restart
+                node.driver._require_engine().reserved_networks.clear()  # as after an agent restart
                 await node.driver.discard(orphan)
             assert ENGINE_NETWORK not in networks_of(engine, "box")
             assert engine.cli("inspect", "-f", "{{.State.Running}}", "box") == "true"

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from swarmbus.cli.doctor.ping import ping
-from swarmbus.overlay.shell.forwarding import SWITCH, Forwarding
-from swarmbus.overlay.shell.namespaces import path_of
+from swarmbus.overlay.shell.forwarding import SWITCH, IpForwarding
+from swarmbus.overlay.shell.namespaces import get_namespace_path
 from tests.support.netns import unavailable_reason
 from tests.support.own_network import in_network
 
@@ -37,7 +37,7 @@ def connect(neighbor: str) -> None:
 
 
 def reaches(neighbor: str, other: str) -> bool:
-    return ping(f"10.78.{NUMBERS[other]}.2", namespace=path_of(neighbor))
+    return ping(f"10.78.{NUMBERS[other]}.2", namespace=get_namespace_path(neighbor))
 
 
 def run_on_host(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -63,12 +63,12 @@ def _host() -> Iterator[None]:
             connect(neighbor)
         yield
     finally:
-        for namespace in filter(lambda each: Path(path_of(each)).exists(), namespaces):
+        for namespace in filter(lambda each: Path(get_namespace_path(each)).exists(), namespaces):
             ip("netns", "del", namespace)
 
 
 def test_forwarding_isolates_neighbors_and_covers_interfaces_added_later() -> None:
-    forwarding = Forwarding()
+    forwarding = IpForwarding()
     run_on_host(forwarding.start)
     assert is_forwarding_enabled()
     assert not reaches(LEFT, RIGHT)
@@ -78,19 +78,19 @@ def test_forwarding_isolates_neighbors_and_covers_interfaces_added_later() -> No
     assert reaches(LEFT, RIGHT), "the probe must be able to detect connectivity"
     run_on_host(forwarding.start)
     assert not reaches(LEFT, RIGHT), "isolation must survive a firewall reload"
-    run_on_host(Forwarding().start)
-    run_on_host(Forwarding().stop)
+    run_on_host(IpForwarding().start)
+    run_on_host(IpForwarding().stop)
     assert is_forwarding_enabled(), "forwarding must stay enabled, because other software may need it"
     assert not reaches(LEFT, RIGHT)
     ip("-n", HOST_NAMESPACE, "link", "del", "wire3")
-    run_on_host(Forwarding().stop)
+    run_on_host(IpForwarding().stop)
     assert not is_forwarding_enabled()
 
 
 def test_forwarding_leaves_existing_router_unchanged() -> None:
     in_network(HOST_NAMESPACE, lambda: SWITCH.write_text("1"))
     for _ in range(2):
-        run_on_host(Forwarding().start)
+        run_on_host(IpForwarding().start)
         assert reaches(LEFT, RIGHT)
-    run_on_host(Forwarding().stop)
+    run_on_host(IpForwarding().stop)
     assert is_forwarding_enabled()

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarmbus.ca.shell.crypto import make_root
+from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import IngressConfig
@@ -108,7 +108,7 @@ class TwoNodes:
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoNodes]:
     if reason := missing():
         pytest.skip(reason)
-    directory, root = tmp_path_factory.mktemp("planes"), make_root(SystemClock().wall())
+    directory, root = tmp_path_factory.mktemp("planes"), create_root_ca(SystemClock().wall())
     with Machines(2, (network(1),)) as machines:
         machines.switch(encrypted=machines.machines[0].kernel.endpoint.tunnel == "wireguard")
         one, two = machines.machines

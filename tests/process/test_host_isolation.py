@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.shell.plane_routes import plane_route
+from swarmbus.gateway.shell.plane_routes import to_data_plane_route
 from swarmbus.gateway.shell.plane_workers import ASSIGNED
 from swarmbus.kit.messages.exec import ForwardPort
 from swarmbus.kit.messages.routes import TASK_PORTS
@@ -115,7 +115,7 @@ def test_native_process_exposes_only_ports_it_listens_on(tmp_path: Path) -> None
 def test_gateway_tries_loopback_only_for_tasks_on_host_network(protocol: Protocol) -> None:
     native = backend("native", TASK_PORTS.start, addr=OTHER_HOST)
     container = replace(backend("container", TASK_PORTS.start + 1, addr=OTHER_HOST), is_isolated=True)
-    endpoints = plane_route(route(80, native, container, protocol=protocol), NODE, 1).endpoints
+    endpoints = to_data_plane_route(route(80, native, container, protocol=protocol), NODE, 1).endpoints
     assert [endpoint.loopback for endpoint in endpoints] == [HOST, ""]
 
 

@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 
 from swarmbus.agent.drivers.api import Command
-from swarmbus.agent.drivers.process_exec import run_inside
+from swarmbus.agent.drivers.process_exec import exec_in_running_task
 from swarmbus.agent.taskd import processes
-from swarmbus.agent.taskd.stale_daemons import TASKS_DIR, kill_displaced
-from swarmbus.cli.framework.local_nodes import control_sockets, waiting_nodes
+from swarmbus.agent.taskd.stale_daemons import TASKS_DIR, kill_stale_daemons
+from swarmbus.cli.framework.local_nodes import find_control_sockets, find_starting_or_locked_nodes
 from swarmbus.gateway.shell.shared_ports import find_shared_ports
-from swarmbus.kit.runtime.host.port_owners import listener_on
+from swarmbus.kit.runtime.host.port_owners import describe_port_owner
 from swarmbus.kit.runtime.host.processes import holders
-from swarmbus.overlay.shell.wireguard import enlarge_buffers
+from swarmbus.overlay.shell.wireguard import enlarge_udp_buffers
 from tests.support.plane_home import CLUSTER, make_run_dir
 from tests.support.taskd_harness import TaskdHarness, run
 from tests.support.waiting import eventually
@@ -49,10 +49,10 @@ def test_process_with_invalid_name_does_not_break_scans() -> None:
         port = server.getsockname()[1]
         with impostor(["sh", "-c", f"{rename}; {WAIT}"], pass_fds=[server.fileno()]) as process:
             server.close()
-            assert process.pid in processes.descendants(os.getpid())
+            assert process.pid in processes.find_descendant_pids(os.getpid())
             assert processes.sandbox_main_pid([process.pid]) == 0
-            assert processes.cpu_seconds_of(process.pid) >= 0
-            assert listener_on(port) == f"a\ufffd?[2J, process {process.pid}"
+            assert processes.read_cpu_seconds(process.pid) >= 0
+            assert describe_port_owner(port) == f"a\ufffd?[2J, process {process.pid}"
 
 
 def test_task_id_inside_another_variable_does_not_make_process_a_member(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_signal_and_exec_ignore_container_with_task_id_in_environment() -> None:
             await harness.client.start(spec)
             await eventually(lambda: "armed" in harness.log(task))
             command = Command(argv=("grep", "-q", "armed", "/proc/2/cmdline"))
-            session = await run_inside(spec, harness.root / "tasks" / task, command)
+            session = await exec_in_running_task(spec, harness.root / "tasks" / task, command)
             assert await session.wait() == 0
             await session.close()
             await harness.client.signal(task, signal.SIGUSR1)
@@ -93,7 +93,7 @@ def test_process_of_another_user_is_not_a_displaced_taskd(tmp_path: Path) -> Non
     with (tmp_path / "theirs" / ".lock").open() as lock:
         command = ["sh", "-c", WAIT, f"{TASKS_DIR}{tmp_path / 'ours'}"]
         with impostor(command, pass_fds=[lock.fileno()], user=UNPRIVILEGED_UID) as process:
-            kill_displaced(str(tmp_path / "ours" / ".lock"))
+            kill_stale_daemons(str(tmp_path / "ours" / ".lock"))
     assert process.returncode != -signal.SIGKILL
 
 
@@ -115,7 +115,7 @@ def test_only_own_tunnel_gets_larger_buffers(is_container: bool) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         before = udp.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
         with impostor([*(CONTAINER if is_container else ()), *command], pass_fds=[udp.fileno()]):
-            enlarge_buffers(tunnel)
+            enlarge_udp_buffers(tunnel)
         assert (udp.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == before) is is_container
 
 
@@ -147,17 +147,17 @@ def listening(path: str) -> Iterator[None]:
 
 def test_socket_name_with_line_breaks_does_not_break_swarmctl() -> None:
     with listening(f"\0{os.getpid()}\n\nx/control.sock"):
-        assert all(path.startswith("/") for path in control_sockets())
+        assert all(path.startswith("/") for path in find_control_sockets())
 
 
 def test_swarmctl_ignores_sockets_that_others_could_have_planted(public_dir: Path) -> None:
     (public_dir / "run").mkdir()
     control = str(public_dir / "control.sock")
     with listening(str(public_dir / "run" / "supervisor.sock")):
-        assert str(public_dir) in waiting_nodes()
+        assert str(public_dir) in find_starting_or_locked_nodes()
         public_dir.chmod(0o777)
-        assert str(public_dir) not in waiting_nodes()
+        assert str(public_dir) not in find_starting_or_locked_nodes()
         with listening(control):
-            assert control not in control_sockets()
+            assert control not in find_control_sockets()
             public_dir.chmod(0o755)
-            assert control in control_sockets()
+            assert control in find_control_sockets()

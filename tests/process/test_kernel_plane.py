@@ -148,7 +148,7 @@ def test_nft_balances_over_local_tasks_and_preserves_client_address(hosts: Bridg
         assert Counter(name for name, _ in responses) == {"one": 3, "two": 3}
         assert {address for _, address in responses} == {node.client_address}
         assert await node.accepted() == 0
-        assert node.running.plane.kernel.ports == (f"{PORT}/tcp",)
+        assert node.running.plane.nftables_data_plane.ports == (f"{PORT}/tcp",)
 
     run_on_first_host(hosts, tmp_path, scenario)
 
@@ -160,9 +160,9 @@ def test_nft_does_not_take_port_of_other_process(hosts: BridgedHosts, tmp_path: 
         await foreign.open()
         await node.running.show(route(PORT, node.one.backend(), ingress=NFT))
         assert (await node.probe())[0] == "foreign"
-        assert node.running.plane.kernel.ports == ()
+        assert node.running.plane.nftables_data_plane.ports == ()
         await foreign.close()
-        await eventually(lambda: node.running.plane.kernel.ports)
+        await eventually(lambda: node.running.plane.nftables_data_plane.ports)
         assert await node.probe() == ("one", node.client_address)
 
     run_on_first_host(hosts, tmp_path, scenario)
@@ -227,7 +227,7 @@ def test_gateway_serves_nft_port_when_node_has_no_task(hosts: BridgedHosts, tmp_
 @pytest.mark.parametrize("damage", ["flush table", "delete table", "add rule"])
 def test_externally_modified_nft_rules_are_repaired(hosts: BridgedHosts, tmp_path: Path, damage: str) -> None:
     async def scenario(node: Node) -> None:
-        node.running.plane.kernel._refresh_s = 0.1
+        node.running.plane.nftables_data_plane._refresh_s = 0.1
         await node.running.show(route(PORT, node.one.backend(), ingress=NFT))
         whole = node.rules()
         rule = ["prerouting", "tcp", "dport", str(PORT), "drop"] if damage == "add rule" else []
@@ -276,7 +276,7 @@ def test_gateway_serves_port_and_reports_reason_when_nft_is_missing(
             reader, writer = await asyncio.open_connection("localhost", port)
             assert (await reader.readline()).startswith(b"one ")
             writer.close()
-            kernel = running.plane.kernel
+            kernel = running.plane.nftables_data_plane
             assert kernel.failure in {"the nft program is not installed", "forwarding ports with nftables needs root"}
             assert kernel.ports == ()
             await running.show(route(port, task.backend(), ingress=IngressConfig(transparent=True)))

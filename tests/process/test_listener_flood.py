@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from tests.support.fake_agents import FakeAgent
 from tests.support.hostile import UnknownPeers
 from tests.support.running import run_async
@@ -33,7 +33,7 @@ def test_node_joins_during_flood_of_junk_and_idle_connections(tmp_path: Path) ->
         node.wrapper = FEW_FILES
         node.start()
         token = swarm.token("worker")
-        with UnknownPeers(*node_ports(node.remote_api)) as hostile_peers:
+        with UnknownPeers(*derive_node_ports(node.remote_api)) as hostile_peers:
             run_async(join(node.remote_api, token))
             assert hostile_peers.payloads_sent, "the hostile peers must have sent data"
         assert {each.restarts for each in node.status().processes} == {0}

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.ca.shell.crypto import Signer, make_root
-from swarmbus.ca.shell.keystore import Keystore
-from swarmbus.kit.bus.identity import save_node
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.ca.shell.crypto import RootCaSigner, create_root_ca
+from swarmbus.ca.shell.keystore import RootCaKeystore
+from swarmbus.kit.bus.identity import save_key_and_certificate
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.security.unlock_key import format_unlock_key
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.sealed_key import KEY_BYTES, is_sealed
+from swarmbus.kit.runtime.sealed_key import KEY_BYTES, is_encrypted
 from tests.support.swarm import ROOT, SUPERVISOR, Swarm, SwarmNode, clean_environment, run_supervisor
 from tests.support.waiting import scaled, wait_until
 
@@ -78,7 +78,8 @@ def restart_locked(node: SwarmNode) -> None:
 def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
     first = swarm.start("n1", "--autolock")
     wait_until(
-        lambda: is_sealed(data_key(first)) and is_sealed(node_key(first)), "the data key and the node key are encrypted"
+        lambda: is_encrypted(data_key(first)) and is_encrypted(node_key(first)),
+        "the data key and the node key are encrypted",
     )
     key = first.swarmctl("cluster", "unlock-key").strip()
     assert not any(key in line for line in first.lines), "the log must not contain the key"
@@ -110,8 +111,8 @@ def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
     first.stop()
     first.start("--unlock-key", WRONG_KEY, wait=False)
     assert first.wait_exit() == ExitCode.LOCKED
-    assert is_sealed(data_key(first))
-    assert is_sealed(node_key(first))
+    assert is_encrypted(data_key(first))
+    assert is_encrypted(node_key(first))
     first.start("--unlock-key", key)
     assert responds(first)
     assert key.encode() not in Path(f"/proc/{first.status().pid_of('agent')}/environ").read_bytes()
@@ -120,16 +121,17 @@ def test_autolocked_cluster_waits_for_key_after_restart(swarm: Swarm) -> None:
 def test_autolock_applies_when_first_start_was_interrupted_before_store_existed(swarm: Swarm) -> None:
     first = swarm.node("n1", "--autolock")
     certificates = first.state_dir / "certificates"
-    now, key = SystemClock().wall(), new_key()
-    root = make_root(now)
+    now, key = SystemClock().wall(), generate_key()
+    root = create_root_ca(now)
     me = {"node_id": NodeId("n" * 25), "cluster_id": ClusterId("c" * 25), "role": Role.MANAGER}
-    signed = Signer(root).sign(public_key=key.public, validity_s=7200.0, now=now, **me)  # type: ignore[arg-type]
-    Keystore(certificates).save(root)
-    save_node(certificates, key, signed.certificate)
+    signed = RootCaSigner(root).sign(public_key=key.public, validity_s=7200.0, now=now, **me)  # type: ignore[arg-type]
+    RootCaKeystore(certificates).save(root)
+    save_key_and_certificate(certificates, key, signed.certificate)
     first.start()
     assert first.status().node_id == me["node_id"]
     wait_until(
-        lambda: is_sealed(data_key(first)) and is_sealed(node_key(first)), "the data key and the node key are encrypted"
+        lambda: is_encrypted(data_key(first)) and is_encrypted(node_key(first)),
+        "the data key and the node key are encrypted",
     )
     assert first.swarmctl("cluster", "unlock-key").startswith("SWMKEY-1-")
 
@@ -142,8 +144,8 @@ def test_running_cluster_can_lock_unlock_and_rotate_unlock_key(swarm: Swarm) -> 
     plain = [data_key(node) for node in managers]
 
     first.swarmctl("cluster", "update", "--autolock", "true")
-    wait_until(lambda: all(is_sealed(data_key(node)) for node in managers), "both managers are locked")
-    wait_until(lambda: all(is_sealed(node_key(node)) for node in managers), "the managers' node keys are encrypted")
+    wait_until(lambda: all(is_encrypted(data_key(node)) for node in managers), "both managers are locked")
+    wait_until(lambda: all(is_encrypted(node_key(node)) for node in managers), "the managers' node keys are encrypted")
     old = first.swarmctl("cluster", "unlock-key").strip()
     sealed = [data_key(node) for node in managers]
     new = second.swarmctl("cluster", "unlock-key", "--rotate").strip()
@@ -159,19 +161,21 @@ def test_running_cluster_can_lock_unlock_and_rotate_unlock_key(swarm: Swarm) -> 
     wait_until(lambda: "Reachable" in first.swarmctl("node", "ls"), "the node has rejoined")
 
     third = swarm.join("n3", role="manager", via=first)
-    wait_until(lambda: is_sealed(data_key(third)), "the manager that joined the locked cluster is locked")
-    wait_until(lambda: is_sealed(node_key(third)), "the new manager's node key is encrypted")
+    wait_until(lambda: is_encrypted(data_key(third)), "the manager that joined the locked cluster is locked")
+    wait_until(lambda: is_encrypted(node_key(third)), "the new manager's node key is encrypted")
     first.swarmctl("node", "demote", "n3")
-    wait_until(lambda: not is_sealed(node_key(third)), "the demoted node's key is unencrypted")
+    wait_until(lambda: not is_encrypted(node_key(third)), "the demoted node's key is unencrypted")
     third.stop()
     third.start()
     first.swarmctl("node", "promote", "n3")
-    wait_until(lambda: is_sealed(node_key(third)), "the promoted node's key is encrypted again")
+    wait_until(lambda: is_encrypted(node_key(third)), "the promoted node's key is encrypted again")
 
     first.swarmctl("cluster", "update", "--autolock", "false")
-    wait_until(lambda: not any(is_sealed(data_key(node)) for node in (*managers, third)), "all managers are unlocked")
     wait_until(
-        lambda: not any(is_sealed(node_key(node)) for node in (*managers, third)),
+        lambda: not any(is_encrypted(data_key(node)) for node in (*managers, third)), "all managers are unlocked"
+    )
+    wait_until(
+        lambda: not any(is_encrypted(node_key(node)) for node in (*managers, third)),
         "the managers' node keys are encrypted",
     )
     for node, lay_open in zip(managers, plain, strict=True):

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives import serialization
 from swarmbus.kit.bus.api import RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.identity import Identity, load_identity
-from swarmbus.kit.bus.node_key import new_key
-from swarmbus.kit.bus.ports import HostPort, node_ports
+from swarmbus.kit.bus.node_key import generate_key
+from swarmbus.kit.bus.ports import HostPort, derive_node_ports
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import PermissionDenied, Unauthenticated, Unavailable, Unimplemented
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
@@ -74,8 +74,8 @@ class Listeners:
             (f"{kind} of {node.name}", address, certificate)
             for node, certificate in self._managers
             for kind, address in (
-                ("remote API", node_ports(node.remote_api).remote),
-                ("raft port", node_ports(node.remote_api).raft),
+                ("remote API", derive_node_ports(node.remote_api).remote),
+                ("raft port", derive_node_ports(node.remote_api).raft),
             )
         ]
 
@@ -130,7 +130,7 @@ async def check_rejections(authority: Authority, cluster: str, *managers: SwarmN
     }
     small = {
         "a worker": authority.worker("w", cluster),
-        "a stranger": Identity.joining(authority.pem, new_key()),
+        "a stranger": Identity.joining(authority.pem, generate_key()),
     }
     listeners = Listeners(*managers)
     try:

@@ -17,11 +17,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.ca.core.issuance import Root
-from swarmbus.ca.shell.crypto import make_root
+from swarmbus.ca.core.issuance import RootCaMaterial
+from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.gateway.core.proxy_header import Address, parse
-from swarmbus.gateway.plane.framed_tls import FramedTls
-from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED, Preface, encode_preface
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED, RelayHeader, encode_relay_header
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import IngressConfig
@@ -58,7 +58,7 @@ class TwoNodes:
 
     near: Plane
     far: Plane
-    root: Root
+    root: RootCaMaterial
 
     def far_backend(self, name: str, port: int) -> Backend:
         """Return the route table entry for a task on the far node."""
@@ -80,11 +80,11 @@ class TwoNodes:
 @asynccontextmanager
 async def two_nodes(directory: Path) -> AsyncIterator[TwoNodes]:
     """Run two data planes with certificates from the same root."""
-    root = make_root(SystemClock().wall())
+    root = create_root_ca(SystemClock().wall())
     first, second = (make_run_dir(directory / name, CLUSTER) for name in "12")
     async with plane(first, node="n1") as near, plane(second, node="n2") as far:
-        near.plane.set_identity(identity(directory / "id1", root, "n1"))
-        far.plane.set_identity(identity(directory / "id2", root, "n2"))
+        near.plane.set_mesh_identity(identity(directory / "id1", root, "n1"))
+        far.plane.set_mesh_identity(identity(directory / "id2", root, "n2"))
         yield TwoNodes(near=near, far=far, root=root)
 
 
@@ -249,22 +249,22 @@ def test_gateway_of_other_cluster_or_root_is_not_used(tmp_path: Path) -> None:
             await nodes.show(port, nodes.far_backend("far", far.port), near.backend())
             wrong = [
                 identity(tmp_path / "other", nodes.root, "n2", cluster="cluster-2"),
-                identity(tmp_path / "forged", make_root(SystemClock().wall()), "n2"),
+                identity(tmp_path / "forged", create_root_ca(SystemClock().wall()), "n2"),
                 identity(tmp_path / "posing", nodes.root, "n3"),
             ]
             for number, false_identity in enumerate(wrong):
-                nodes.near.plane.set_identity(identity(tmp_path / f"again{number}", nodes.root, "n1"))
+                nodes.near.plane.set_mesh_identity(identity(tmp_path / f"again{number}", nodes.root, "n1"))
                 await nodes.show(port, nodes.far_backend("far", far.port))
                 if number == 0:
-                    nodes.near.plane.set_identity(false_identity)
+                    nodes.near.plane.set_mesh_identity(false_identity)
                 else:
-                    nodes.far.plane.set_identity(false_identity)
+                    nodes.far.plane.set_mesh_identity(false_identity)
                 await nodes.show(port, nodes.far_backend("far", far.port))
                 visitor = await PlaneClient.connect(port)
                 assert await visitor.reader.read() == b"", f"{false_identity} was trusted"
                 await visitor.disconnect()
-                nodes.far.plane.set_identity(identity(tmp_path / "well", nodes.root, "n2"))
-            nodes.near.plane.set_identity(identity(tmp_path / "well1", nodes.root, "n1"))
+                nodes.far.plane.set_mesh_identity(identity(tmp_path / "well", nodes.root, "n2"))
+            nodes.near.plane.set_mesh_identity(identity(tmp_path / "well1", nodes.root, "n1"))
             await nodes.show(port, nodes.far_backend("far2", far.port))
             assert await request_once(port) == "far"
 
@@ -376,18 +376,18 @@ def call_gateway(files: Path, port: int, key: str, task: str, *, node: str = "n2
 
 
 @contextmanager
-def peer_connection(files: Path, port: int, key: str, task: str, *, node: str = "n2") -> Iterator[FramedTls]:
+def peer_connection(files: Path, port: int, key: str, task: str, *, node: str = "n2") -> Iterator[FramedTlsSocket]:
     """Request a task from a gateway as a peer gateway would, and yield the connection."""
     context = ssl.create_default_context(cafile=str(files / "roots"))
     context.load_cert_chain(files / "certificate", files / "key")
     with socket.create_connection((HOST, port), timeout=scaled(30)) as sock:
-        tls = FramedTls(context.wrap_socket(sock, server_hostname=node))
-        tls.send(encode_preface(Preface(key, task, Address("192.0.2.1", 1), Address("192.0.2.2", 2))))
+        tls = FramedTlsSocket(context.wrap_socket(sock, server_hostname=node))
+        tls.send(encode_relay_header(RelayHeader(key, task, Address("192.0.2.1", 1), Address("192.0.2.2", 2))))
         yield tls
         tls.close()
 
 
-def read_response(tls: FramedTls) -> bytes:
+def read_response(tls: FramedTlsSocket) -> bytes:
     """Return the first byte of a gateway's response."""
     response = bytearray(1)
     tls.recv_into(response)

@@ -12,7 +12,7 @@ import threading
 
 import pytest
 
-from swarmbus.overlay.shell.namespaces import run_inside
+from swarmbus.overlay.shell.namespaces import call_in_namespace_async
 from tests.support.netns import unavailable_reason
 from tests.support.running import RUN_S, run_async
 from tests.support.swarm import ROOT, clean_environment
@@ -68,6 +68,6 @@ def test_event_loop_keeps_running_during_namespace_operation() -> None:
     async def scenario() -> None:
         loop_ran = threading.Event()
         asyncio.get_running_loop().call_soon(loop_ran.set)
-        assert await run_inside("/proc/self/ns/net", lambda: loop_ran.wait(RUN_S / 2))
+        assert await call_in_namespace_async("/proc/self/ns/net", lambda: loop_ran.wait(RUN_S / 2))
 
     run_async(scenario())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.overlay_hosts import missing
 from tests.support.swarm import SUPERVISOR, Swarm, SwarmNode, clean_environment, processes_of
@@ -29,7 +29,7 @@ def host_resources(node: SwarmNode, node_id: str, tasks: set[str], netns: str) -
     )
     links = subprocess.run(["ip", "-n", netns, "-o", "link"], capture_output=True, text=True, check=True)
     sockets, tunnel = Path("/run/wireguard"), f"sbw{hashlib.sha256(node_id.encode()).hexdigest()[:11]}"
-    base = FileStore.of(node.state_dir).base
+    base = TaskFileStore.of(node.state_dir).base_directory
     names = {f"swarmbus-{node_id}", *(f"swarmbus-task-{task}" for task in tasks)}
     return {
         "processes": [str(pid) for pid in processes_of(node.state_dir)],

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
-from swarmbus.operations.provision.add import StartResult
+from swarmbus.operations.provision.add import NodeStartResult
 from swarmbus.operations.provision.install_archive import SOURCE, build_archive
 from swarmbus.operations.provision.remote_host import RemoteHost
 from tests.support.ports import free_remote_api
@@ -59,19 +59,19 @@ def test_node_add_provisions_bare_host_idempotently(tmp_path: Path) -> None:
             return subprocess.run(args, env=environment, capture_output=True, text=True, check=False)
 
         taken = add(first.remote_api)
-        assert taken.returncode == Outcome.FAILED
+        assert taken.returncode == CommandExitCode.FAILED
         assert f"ports already in use on the host: {first.remote_api.rpartition(':')[2]}" in taken.stderr
         assert machine.run("ls /opt /var/lib") == "/opt:\n\n/var/lib:\n", "nothing may be installed"
         machine.run("ln -s /opt/gone/bin/swarmctl /usr/local/bin/swarmctl")
         address = free_remote_api()
         done = add(address)
-        assert done.returncode == Outcome.OK, done.stderr
+        assert done.returncode == CommandExitCode.OK, done.stderr
         assert "m2 joined the cluster as a worker and is ready" in done.stderr
         assert f"SWARMBUS_LISTEN_REMOTE_API={address} /opt/swarmbus/bin/supervisor up --detach" in done.stderr
         assert done.stdout.strip() in first.swarmctl("node", "ls", "-q").split()
         assert machine.run("cd / && /usr/local/bin/swarmctl --help").startswith("usage: swarmctl")
         again = add(address)
-        assert (again.returncode, again.stdout) == (Outcome.OK, done.stdout), again.stderr
+        assert (again.returncode, again.stdout) == (CommandExitCode.OK, done.stdout), again.stderr
         assert "SWMTKN" not in machine.run("cat /proc/[0-9]*/cmdline | tr '\\0' ' '")
 
 
@@ -90,15 +90,15 @@ def test_init_bootstraps_cluster_on_bare_host_and_adds_context(tmp_path: Path, u
 
         options = ("--hostname", "m1", "--listen-remote-api", free_remote_api())
         done = swarmctl("init", "m1", "--name", "home", "--", *options)
-        assert done.returncode == Outcome.OK, done.stderr
+        assert done.returncode == CommandExitCode.OK, done.stderr
         assert "m1 is running a cluster, and the current context is now home" in done.stderr
         assert "--acme-directory" in done.stderr
         listed = swarmctl("node", "ls", "-q")
         assert listed.stdout == done.stdout, listed.stderr
         again = swarmctl("init", "m1", "--name", "home")
-        assert (again.returncode, again.stdout) == (Outcome.OK, done.stdout), again.stderr
+        assert (again.returncode, again.stdout) == (CommandExitCode.OK, done.stdout), again.stderr
         other = swarmctl("init", "m2", "--name", "home")
-        assert other.returncode == Outcome.USAGE
+        assert other.returncode == CommandExitCode.USAGE
         assert "context home already refers to another cluster, at ssh://m1" in other.stderr
 
 
@@ -116,14 +116,14 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshMa
         yield machine
 
 
-def start() -> StartResult:
+def start() -> NodeStartResult:
     return RemoteHost("m3").run_step(
-        "start", StartResult, settings={"SWARMBUS_JOIN_ADDR": "10.0.0.5:4242"}, token=TOKEN
+        "start", NodeStartResult, settings={"SWARMBUS_JOIN_ADDR": "10.0.0.5:4242"}, token=TOKEN
     )
 
 
 def test_systemd_runs_node_and_token_is_removed_after_join(installed: SshMachine) -> None:
-    assert start() == StartResult(by="systemd", node_id="n7", state_dir="/var/lib/swarmbus")
+    assert start() == NodeStartResult(by="systemd", node_id="n7", state_dir="/var/lib/swarmbus")
     assert installed.run("cat /run/started").strip() == TOKEN
     assert "enable --now /opt/swarmbus/lib/systemd/system/swarmbus.service" in installed.run("cat /run/asked")
     assert 'SWARMBUS_JOIN_ADDR="10.0.0.5:4242"' in installed.run("cat /etc/default/swarmbus")
@@ -163,7 +163,7 @@ def test_sandbox_is_installed_when_missing(installed: SshMachine) -> None:
 
 def test_unreachable_ssh_host_is_named_in_error(installed: SshMachine) -> None:
     with pytest.raises(Unavailable, match=r"cannot connect to \S*nobody\.invalid"):
-        RemoteHost("nobody.invalid").run_step("start", StartResult, settings={}, token="")
+        RemoteHost("nobody.invalid").run_step("start", NodeStartResult, settings={}, token="")
 
 
 def test_install_archive_has_bytecode_that_stays_valid_after_extraction() -> None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 import pytest
 
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.messages.control import Filters
@@ -141,7 +141,7 @@ def check_tasks_unaffected(cluster: RoleCluster, request: pytest.FixtureRequest)
 
 
 def test_promoted_worker_votes_and_demoted_manager_becomes_worker(cluster: RoleCluster) -> None:
-    raft_address = node_ports(cluster.node("n2").remote_api).raft
+    raft_address = derive_node_ports(cluster.node("n2").remote_api).raft
     with socket.create_server((raft_address.host, raft_address.port)):
         cluster.leader_node.swarmctl("node", "promote", "n2")
         cluster.node("n2").wait_log("cannot listen")  # the node continues as a worker until it can listen

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, missing_capabilities_of
+from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, find_missing_capabilities
 from tests.support.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
@@ -41,7 +41,7 @@ def test_oom_scores_protect_node_processes_and_follow_task_settings(tmp_path: Pa
             "the killed process has restarted",
         )
         (own,) = set(scores(node).values())
-        assert own == (0 if missing_capabilities_of(RAISE_LIMITS) else -900)
+        assert own == (0 if find_missing_capabilities(RAISE_LIMITS) else -900)
         for name, args in (("usual", ()), ("first", ("--oom-score-adj", "600"))):
             command = ("--driver", "process", "--", "sh", "-c", f"{SCORE}; {FOREVER}")
             node.swarmctl("service", "create", "--name", name, *args, *command)

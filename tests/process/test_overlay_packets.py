@@ -184,7 +184,7 @@ def test_encryption_follows_cluster_setting_and_connections_survive_change(setup
             assert probe(setup.far, "10.0.1.10", is_bulk=True) == "10.0.1.10"
             devices_used = {name for name, count in sent_bytes(one).items() if count - before.get(name, 0) > BULK_BYTES}
             assert devices_used == {"sbw" if machines.encrypted else "sbx"}
-            assert (one.kernel.carrier == "vxlan") is not machines.encrypted
+            assert (one.kernel.encapsulation == "vxlan") is not machines.encrypted
     finally:
         is_over.set()
         client.join()
@@ -225,7 +225,7 @@ def test_task_without_engine_is_reachable_from_node_and_reaches_external_network
 def test_bridge_address_is_stable_when_ports_are_added_and_removed(setup: OverlaySetup) -> None:
     """A bridge without its own MAC address uses the lowest address of its ports."""
     one = setup.machines.machines[0]
-    bridge = one.kernel.bridge_of(setup.machines.networks[0].id)
+    bridge = one.kernel.get_bridge_name(setup.machines.networks[0].id)
 
     def bridge_address() -> str:
         args = ["ip", "-n", one.space, "-j", "link", "show", "dev", bridge]
@@ -421,7 +421,7 @@ def test_udp_client_follows_task_replacement(setup: OverlaySetup) -> None:
 
 
 def test_tunnel_sockets_have_large_buffers(setup: OverlaySetup) -> None:
-    if setup.machines.machines[0].kernel.carrier != "wireguard-go":
+    if setup.machines.machines[0].kernel.encapsulation != "wireguard-go":
         pytest.skip("the kernel's own tunnel has what it needs")
     found = subprocess.run(
         ["ip", "netns", "exec", setup.machines.machines[0].space, "ss", "-ulmnH"],
@@ -443,7 +443,7 @@ def test_restarted_overlay_process_adopts_state_and_removes_stale_entries(setup:
     assert before.allowed.items() <= one.held.allowed.items()
     assert one.held.balanced.keys() == before.balanced.keys()
     assert one.held.networks.keys() == before.networks.keys()
-    bridge = one.kernel.bridge_of(machines.networks[1].id)
+    bridge = one.kernel.get_bridge_name(machines.networks[1].id)
     assert bridge in devices(one.space)
     recreated = replace(machines.networks[1], id=NetworkId(f"anew{os.getpid()}"))
     machines.networks = (*machines.networks, recreated)
@@ -463,9 +463,9 @@ def test_exited_task_without_engine_is_detected_afterward(setup: OverlaySetup) -
     overlay_namespace, processes = setup.machines.machines[0].kernel.netns, list[subprocess.Popen[bytes]]()
     in_network(setup.alone, lambda: processes.append(subprocess.Popen(["sleep", "60"])))
     with processes[0] as process:
-        assert asyncio.run(task_namespaces.exited_tasks(overlay_namespace)) == ()
+        assert asyncio.run(task_namespaces.find_exited_tasks(overlay_namespace)) == ()
         process.kill()
-    assert asyncio.run(task_namespaces.exited_tasks(overlay_namespace)) == (task_id("alone"),)
+    assert asyncio.run(task_namespaces.find_exited_tasks(overlay_namespace)) == (task_id("alone"),)
 
 
 def devices(namespace: str) -> str:

@@ -17,7 +17,7 @@ from swarmbus.kit.bus.api import Caller, Context, LocalAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import ResourceExhausted, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import overlay
 from swarmbus.kit.messages.method import MANAGER, WORKER, Empty
 from swarmbus.kit.messages.overlay import (
@@ -40,8 +40,8 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.overlay.config import OverlaySettings
 from swarmbus.overlay.shell.app import OverlayApp
-from swarmbus.overlay.shell.cleanup import clear
-from swarmbus.overlay.shell.kernel import Kernel
+from swarmbus.overlay.shell.cleanup import remove_node_networking
+from swarmbus.overlay.shell.kernel import KernelNetworking
 from tests.support.dispatching import StubSupervisorLink
 from tests.support.memory_bus import MemoryBus, MemoryListener, MemoryNetwork
 from tests.support.netns import BridgedHosts
@@ -88,7 +88,7 @@ class Node:
         )
         app = OverlayApp(
             self._settings,
-            Runtime(
+            AppDependencies(
                 process="overlay", clock=SystemClock(), ids=SeededIds(1), rng=random.Random(1), bus=bus, node=still
             ),
         )
@@ -109,7 +109,7 @@ def node(tmp_path: Path) -> Iterator[Node]:
     with BridgedHosts(1) as cables:
         node = Node(cables, tmp_path)
         yield node
-        node.run(clear(node.id))
+        node.run(remove_node_networking(node.id))
 
 
 class Leader:
@@ -160,7 +160,7 @@ def row(task: JoinNetworks) -> OverlayTask:
 
 
 def bridge(node: Node, overlay_network: OverlayNetwork) -> str:
-    return Kernel(node.id, 0).bridge_of(overlay_network.id)
+    return KernelNetworking(node.id, 0).get_bridge_name(overlay_network.id)
 
 
 def ip_output(node: Node, *args: str) -> str:

@@ -31,7 +31,7 @@ def test_sequential_clients_share_peer_connection(tmp_path: Path) -> None:
                 await eventually(lambda: not task.connections)
             (counts,) = await nodes.near.plane.counts()
             assert counts.worker["calls"] < 5
-            nodes.near.plane.set_identity(identity(tmp_path / "fresh", nodes.root, "n1"))
+            nodes.near.plane.set_mesh_identity(identity(tmp_path / "fresh", nodes.root, "n1"))
             assert await request_once(port) == "a"
             (later,) = await nodes.near.plane.counts()
             assert later.worker["calls"] > counts.worker["calls"], "a new certificate must cause a new connection"

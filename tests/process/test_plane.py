@@ -15,9 +15,16 @@ from pathlib import Path
 import pytest
 
 from swarmbus.gateway.core.load_balancer import PROBE_S
-from swarmbus.gateway.plane.channel import Channel, ChannelLost
-from swarmbus.gateway.plane.messages import Counts, Held, Hello, Holding, Message, Retire
-from swarmbus.gateway.shell.listeners import listen
+from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
+from swarmbus.gateway.plane.messages import (
+    ListenerHandoff,
+    ListenerHandoffComplete,
+    Message,
+    RetireWorkerCommand,
+    WorkerCounters,
+    WorkerHello,
+)
+from swarmbus.gateway.shell.listeners import create_listening_socket
 from swarmbus.gateway.shell.shared_ports import find_shared_ports
 from swarmbus.kit.model.states import Protocol
 from tests.support.plane_home import (
@@ -483,20 +490,20 @@ def test_worker_of_other_version_hands_over_listeners_and_exits(tmp_path: Path) 
         control_socket = socket.socket(socket.AF_UNIX)
         control_socket.bind(str(tmp_path / "plane.sock"))
         control_socket.listen(1)
-        listener = listen(HOST, port, Protocol.TCP)
+        listener = create_listening_socket(HOST, port, Protocol.TCP)
         early = asyncio.gather(request_once(port))
         async with tasks("a") as (task,):
             running = Plane(tmp_path)
             starting = asyncio.gather(running.plane.start())
             control_socket.setblocking(False)
             old, _ = await asyncio.get_running_loop().sock_accept(control_socket)
-            channel = Channel(old)
-            channel.send(Hello(0, os.getpid(), 0))
-            channel.send(Holding(f"{port}/tcp@{HOST}"), listener)
-            channel.send(Held())
+            channel = WorkerControlChannel(old)
+            channel.send(WorkerHello(0, os.getpid(), 0))
+            channel.send(ListenerHandoff(f"{port}/tcp@{HOST}"), listener)
+            channel.send(ListenerHandoffComplete())
             received: list[Message] = []
             await eventually(lambda: _receive_messages(channel, received))
-            assert isinstance(received[0], Retire)
+            assert isinstance(received[0], RetireWorkerCommand)
             listener.close()
             channel.close()
             control_socket.close()
@@ -510,7 +517,7 @@ def test_worker_of_other_version_hands_over_listeners_and_exits(tmp_path: Path) 
     run_async(scenario())
 
 
-async def _wait_until_all_closed(running: Plane) -> Counts:
+async def _wait_until_all_closed(running: Plane) -> WorkerCounters:
     """Wait until no connection is open, and return the counters."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
@@ -519,7 +526,7 @@ async def _wait_until_all_closed(running: Plane) -> Counts:
                 return counts
 
 
-def _receive_messages(channel: Channel, received: list[Message]) -> bool:
+def _receive_messages(channel: WorkerControlChannel, received: list[Message]) -> bool:
     try:
         received += [message for message, _ in channel.receive()]
     except ChannelLost:

@@ -19,23 +19,23 @@ from typing import TypeVar
 
 import pytest
 
-from swarmbus.gateway.plane.channel import Channel
+from swarmbus.gateway.plane.channel import WorkerControlChannel
 from swarmbus.gateway.plane.messages import (
-    Drain,
-    Endpoint,
-    Health,
+    BackendEndpoint,
+    DrainCommand,
     HealthRequest,
-    Held,
-    Hello,
-    Listen,
+    ListenCommand,
+    ListenerHandoffComplete,
     Message,
     PortRoute,
     PortSettings,
-    Table,
-    Unlisten,
+    RouteTableUpdate,
+    StopListeningCommand,
+    WorkerHealthReport,
+    WorkerHello,
 )
 from swarmbus.gateway.shell import plane_process
-from swarmbus.gateway.shell.listeners import listen
+from swarmbus.gateway.shell.listeners import create_listening_socket
 from swarmbus.kit.messages.routes import TASK_PORTS
 from swarmbus.kit.model.states import Protocol
 from tests.support.plane_home import (
@@ -68,22 +68,22 @@ class FakeGateway:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "plane.sock"
-        plane_process.start(self.path, 0, orphan_s=5.0)
+        plane_process.start_worker(self.path, 0, orphan_s=5.0)
         self.serial = 0
         self.pid = 0
-        self._channel: Channel | None = None
+        self._channel: WorkerControlChannel | None = None
         self.call()
 
     def call(self) -> None:
         """Connect as a new gateway."""
-        sock = plane_process.connect(self.path)
+        sock = plane_process.connect_to_worker(self.path)
         assert sock is not None, "the worker is not listening"
         if self._channel is not None:
             self._channel.close()
-        self._channel = Channel(sock)
+        self._channel = WorkerControlChannel(sock)
         self._received = {}
-        self.pid = self.receive(Hello).pid
-        self.receive(Held)
+        self.pid = self.receive(WorkerHello).pid
+        self.receive(ListenerHandoffComplete)
 
     def send(self, message: Message, listener: socket.socket | None = None) -> None:
         self._channel.send(message, listener)
@@ -100,11 +100,11 @@ class FakeGateway:
 
     def show(self, *routes: PortRoute, removed: tuple[str, ...] = (), full: bool = False) -> None:
         self.serial += 1
-        self.send(Table(self.serial, full, list(routes), list(removed)))
+        self.send(RouteTableUpdate(self.serial, full, list(routes), list(removed)))
 
-    def health(self) -> Health:
+    def health(self) -> WorkerHealthReport:
         self.send(HealthRequest())
-        return self.receive(Health)
+        return self.receive(WorkerHealthReport)
 
     async def end(self) -> None:
         """Kill the worker, even if it hangs."""
@@ -146,12 +146,12 @@ class Fuzzer:
         port_key = self.rng.choice(self.port_keys)
         if port_key not in self.listeners:
             port, _, protocol = port_key.partition("/")
-            self.listeners[port_key] = listen(HOST, int(port), Protocol(protocol))
-        self.gateway.send(Listen(f"{port_key}@{HOST}"), self.listeners[port_key])
+            self.listeners[port_key] = create_listening_socket(HOST, int(port), Protocol(protocol))
+        self.gateway.send(ListenCommand(f"{port_key}@{HOST}"), self.listeners[port_key])
 
     def unlisten(self) -> None:
         port_key = self.rng.choice(self.port_keys)
-        self.gateway.send(Unlisten(f"{port_key}@{HOST}"))
+        self.gateway.send(StopListeningCommand(f"{port_key}@{HOST}"))
         if port_key in self.listeners and self.rng.random() < 0.5:
             self.listeners.pop(port_key).close()
 
@@ -179,7 +179,9 @@ class Fuzzer:
 
     def _route(self, key: str) -> PortRoute:
         endpoints = [
-            Endpoint(f"t{number}", HOST, self.rng.choice((1, int(self.port_keys[0].partition("/")[0]))), number == 3)
+            BackendEndpoint(
+                f"t{number}", HOST, self.rng.choice((1, int(self.port_keys[0].partition("/")[0]))), number == 3
+            )
             for number in self.rng.sample(range(4), self.rng.randrange(4))
         ]
         http = 4096 if "tcp" in key and self.rng.random() < 0.3 else 0
@@ -210,9 +212,11 @@ def test_fault_affects_only_its_own_connection(tmp_path: Path) -> None:
         async with worker(tmp_path) as gateway:
             async with tasks("a") as (task,):
                 for port, task_port in ((good, task.port), (bad, 70_000)):
-                    gateway.show(PortRoute(f"{port}/tcp", [Endpoint("t", HOST, task_port, False)], PortSettings()))
-                    with listen(HOST, port, Protocol.TCP) as listener:
-                        gateway.send(Listen(f"{port}/tcp@{HOST}"), listener)
+                    gateway.show(
+                        PortRoute(f"{port}/tcp", [BackendEndpoint("t", HOST, task_port, False)], PortSettings())
+                    )
+                    with create_listening_socket(HOST, port, Protocol.TCP) as listener:
+                        gateway.send(ListenCommand(f"{port}/tcp@{HOST}"), listener)
                 visitor = await PlaneClient.connect(good)
                 assert await visitor.send_line() == "a"
                 unlucky = await PlaneClient.connect(bad)
@@ -265,12 +269,12 @@ def test_datagrams_reach_loopback_only_task(tmp_path: Path) -> None:
             with (
                 socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as task,
                 socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client,
-                listen(HOST, port, Protocol.UDP) as listener,
+                create_listening_socket(HOST, port, Protocol.UDP) as listener,
             ):
                 task.bind((HOST, 0))
-                end = Endpoint("t", "127.0.0.2", task.getsockname()[1], False, loopback=HOST)
+                end = BackendEndpoint("t", "127.0.0.2", task.getsockname()[1], False, loopback=HOST)
                 gateway.show(PortRoute(f"{port}/udp", [end], PortSettings()))
-                gateway.send(Listen(f"{port}/udp@{HOST}"), listener)
+                gateway.send(ListenCommand(f"{port}/udp@{HOST}"), listener)
                 client.connect((HOST, port))
                 for _ in range(20):  # the first datagram reveals that the other address has no listener
                     client.send(b"hello")
@@ -285,12 +289,12 @@ def test_worker_exits_when_its_listener_is_shut_down_externally(tmp_path: Path) 
     async def scenario() -> None:
         port = free_port()
         async with worker(tmp_path) as gateway:
-            with listen(HOST, port, Protocol.TCP) as listener:
-                gateway.send(Listen(f"{port}/tcp@{HOST}"), listener)
+            with create_listening_socket(HOST, port, Protocol.TCP) as listener:
+                gateway.send(ListenCommand(f"{port}/tcp@{HOST}"), listener)
                 gateway.health()
                 listener.shutdown(socket.SHUT_RDWR)
             assert gateway.health().faults == 0
-            gateway.send(Drain(0.1))
+            gateway.send(DrainCommand(0.1))
             await eventually(lambda: is_zombie(gateway.pid))
 
     run_async(scenario())
@@ -300,11 +304,11 @@ def test_worker_reports_unserved_clients_with_reason(tmp_path: Path) -> None:
     async def scenario() -> None:
         port, secure = free_port(), free_port()
         async with worker(tmp_path) as gateway:
-            with listen(HOST, port, Protocol.TCP) as listener:
-                gateway.send(Listen(f"{port}/tcp@{HOST}"), listener)
+            with create_listening_socket(HOST, port, Protocol.TCP) as listener:
+                gateway.send(ListenCommand(f"{port}/tcp@{HOST}"), listener)
             port_key, key, ordered = f"{port}/tcp", f"{secure}/tcp/shop", f"{secure}/tcp/blog"
             gateway.show(
-                PortRoute(port_key, [Endpoint("t", HOST, 1, False)], PortSettings()),
+                PortRoute(port_key, [BackendEndpoint("t", HOST, 1, False)], PortSettings()),
                 PortRoute(key, [], PortSettings(is_tls=True, tls_ends=True, tls_pem="no certificate")),
                 PortRoute(ordered, [], PortSettings(is_tls=True, tls_ends=True)),
             )
@@ -317,7 +321,8 @@ def test_worker_reports_unserved_clients_with_reason(tmp_path: Path) -> None:
             assert not unserved
             async with tasks("a") as (task,):
                 gateway.show(
-                    PortRoute(port_key, [Endpoint("t", HOST, task.port, False)], PortSettings()), removed=(key, ordered)
+                    PortRoute(port_key, [BackendEndpoint("t", HOST, task.port, False)], PortSettings()),
+                    removed=(key, ordered),
                 )
                 assert await request_once(port) == "a"
                 assert gateway.health().unserved == {}

@@ -14,7 +14,7 @@ import pytest
 
 from swarmbus import BlockingClient
 from swarmbus.kit.model.states import TaskState
-from swarmbus.operations.upgrade.remote_upgrade import release_of
+from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.http_load import HttpLoad
 from tests.support.installed import PREVIOUS_COMMIT, InstalledSwarm, export_previous_release, run_release
 from tests.support.ports import free_port
@@ -81,7 +81,7 @@ class MixedCluster:
         before = self.tasks()
         self.swarm.swarmctl("node", "upgrade", name, source=source)
         newest = max((self.swarm.state_dir(name) / "run" / "releases").iterdir(), key=lambda path: path.stat().st_mtime)
-        assert release_of(newest / "swarmbus") == release_of(source / "swarmbus")
+        assert compute_package_digest(newest / "swarmbus") == compute_package_digest(source / "swarmbus")
         assert self.tasks() == before
         assert all(Path("/proc", str(pid)).exists() for pid in before.values())
 

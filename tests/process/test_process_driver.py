@@ -30,7 +30,7 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
     Unsupported,
 )
-from swarmbus.agent.drivers.task_files import FileStore, TaskFile
+from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore
 from swarmbus.agent.drivers.task_logs import LogReader
 from swarmbus.agent.drivers.task_ports import FIRST_PORT, LAST_PORT
 from swarmbus.agent.shell.health import run_command
@@ -201,7 +201,7 @@ def test_secret_and_config_files_are_private_and_removed_with_task() -> None:
         controller = await shop.controller(bundle)
         await controller.prepare()
         # In-memory files are lost in a host reboot, and are recreated.
-        FileStore.of(shop.state_dir).remove("t1")
+        TaskFileStore.of(shop.state_dir).remove("t1")
         await controller.start()
         await eventually(lambda: len(lines_until_now(shop, "t1")) == 2)
         text, directory = lines_until_now(shop, "t1")
@@ -245,13 +245,13 @@ def test_payload_templates_expand_ports_variables_and_secrets() -> None:
 
 def test_secret_is_never_written_to_disk() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
-        on_disk = FileStore(state_dir=shop.state_dir, in_memory=False)
+        on_disk = TaskFileStore(state_dir=shop.state_dir, in_memory=False)
         key = Payload(kind=PayloadKind.SECRET, target=FileTarget(name="key"), data=b"hush", sensitive=True)
         conf = Payload(kind=PayloadKind.CONFIG, target=FileTarget(name="conf"), data=b"a=1", sensitive=False)
         with pytest.raises(Rejected, match="no in-memory file system"):
             on_disk.write("t1", [TaskFile("secrets/key", key, key.data)], None)
         on_disk.write("t1", [TaskFile("configs/conf", conf, conf.data)], None)
-        assert (on_disk.directory("t1") / "configs/conf").read_bytes() == b"a=1"
+        assert (on_disk.get_task_directory("t1") / "configs/conf").read_bytes() == b"a=1"
         on_disk.remove("t1")
 
     run(work)

@@ -14,8 +14,8 @@ import pytest
 
 from swarmbus.agent.drivers import sandbox
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.agent.drivers.isolation import Isolation, choose_isolation
-from swarmbus.agent.drivers.process_spec import check
+from swarmbus.agent.drivers.isolation import IsolationSettings, choose_isolation
+from swarmbus.agent.drivers.process_spec import check_task_supported
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
@@ -107,13 +107,13 @@ def test_inaccessible_ancestor_directory_needs_sandbox_or_is_reported(tmp_path: 
     assert isolation is not None
     assert isolation.sandboxed
     with pytest.raises(Rejected, match=f"under {private_dir}, which the task's user cannot access; .* one: no bwrap"):
-        check(bundle, "no bwrap")
-    check(bundle_of("t1", script("true", DATA, user="root"), node=node), "no bwrap")
+        check_task_supported(bundle, "no bwrap")
+    check_task_supported(bundle_of("t1", script("true", DATA, user="root"), node=node), "no bwrap")
 
 
 def test_explicit_user_with_mounts_gets_sandbox_when_available() -> None:
     bundle = bundle_of("t1", script(". $SWARMBUS_CONFIGS_DIR/start.sh", DATA, user="daemon"))
-    assert choose_isolation(bundle, "", "/bin") == Isolation(sandboxed=True)
+    assert choose_isolation(bundle, "", "/bin") == IsolationSettings(sandboxed=True)
     assert choose_isolation(bundle, "no bwrap", "/bin") is None, (
         "without a sandbox, the task must get the path from a variable"
     )

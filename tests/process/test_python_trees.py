@@ -11,9 +11,9 @@ import pytest
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.host.executable_headers import read_compiled
-from swarmbus.operations.images.architectures import Architectures
-from swarmbus.operations.images.python_runtime import UNUSED_S, python_trees
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.images.architectures import TargetArchitectures
+from swarmbus.operations.images.python_runtime import UNUSED_S, build_python_runtimes
 from swarmbus.operations.images.requirements import has_requirements
 from swarmbus.operations.images.uv import find_uv
 from tests.support.python_trees import FOREIGN_ARCH, INTERPRETER, NATIVE_ARCH, full_version, uv_environment, write_wheel
@@ -39,14 +39,14 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def build_tree(workspace: Path, directory: str = "app") -> Path:
-    return python_trees(
-        workspace / directory, workspace / "trees", SystemClock(), Architectures({NATIVE_ARCH: ("n1",)})
+    return build_python_runtimes(
+        workspace / directory, workspace / "trees", SystemClock(), TargetArchitectures({NATIVE_ARCH: ("n1",)})
     )[NATIVE_ARCH]
 
 
 def build_trees_for_both_architectures(workspace: Path) -> dict[str, Path]:
-    both = Architectures({NATIVE_ARCH: ("n1",), FOREIGN_ARCH: ("n4", "n5")}, ("shop_web",))
-    return python_trees(workspace / "app", workspace / "trees", SystemClock(), both)
+    both = TargetArchitectures({NATIVE_ARCH: ("n1",), FOREIGN_ARCH: ("n4", "n5")}, ("shop_web",))
+    return build_python_runtimes(workspace / "app", workspace / "trees", SystemClock(), both)
 
 
 @needs_uv
@@ -130,7 +130,7 @@ def test_each_node_architecture_gets_own_tree(workspace: Path) -> None:
     output = {architecture: next(tree.rglob("greet.py")).read_text() for architecture, tree in trees.items()}
     assert "hello" in output[NATIVE_ARCH]
     assert "goodbye" in output[FOREIGN_ARCH], "each node must get the build for its architecture"
-    names = {architecture: read_compiled(tree / "bin/python") for architecture, tree in trees.items()}
+    names = {architecture: read_binary_platform(tree / "bin/python") for architecture, tree in trees.items()}
     assert names[NATIVE_ARCH] != names[FOREIGN_ARCH]
     assert list(trees[FOREIGN_ARCH].rglob("greet*.pyc")), "the local interpreter must have compiled the bytecode"
     assert build_tree(workspace) == trees[NATIVE_ARCH]
@@ -160,11 +160,11 @@ def test_architecture_without_python_build_is_reported(workspace: Path, monkeypa
     (workspace / "known.json").write_text("{}")
     monkeypatch.setenv("UV_PYTHON_DOWNLOADS_JSON_URL", str(workspace / "known.json"))
     (workspace / "app/requirements.txt").write_text("greet==1.0\n")
-    nodes = Architectures(
+    nodes = TargetArchitectures(
         {"riscv64": tuple(f"n{number}" for number in range(7)), NATIVE_ARCH: ("n9",)}, ("web", "mail")
     )
     with pytest.raises(FailedPrecondition) as caught:
-        python_trees(workspace / "app", workspace / "trees", SystemClock(), nodes)
+        build_python_runtimes(workspace / "app", workspace / "trees", SystemClock(), nodes)
     version = full_version()
     assert str(caught.value) == f"uv has no cpython-{version} on riscv64 (n0, n1, n2, n3, n4 and 2 more)"
     assert "exclude these nodes for web, mail" in caught.value.__notes__[0]

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import serialization
 from swarmbus.kit.bus.identity import load_identity
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import RootCa
-from swarmbus.kit.model.security.tokens import parse_token, root_digest
+from swarmbus.kit.model.security.tokens import compute_root_ca_digest, parse_token
 from swarmbus.kit.model.states import NodeState
 from tests.support.pki import Authority
 from tests.support.swarm import Swarm, SwarmNode
@@ -105,7 +105,7 @@ def test_rotation_to_generated_and_supplied_roots_loses_no_session(swarm: Swarm,
         wait_until(lambda old=old: is_rotated(first, old), "the root is rotated", ROTATION_TIMEOUT_S)  # type: ignore[misc]
         fresh = root_of(first)
         wait_until(lambda root=fresh.ca_cert: all_trust(nodes, root), "every node trusts the new root", 20)  # type: ignore[misc]
-        assert fresh.digest == root_digest(fresh.ca_cert) == parse_token(fresh.join_tokens.worker).digest
+        assert fresh.digest == compute_root_ca_digest(fresh.ca_cert) == parse_token(fresh.join_tokens.worker).digest
         assert fresh.join_tokens.worker != tokens.worker
     assert root_of(first).ca_cert == own.pem
     assert ready(first) == names

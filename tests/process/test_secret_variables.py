@@ -10,7 +10,7 @@ import pytest
 
 from swarmbus.agent.core.bundle import TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.shell.health import run_command
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Secret
@@ -51,9 +51,9 @@ def test_secret_variable_reaches_task_and_exec_without_touching_disk(isolation: 
         whole = bundle(SECRET_DATA + b"\n", f"{SHOW}; {FOREVER}", isolation=isolation)
         controller = await shop.controller(whole)
         await controller.prepare()
-        store = FileStore.of(shop.state_dir)
-        assert store.environment("t1").stat().st_mode & 0o777 == 0o600
-        assert store.environment("t1").stat().st_uid == os.geteuid(), (
+        store = TaskFileStore.of(shop.state_dir)
+        assert store.get_env_file_path("t1").stat().st_mode & 0o777 == 0o600
+        assert store.get_env_file_path("t1").stat().st_uid == os.geteuid(), (
             "a task must not own the environment file that taskd reads"
         )
         store.remove("t1")  # as a host reboot does
@@ -70,7 +70,7 @@ def test_secret_variable_reaches_task_and_exec_without_touching_disk(isolation: 
         assert result.output.decode().strip() == expected
         await found.terminate()
         await found.wait()
-        assert not store.environment("t1").exists()
+        assert not store.get_env_file_path("t1").exists()
         await found.remove()
 
     run(work)
@@ -91,8 +91,8 @@ def test_taskd_removes_secret_variables_with_task_when_agent_is_absent() -> None
         controller = await shop.running(bundle(SECRET_DATA, f"echo up; {FOREVER}"))
         await logged(controller, "up")
         stop_all(shop.state_dir / "worker", shop.state_dir / "run" / "taskd.sock")
-        store = FileStore.of(shop.state_dir)
-        assert list(store.base.iterdir()) == []
+        store = TaskFileStore.of(shop.state_dir)
+        assert list(store.base_directory.iterdir()) == []
         store.remove_base_if_empty()
 
     run(work)

@@ -52,7 +52,7 @@ from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
-from swarmbus.kit.model.security.secret_fingerprints import fingerprint, with_fingerprint
+from swarmbus.kit.model.security.secret_fingerprints import compute_fingerprint, with_fingerprint
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -591,7 +591,7 @@ def fetch(cluster: StackCluster, method: str, path: str, body: object, token: st
 
 def test_operator_sees_no_fingerprint_of_system_secret(cluster: StackCluster) -> None:
     """The operator can still deploy a stack file that has the secret."""
-    marks = {name: fingerprint(b"weak", name.encode().ljust(16)) for name in ("smtp", "plain")}
+    marks = {name: compute_fingerprint(b"weak", name.encode().ljust(16)) for name in ("smtp", "plain")}
     with cluster.node.client() as admin:
         for name, mark in marks.items():
             admin.secrets.create(with_fingerprint(SecretSpec(annotations=labeled("site", name), data=b"weak"), mark))

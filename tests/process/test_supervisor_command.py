@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 
 from swarmbus.client.blocking import BlockingClient
-from swarmbus.kit.bus.identity import save_node, save_roots
+from swarmbus.kit.bus.identity import save_key_and_certificate, save_root_certificates
 from swarmbus.kit.bus.join_endpoint import open_join_endpoint
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.messages.identity import JoinInfo
-from swarmbus.kit.model.security.tokens import make_token, root_digest
+from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest
 from swarmbus.kit.model.security.unlock_key import format_unlock_key
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.pki import Authority
@@ -39,7 +39,7 @@ from tests.support.swarm import (
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
-TOKEN = make_token(root_digest(b"another root"), bytes(range(16)))
+TOKEN = build_join_token(compute_root_ca_digest(b"another root"), bytes(range(16)))
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ def test_state_directory_path_too_long_for_sockets_is_rejected(tmp_path: Path) -
 
 def test_port_in_use_is_reported_and_nothing_is_left(state_dir: Path) -> None:
     listen = free_remote_api()
-    join_address = node_ports(listen).join
+    join_address = derive_node_ports(listen).join
     with socket.socket() as taken:
         taken.bind(join_address)
         taken.listen()
@@ -154,8 +154,8 @@ def test_port_in_use_is_reported_and_nothing_is_left(state_dir: Path) -> None:
 def test_state_directory_of_other_cluster_is_rejected_and_unchanged(state_dir: Path) -> None:
     authority = Authority()
     node = authority.manager()
-    save_roots(state_dir / "certificates", node.roots)
-    save_node(state_dir / "certificates", node.key, node.certificate)
+    save_root_certificates(state_dir / "certificates", node.roots)
+    save_key_and_certificate(state_dir / "certificates", node.key, node.certificate)
     before = {path: path.read_bytes() for path in state_dir.rglob("*") if path.is_file()}
     code, message = up(state_dir, "--join-addr", "127.0.0.1:1", "--join-token", TOKEN)
     assert code == ExitCode.LOCKED
@@ -166,8 +166,8 @@ def test_state_directory_of_other_cluster_is_rejected_and_unchanged(state_dir: P
 def test_damaged_identity_is_rejected_and_unchanged(state_dir: Path) -> None:
     authority = Authority()
     node = authority.manager()
-    save_roots(state_dir / "certificates", node.roots)
-    save_node(state_dir / "certificates", node.key, node.certificate)
+    save_root_certificates(state_dir / "certificates", node.roots)
+    save_key_and_certificate(state_dir / "certificates", node.key, node.certificate)
     (state_dir / "certificates" / "swarm-node.key").write_text("junk")
     code, message = up(state_dir)
     assert code == ExitCode.STORE_DAMAGED
@@ -180,7 +180,9 @@ def test_root_that_does_not_match_token_is_rejected(state_dir: Path) -> None:
 
     async def join_with_wrong_root() -> tuple[int, str]:
         bus = ZmqBus(clock=SystemClock())
-        endpoint = await open_join_endpoint(bus, node_ports(listen).join, JoinInfo(roots=Authority().pem, managers=()))
+        endpoint = await open_join_endpoint(
+            bus, derive_node_ports(listen).join, JoinInfo(roots=Authority().pem, managers=())
+        )
         try:
             return await asyncio.to_thread(up, state_dir, "--join-addr", listen, "--join-token", TOKEN)
         finally:
@@ -245,7 +247,7 @@ def test_detached_node_is_ready_when_command_returns(state_dir: Path) -> None:
 
 
 def test_detached_node_reports_startup_failure(state_dir: Path) -> None:
-    with socket.create_server(("127.0.0.1", node_ports(free_remote_api()).remote.port)) as taken:
+    with socket.create_server(("127.0.0.1", derive_node_ports(free_remote_api()).remote.port)) as taken:
         code, message = up(state_dir, "--detach", listen=f"127.0.0.1:{taken.getsockname()[1]}")
     assert code == ExitCode.LOCKED
     assert "the address is already in use" in message

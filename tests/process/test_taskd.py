@@ -14,7 +14,7 @@ import pytest
 from swarmbus.agent.drivers.taskd_client import MAIN_FILE
 from swarmbus.agent.taskd.daemon import READERS_MAX
 from swarmbus.agent.taskd.records import TaskSpec, User
-from swarmbus.agent.taskd.wire import Unpacker
+from swarmbus.agent.taskd.wire import FrameDecoder
 from swarmbus.kit.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.small_disk import SmallDisk
@@ -454,10 +454,10 @@ def test_disconnected_readers_of_idle_log_are_released() -> None:
     async def work(harness: TaskdHarness) -> None:
         await harness.client.start(harness.shell("silent", FOREVER))
         async with TaskOwner("readers") as owner:
-            first = owner.spawn("first", harness.client.await_log("silent", 1, 0))
+            first = owner.spawn("first", harness.client.wait_for_output_or_exit("silent", 1, 0))
             for _ in range(READERS_MAX):
                 await asyncio.sleep(0)
-                gone = owner.spawn("gone", harness.client.await_log("silent", 1, 0))
+                gone = owner.spawn("gone", harness.client.wait_for_output_or_exit("silent", 1, 0))
                 await asyncio.sleep(0)
                 gone.cancel()
             assert not await first, "a released reader must get an empty response, so that it retries"
@@ -487,7 +487,7 @@ def test_malformed_request_closes_only_its_connection() -> None:
                 received = b""
                 while data := line.recv(4096):
                     received += data
-                (response,) = Unpacker().feed(received)
+                (response,) = FrameDecoder().feed(received)
                 assert "error" in response
         with pytest.raises(InvalidArgument):
             await harness.client._request("no-such-operation")
@@ -550,9 +550,12 @@ def test_taskd_exits_when_idle() -> None:
 
 def test_capabilities_are_available_without_starting_taskd() -> None:
     async def work(harness: TaskdHarness) -> None:
-        expected = await harness.client.abilities()
+        expected = await harness.client.get_version_and_capabilities()
         assert harness.processes() == []
-        assert expected._replace(pid=(await harness.client.connect()).pid) == await harness.client.abilities()
+        assert (
+            expected._replace(pid=(await harness.client.connect()).pid)
+            == await harness.client.get_version_and_capabilities()
+        )
 
     run(work)
 

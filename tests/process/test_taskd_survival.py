@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.drivers.process_task import pipes_held
+from swarmbus.agent.drivers.process_task import keep_output_pipes_open
 from swarmbus.agent.drivers.taskd_client import MAIN_FILE
 from swarmbus.agent.taskd.records import TaskInfo
 from swarmbus.kit.errors import NotFound
@@ -73,7 +73,7 @@ def test_tasks_survive_taskd_kill() -> None:
             await harness.client.start(harness.shell(f"t{code}", counting(code)))
         with contextlib.ExitStack() as agent:
             for code in range(TASKS):
-                agent.enter_context(pipes_held(harness.root / "tasks" / f"t{code}"))
+                agent.enter_context(keep_output_pipes_open(harness.root / "tasks" / f"t{code}"))
             for _ in range(3):
                 version = await harness.client.connect()
                 os.kill(version.pid, signal.SIGKILL)
@@ -339,7 +339,7 @@ def test_tasks_are_stopped_when_directory_is_restored_to_earlier_state(was_empty
         copy.rename(tasks)
         harness.socket.unlink()
         harness.client = harness.new_client()
-        await harness.client.abilities()
+        await harness.client.get_version_and_capabilities()
         assert not [pid for pid in (*before, later.pid) if is_alive(pid)]
         if known is not None:
             end = (await harness.client.wait("known")).exit

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.discovery import traefik_document
-from swarmbus.gateway.core.traefik import KINDS, Section
+from swarmbus.gateway.core.discovery import render_traefik_config
+from swarmbus.gateway.core.traefik import KINDS, TraefikSchemaSection
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.states import Protocol
@@ -117,11 +117,11 @@ def test_traefik_in_cluster_discovers_services_with_docker_api(tmp_path: Path) -
         node.swarmctl("service", "rm", "door")
 
 
-def settings(section: Section, path: str) -> Iterator[tuple[str, str]]:
+def settings(section: TraefikSchemaSection, path: str) -> Iterator[tuple[str, str]]:
     """Yield a label suffix and a value for each setting in a section of Traefik's configuration."""
     for name, kind in section.fields.items():
         setting_path = f"{path}.{name}"
-        if isinstance(kind, Section):
+        if isinstance(kind, TraefikSchemaSection):
             yield from settings(kind, f"{setting_path}[0]" if kind.is_list else setting_path)
         elif kind in VALUES:
             yield setting_path, VALUES[kind]
@@ -145,7 +145,7 @@ def test_traefik_accepts_every_setting_that_labels_allow(tmp_path: Path) -> None
         backends=(backend,),
         labels=labels,
     )
-    document = traefik_document([route])
+    document = render_traefik_config([route])
     assert document != b"{}"
     file = tmp_path / "document.yaml"  # JSON is valid YAML, and Traefik parses the HTTP provider's response as YAML
     file.write_bytes(document)

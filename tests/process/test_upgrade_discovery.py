@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.bus.node_key import KEY_FILE, new_key, save_key
+from swarmbus.kit.bus.node_key import KEY_FILE, generate_key, save_key
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeCertificate
 from swarmbus.kit.model.security.unlock_key import format_unlock_key
 from swarmbus.operations.upgrade import discovery
-from swarmbus.operations.upgrade.hosts import Fleet, upgrade_host
+from swarmbus.operations.upgrade.hosts import NodeUpgrader, create_upgrade_host
 from swarmbus.operations.upgrade.plan import RunningNode
 from tests.support.swarm import Swarm, SwarmNode, run_swarmctl
 
@@ -81,7 +81,7 @@ def impostor(state: Path, *wrapper: str, uid: int = os.getuid(), listens: bool =
 
 
 def found_directories(node_id: str) -> list[str]:
-    found = upgrade_host("").run_step("find", dict[str, RunningNode], nodes=[node_id])
+    found = create_upgrade_host("").run_step("find", dict[str, RunningNode], nodes=[node_id])
     return [running.state_dir for running in found.values()]
 
 
@@ -116,22 +116,22 @@ def test_upgrade_rejects_two_candidates_for_one_node(real: SwarmNode, state: Pat
 @pytest.mark.parametrize("is_locked", [False, True])
 @pytest.mark.parametrize("has_key", [False, True])
 def test_node_of_another_user_must_have_its_private_key(state: Path, is_locked: bool, has_key: bool) -> None:
-    key, unlock_key = new_key(), secrets.token_bytes(32)
+    key, unlock_key = generate_key(), secrets.token_bytes(32)
     node = Node(id=NodeId("abc"), certificate=NodeCertificate(public_key=key.public))
     (state / "certificates" / "swarm-node.crt").write_text(
         "-----BEGIN CERTIFICATE-----\nYWJj\n-----END CERTIFICATE-----"
     )
-    stored, locked_with = (key, unlock_key) if has_key else (new_key(), secrets.token_bytes(32))
+    stored, locked_with = (key, unlock_key) if has_key else (generate_key(), secrets.token_bytes(32))
     save_key(state / "certificates" / KEY_FILE, stored, (locked_with,) if is_locked else ())
-    fleet = Fleet(user="", package="", report=print, unlock_key=format_unlock_key(unlock_key))
+    fleet = NodeUpgrader(user="", package="", report=print, unlock_key=format_unlock_key(unlock_key))
     # A node that passes authentication fails the next check, because the fixture has no virtual environment.
     expected = "not installed in a virtual environment" if has_key else "doesn't have that node's private key"
     with impostor(state, uid=UNPRIVILEGED_UID), pytest.raises(FailedPrecondition, match=expected):
-        fleet.find([node])
+        fleet.locate_hosts([node])
 
 
 def test_public_key_derivation_matches_cryptography() -> None:
-    for key in (new_key() for _ in range(20)):
+    for key in (generate_key() for _ in range(20)):
         assert discovery.x25519_public_key(key.secret) == key.public, key.secret.hex()
 
 
@@ -139,7 +139,7 @@ def test_public_key_derivation_matches_cryptography() -> None:
 def test_discovery_does_not_read_files_that_node_user_cannot_read(state: Path) -> None:
     private = state / "lib" / "python3.11" / "site-packages" / "swarmbus" / "private"
     private.parent.mkdir(parents=True)
-    save_key(state / "certificates" / KEY_FILE, new_key())
+    save_key(state / "certificates" / KEY_FILE, generate_key())
     (state / "certificates" / "swarm-node.crt").write_text("-----BEGIN CERTIFICATE-----\nYWJj\n-----END")
     with impostor(state, uid=UNPRIVILEGED_UID):
         assert found_directories("abc") == [str(state)]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.upgrade.hosts import upgrade_host
+from swarmbus.operations.upgrade.hosts import create_upgrade_host
 from swarmbus.operations.upgrade.plan import RunningNode
 from tests.support.http_load import HttpLoad
 from tests.support.installed import OLDER, InstalledSwarm, broken_release
@@ -46,7 +46,7 @@ def test_upgrade_succeeds_under_load_and_rolls_back_broken_release(swarm: Instal
     )
     swarm.swarmctl("service", "create", "--name", "web", "--replicas", "4", *arguments)
     before = tasks(swarm)
-    local_host = upgrade_host("")
+    local_host = create_upgrade_host("")
     worker_id = swarm.swarmctl("node", "ls", "-q", "--filter", "name=n2").strip()
     worker = local_host.run_step("find", dict[str, RunningNode], nodes=[worker_id])[worker_id]
     with HttpLoad(swarm.addresses, port) as load:

@@ -71,7 +71,7 @@ class PackagedHost:
         file = self._built.with_suffix(".deb")
         subprocess.run(["dpkg-deb", "--build", self._built, file], check=True, capture_output=True)
         done = subprocess.run(
-            [sys.executable, "-c", INSTALL, self.install_dir, release or remote_upgrade.release_of(package)],
+            [sys.executable, "-c", INSTALL, self.install_dir, release or remote_upgrade.compute_package_digest(package)],
             input=file.read_bytes(), env={**clean_environment(), "DPKG_ROOT": str(self.root)}, capture_output=True, check=False,
         )  # fmt: skip
         assert bool(done.returncode) == bool(done.stderr)
@@ -111,7 +111,9 @@ def test_package_with_missing_dependency_keeps_previous_release(machine: Package
 
 def test_user_owned_installation_is_run_and_modified_as_that_user() -> None:
     """Otherwise, anyone with access to a node's user could make root run any executable."""
-    assert remote_upgrade.run_as([UNPRIVILEGED_UID, UNPRIVILEGED_UID], "id", "-u").stdout == f"{UNPRIVILEGED_UID}\n"
+    assert (
+        remote_upgrade.run_as_user([UNPRIVILEGED_UID, UNPRIVILEGED_UID], "id", "-u").stdout == f"{UNPRIVILEGED_UID}\n"
+    )
     with tempfile.TemporaryDirectory() as install_dir:
         os.chown(install_dir, UNPRIVILEGED_UID, UNPRIVILEGED_UID)
         subprocess.run([sys.executable, "-c", CHANGE, install_dir], env=clean_environment(), check=True)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.upgrade.hosts import upgrade_host
+from swarmbus.operations.upgrade.hosts import create_upgrade_host
 from swarmbus.operations.upgrade.plan import RunningNode
 from tests.support import unit_keeper
 from tests.support.installed import broken_release
@@ -45,13 +45,13 @@ def test_locked_manager_is_upgraded_and_rolled_back_when_release_fails(
             environment = {**clean_environment(), "PATH": os.environ["PATH"]}
             command = (*SWARMCTL, "-s", first.control_socket, *arguments)
             done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-            assert done.returncode == Outcome.OK, done.stderr
+            assert done.returncode == CommandExitCode.OK, done.stderr
             return done
 
         options = ("--hostname", "m2", "--listen-remote-api", free_remote_api())
         node_id = swarmctl("node", "add", "--role", "manager", "m2", "--", *options).stdout.strip()
         machine.run(f"sed -i '$a # an older release' {PACKAGE}/public.py")
-        remote_host = upgrade_host("m2")
+        remote_host = create_upgrade_host("m2")
 
         def running() -> RunningNode:
             return remote_host.run_step("find", dict[str, RunningNode], nodes=[node_id])[node_id]

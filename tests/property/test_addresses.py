@@ -13,8 +13,8 @@ from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import NetworkAttachmentConfig, ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.addresses import held_by, pairs
-from swarmbus.kit.state.transaction import remove
+from swarmbus.kit.state.addresses import get_held_addresses, iter_network_address_pairs
+from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -40,9 +40,9 @@ def act(swarm: Swarm, action: str, number: int) -> None:
         swarm.become_leader()
     elif action == "time":
         swarm.now += 30
-    elif swarm.state.service_named(name) is not None:
+    elif swarm.state.find_service_by_name(name) is not None:
         change(swarm, action, name, number)
-    elif action == "create" and not swarm.state.specs_of(ServiceId(f"id-{name}")):
+    elif action == "create" and not swarm.state.get_spec_versions(ServiceId(f"id-{name}")):
         swarm.create_service(spec_of(name, number))
 
 
@@ -63,7 +63,7 @@ def change(swarm: Swarm, action: str, name: str, number: int) -> None:
                 swarm.end_task(task, TaskState.FAILED)
         case "delete_task":
             for task in one:
-                swarm.write(remove(task))
+                swarm.write(build_remove_op(task))
         case _:
             pass
 
@@ -76,7 +76,7 @@ def holders(swarm: Swarm) -> list[Service | Task]:
 
 def check(swarm: Swarm) -> None:
     """Check the allocator's state against a full count of the addresses in use."""
-    held = Counter(pair for holder in holders(swarm) for pair in pairs(held_by(holder)))
+    held = Counter(pair for holder in holders(swarm) for pair in iter_network_address_pairs(get_held_addresses(holder)))
     assert max(held.values(), default=1) == 1, "an address is allocated twice"
 
 
@@ -90,13 +90,17 @@ def test_addresses_are_never_duplicated_or_leaked(story: list[tuple[str, int, in
         act(swarm, action, number)
         swarm.settle_for(rounds)
         check(swarm)
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     check(swarm)
     for name in NAMES:
-        if swarm.state.service_named(name) is not None:
+        if swarm.state.find_service_by_name(name) is not None:
             assert len(swarm.running(name)) == swarm.service(name).spec.mode.replicas  # type: ignore[union-attr]
     allocate = next(loop for loop in swarm.planning._loops if isinstance(loop, Allocator))
-    allocate.leases.check()
+    allocate.leases.check_invariants()
     for network, size in (("small", 13), ("wide", 253)):
-        used = sum(each == f"id-{network}" for holder in holders(swarm) for each, _ in pairs(held_by(holder)))
+        used = sum(
+            each == f"id-{network}"
+            for holder in holders(swarm)
+            for each, _ in iter_network_address_pairs(get_held_addresses(holder))
+        )
         assert allocate.leases.free(NetworkId(f"id-{network}")) == size - used, "an address was leaked"

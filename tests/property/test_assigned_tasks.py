@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from swarmbus.agent.core.status_reports import Reports
-from swarmbus.agent.core.worker import Remove, Resync, Worker
+from swarmbus.agent.core.status_reports import StatusReportQueue
+from swarmbus.agent.core.worker import AssignmentTracker, RemoveAssignedTask, ResyncAssignments
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.session import StatusUpdate
@@ -33,7 +33,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import create
 from tests.support.convergence import Swarm, a_service_spec
 
@@ -53,8 +53,8 @@ class Node:
 
     def __init__(self, swarm: Swarm, name: NodeId, rng: random.Random) -> None:
         self.swarm, self.name, self.rng = swarm, name, rng
-        self.worker = Worker()
-        self.reports = Reports()
+        self.worker = AssignmentTracker()
+        self.reports = StatusReportQueue()
         self.tasks: dict[TaskId, Task] = {}
         """The tasks as the leader assigned them, with the node's view of their status."""
         self.is_cut = False
@@ -83,9 +83,9 @@ class Node:
             self.follow()  # a stream whose first message is lost must be reopened
         for action in () if is_lost else self.worker.apply(message):
             match action:
-                case Resync():
+                case ResyncAssignments():
                     self.follow()
-                case Remove(task_id):
+                case RemoveAssignedTask(task_id):
                     self.tasks.pop(task_id, None)
                 case _:
                     known = self.tasks.get(action.task.id, action.task)
@@ -115,7 +115,7 @@ class Node:
         if not batch:
             return False
         if arrives:
-            self.swarm.report(self.name, batch)
+            self.swarm.report_task_statuses(self.name, batch)
             self._redeliver()
         if self.rng.random() < 0.5:
             self.work()  # while the batch is in flight
@@ -131,7 +131,7 @@ class Node:
         if self.late and self.rng.random() < 0.7:
             known = self.swarm.state.tasks
             batch = self.late.pop()
-            self.swarm.report(self.name, [each for each in batch if each.task_id in known])
+            self.swarm.report_task_statuses(self.name, [each for each in batch if each.task_id in known])
 
     def report_foreign_task(self) -> None:
         """Report the status of another node's task, which must be rejected."""
@@ -140,7 +140,7 @@ class Node:
             task = self.rng.choice(others)
             update = StatusUpdate(task_id=task.id, status=TaskStatus(state=TaskState.FAILED))
             with pytest.raises(PermissionDenied):
-                self.swarm.report(self.name, [update])
+                self.swarm.report_task_statuses(self.name, [update])
 
 
 class Scenario:
@@ -157,10 +157,10 @@ class Scenario:
         self.swarm.on_events.append(self._notify)
         self.swarm.create_service(a_service_spec(task=self._template(), replicas=3))
 
-    def _notify(self, events: Sequence[Event]) -> None:
+    def _notify(self, events: Sequence[ObjectChangeEvent]) -> None:
         for node in self.nodes:
             for event in events:
-                node.builder.notice(event)
+                node.builder.on_task_change(event)
 
     def _template(self) -> TaskSpec:
         chosen = self.rng.sample(SECRETS, self.rng.randrange(3))
@@ -203,7 +203,7 @@ class Scenario:
         """Run without new actions, retrying lost messages, until nothing changes."""
         busy = True
         while busy:
-            self.swarm.pass_time(10)
+            self.swarm.advance_time(10)
             busy = False
             for node in self.nodes:
                 busy = any([node.receive(), node.work(), node.send_statuses(arrives=self.rng.random() < 0.7)]) or busy
@@ -232,7 +232,9 @@ class Scenario:
             live = [task for task in given.values() if task.status.state is TaskState.RUNNING]
             specs = [state.spec(task.service_id, task.spec_version) for task in live]
             needed = {each.secret_id for spec in specs if spec is not None for each in spec.task.container.secrets}
-            assert set(node.worker.secret_data()) == needed, "a node must have exactly the secrets that its tasks need"
+            assert set(node.worker.secret_values_by_id()) == needed, (
+                "a node must have exactly the secrets that its tasks need"
+            )
         assert len(self.swarm.running()) == self.swarm.service().spec.mode.replicas  # type: ignore[union-attr]
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from swarmbus.kit.bus.api import Caller, Limits, Meta
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.flow_control import Inbox, cost
+from swarmbus.kit.bus.flow_control import Inbox, compute_credit_cost
 from swarmbus.kit.bus.server_connection import ServerConnection
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, SwarmError, Unauthenticated
 from swarmbus.kit.messages.method import WORKER
@@ -176,10 +176,10 @@ def test_stream_credit_never_exceeds_consumption_or_starves(bodies: list[bytes],
         waiting = list(bodies)
         while waiting:
             while waiting and left > 0:
-                left -= cost(waiting[0])
+                left -= compute_credit_cost(waiting[0])
                 inbox.put(waiting.pop(0))
             before = sum(returned_credit)
-            consumed += cost(await anext(inbox))
+            consumed += compute_credit_cost(await anext(inbox))
             left += sum(returned_credit) - before
             assert sum(returned_credit) <= consumed
             assert left > 0 or inbox._items, "the sender has no credit and the receiver nothing to read"

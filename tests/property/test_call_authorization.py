@@ -5,13 +5,13 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.authorization import Allowed, ListenerKind, Policy, Principal, decide
+from swarmbus.gateway.core.authorization import Allowed, AuthorizationState, ListenerKind, Principal, authorize_call
 from swarmbus.kit.messages.method import ANYONE, MANAGER, WORKER
 
 OURS, OTHERS = "ours", "another"
 KEYS = (b"one", b"two", b"removed")
 ME = Principal(node_id="me", role=MANAGER, cluster_id=OURS, public_key=b"mine")
-POLICY = Policy(me=ME, revoked=frozenset({b"removed"}))
+POLICY = AuthorizationState(me=ME, revoked=frozenset({b"removed"}))
 
 nodes = st.builds(
     Principal,
@@ -36,7 +36,7 @@ def is_trusted(caller: Principal) -> bool:
 def test_call_is_allowed_only_for_authorized_identity(
     may: frozenset[str], door: ListenerKind, peer: Principal, stamp: Principal | None, forwarded: bool
 ) -> None:
-    decided = decide("a.method", may, listener=door, peer=peer, stamp=stamp, forwarded=forwarded, policy=POLICY)
+    decided = authorize_call("a.method", may, listener=door, peer=peer, stamp=stamp, forwarded=forwarded, policy=POLICY)
     if door is ListenerKind.LOCAL:
         assert isinstance(decided, Allowed) == (MANAGER in may)
         if isinstance(decided, Allowed):

@@ -54,19 +54,19 @@ class Scenario:
             case 3 | 4:
                 self.tasks += 1
                 self.held[TaskId(f"t{self.tasks}")] = DrainingTask(self.now, self.epoch + 1)
-                self.draining.hold(TaskId(f"t{self.tasks}"), self.now)
+                self.draining.defer_task_shutdown(TaskId(f"t{self.tasks}"), self.now)
             case 5:
                 self.epoch += 1
                 self.draining.published(self.epoch)
             case _:
                 self.now += rng.choice((0.01, 0.1, 1.0))
-        self.draining.check()
+        self.draining.check_invariants()
         self._release()
 
     def _toggle_connection(self, node: NodeId) -> None:
         gateway = self.gateways.get(node)
         if gateway is None or gateway.left_at is not None:
-            self.draining.joined(node)
+            self.draining.on_gateway_connected(node)
             self.gateways[node] = Gateway(acts_on=-1 if gateway is None else gateway.acts_on)
         elif self.rng.random() < 0.7:
             self.draining.left(node, self.now)
@@ -79,17 +79,17 @@ class Scenario:
         gateway = self.gateways.get(node)
         if gateway is not None and gateway.left_at is None:
             gateway.acts_on = self.rng.randint(max(0, gateway.acts_on), self.epoch)
-            self.draining.acknowledge(node, AckRoutes(epoch=gateway.acts_on))
+            self.draining.record_route_table_ack(node, AckRoutes(epoch=gateway.acts_on))
 
     def _release(self) -> None:
-        for task in self.draining.released(self.now):
+        for task in self.draining.release_drained_tasks(self.now):
             held = self.held.pop(task)
             if self.now < held.since + ACK_TIMEOUT_S:
                 sending = [
                     n for n, each in self.gateways.items() if self._counts(each) and each.acts_on < held.drains_from
                 ]
                 assert not sending, f"{task} stops while {sending} send to it"
-        deadline = self.draining.deadline()
+        deadline = self.draining.next_release_time()
         for task, held in self.held.items():
             assert self.now < held.since + ACK_TIMEOUT_S, f"{task} is held for too long"
             assert deadline is not None, "no further check is scheduled"

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.elections import Elections, LocalState
-from swarmbus.raft.core.members import majority, may_remove
+from swarmbus.raft.core.elections import ElectionTracker, VoterState
+from swarmbus.raft.core.members import can_remove_member, quorum_size
 from swarmbus.raft.core.stale_state_detection import ReportedState
 
 member_lists = st.integers(1, 9).map(lambda count: [NodeId(f"m{number}") for number in range(count)])
@@ -20,8 +20,8 @@ def elects(side: list[NodeId], members: frozenset[NodeId], repeats: int, *, is_t
 
     A leadership transfer skips the pre-vote.
     """
-    elections, known = Elections(shortest_timeout_s=1.0), {member: member for member in members}
-    local = LocalState(term=1, last_index=5, last_term=1, leads=False)
+    elections, known = ElectionTracker(shortest_timeout_s=1.0), {member: member for member in members}
+    local = VoterState(term=1, last_index=5, last_term=1, leads=False)
     request = elections.start_pre_vote(10.0, local)
     assert request is not None
     for voter in side[1:] * repeats:
@@ -33,7 +33,7 @@ def elects(side: list[NodeId], members: frozenset[NodeId], repeats: int, *, is_t
         len(elections.count_vote(voter, ReportedState(), side[0], ReportedState(), known))
         for voter in side[1:] * repeats
     )
-    return votes >= majority(len(members))
+    return votes >= quorum_size(len(members))
 
 
 @given(member_lists, st.data(), st.integers(1, 3), st.booleans())
@@ -58,4 +58,4 @@ def test_member_removal_requires_reachable_quorum_of_remaining_members(
     reachable = frozenset(data.draw(st.sets(st.sampled_from(members))))
     leaving = data.draw(st.sampled_from(members))
     rest = frozenset(members) - {leaving}
-    assert may_remove(frozenset(members), reachable, leaving) == (2 * len(rest & reachable) > len(rest))
+    assert can_remove_member(frozenset(members), reachable, leaving) == (2 * len(rest & reachable) > len(rest))

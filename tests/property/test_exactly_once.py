@@ -11,8 +11,8 @@ import pytest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.state.sessions import IN_FLIGHT_MAX, RESULTS_MAX
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, TxResult, create, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, TxResult, build_update_op, create
 
 STEPS = 12_000
 NODE = Node(id=NodeId("n"))
@@ -20,7 +20,7 @@ NODE = Node(id=NodeId("n"))
 
 def write(sequence: int, unanswered_from: int) -> Transaction:
     """Return a transaction that would take effect every time that it is applied."""
-    ops = (update(NODE, base=ANY_VERSION),)
+    ops = (build_update_op(NODE, base=ANY_VERSION),)
     return Transaction(client="c", sequence=sequence, at=1.0, ops=ops, unanswered_from=unanswered_from)
 
 
@@ -32,7 +32,7 @@ def test_in_flight_transactions_apply_once_when_retried_in_any_order(seed: int, 
     The client stays within its window.
     """
     rng = random.Random(seed)
-    state = State()
+    state = StoreState()
     state.apply(Transaction(client="another", sequence=1, at=1.0, ops=(create(NODE),)))
     in_flight: dict[int, Transaction] = {}
     results: dict[int, TxResult] = {}

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, Reservations
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, ResourceReservations
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.dispatcher.core.scheduler.node_index.why import REASONS, count_rejections
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.states import PlacementStrategy
@@ -28,8 +28,8 @@ class Run:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.fleet = Fleet(seed)
-        self.reservations = Reservations(self.fleet)
+        self.fleet = NodeIndex(seed)
+        self.reservations = ResourceReservations(self.fleet)
         self.truth = ReferenceModel()
         self.groups = 0
         self.tasks = 0
@@ -39,7 +39,7 @@ class Run:
     def put(self, number: int) -> None:
         node = fleets.random_node(self.rng, number)
         self.truth.nodes[node.id] = node
-        self.fleet.put(node)
+        self.fleet.add_or_update_node(node)
 
     def step(self) -> None:
         rng = self.rng
@@ -61,7 +61,7 @@ class Run:
             del self.truth.nodes[name]
             for failed in self.truth.failures.values():
                 failed.pop(name, None)
-            self.fleet.drop(name)
+            self.fleet.remove_node(name)
         else:
             self.put(number)
 
@@ -69,7 +69,7 @@ class Run:
         volume = fleet_volumes.random_volume(self.rng)
         if volume.id in self.truth.volumes and self.rng.random() < 0.2:
             del self.truth.volumes[volume.id]
-            self.fleet.storage.drop(volume.id)
+            self.fleet.storage.remove_volume(volume.id)
         else:
             self.truth.volumes[volume.id] = volume
             self.fleet.storage.put(volume)
@@ -85,18 +85,18 @@ class Run:
             if held.counted:
                 held.counted = False
                 placement = Placement(held.node, held.allocated, held.volumes)
-                self.reservations.hold(held.task, held.group, placement, counted=False)
+                self.reservations.reserve_for_task(held.task, held.group, placement, counted=False)
             if rng.random() < 0.8:
                 assert self.reservations.release(held.task)
                 self.truth.remove(held)
 
-    def place_group(self, group: Group, wanted: int) -> None:
+    def place_group(self, group: SchedulingGroup, wanted: int) -> None:
         rng = self.rng
         if rng.random() < 0.1 and self.truth.nodes:
             self.fail_somewhere(group)
         before = self.truth.copy()
         tasks = [TaskId(f"t{self.tasks + number}") for number in range(wanted)]
-        placements = self.reservations.place(group, tasks, NOW)
+        placements = self.reservations.place_tasks(group, tasks, NOW)
         self.groups += 1
         self.tasks += wanted
         self.replay(group, tasks, placements)
@@ -108,7 +108,7 @@ class Run:
             assert all(self.reservations.release(task) for task in tasks[: len(placements)])
             self.truth.by_node = before.by_node
 
-    def fail_somewhere(self, group: Group) -> None:
+    def fail_somewhere(self, group: SchedulingGroup) -> None:
         for node in self.rng.sample(sorted(self.truth.nodes), self.rng.randrange(1, 3) % len(self.truth.nodes) or 1):
             times = self.rng.choice((4, 5, 6))
             for _ in range(times):
@@ -116,7 +116,7 @@ class Run:
             known = self.truth.failures.setdefault(group.key, {})
             known[node] = known.get(node, 0) + times
 
-    def replay(self, group: Group, tasks: list[TaskId], placements: Sequence[Placement]) -> None:
+    def replay(self, group: SchedulingGroup, tasks: list[TaskId], placements: Sequence[Placement]) -> None:
         """Add the same tasks to the oracle, checking each against the raw data."""
         for task, placement in zip(tasks, placements, strict=False):
             node = self.truth.nodes[placement.node]
@@ -124,7 +124,9 @@ class Run:
             assert placement.generic == self.truth.allocate(group, node.id), "the wrong devices were allocated"
             self.truth.add(PlacedTask(group, node.id, True, task, placement.generic, placement.volumes))
 
-    def compare(self, group: Group, wanted: int, placements: Sequence[Placement], before: ReferenceModel) -> None:
+    def compare(
+        self, group: SchedulingGroup, wanted: int, placements: Sequence[Placement], before: ReferenceModel
+    ) -> None:
         if group.volumes:
             return  # the volume that one task gets affects where the next one can run
         if group.strategy is PlacementStrategy.PACK and group.needs:
@@ -137,7 +139,7 @@ class Run:
         self.compare_evenness(group, before, counts, expected)
 
     def compare_evenness(
-        self, group: Group, start: ReferenceModel, counts: Counter[NodeId], expected: Counter[NodeId]
+        self, group: SchedulingGroup, start: ReferenceModel, counts: Counter[NodeId], expected: Counter[NodeId]
     ) -> None:
         if group.preferences:
             mine, theirs = (branch_counts(start, group, found) for found in (counts, expected))
@@ -162,7 +164,7 @@ class Run:
 
         assert squares(counts) == squares(expected), "ties were not broken by the number of tasks"
 
-    def explain(self, group: Group) -> None:
+    def explain(self, group: SchedulingGroup) -> None:
         found = count_rejections(self.fleet, group)
         expected: Counter[int] = Counter()
         for node in self.truth.nodes.values():
@@ -178,7 +180,7 @@ class Run:
         assert fleets.snapshot_of(self.fleet) == fleets.snapshot_of(rebuilt.fleet)
 
 
-def compare_tightness(group: Group, placement: Placement, before: ReferenceModel) -> None:
+def compare_tightness(group: SchedulingGroup, placement: Placement, before: ReferenceModel) -> None:
     """Check that a packed task goes to the eligible node with the least free capacity in at least one resource."""
     fitting = [node.id for node in before.suitable_nodes(group)]
     assert any(
@@ -187,7 +189,7 @@ def compare_tightness(group: Group, placement: Placement, before: ReferenceModel
     ), "a task was not placed on the node with the least free capacity"
 
 
-def branch_counts(start: ReferenceModel, group: Group, found: Counter[NodeId]) -> list[int]:
+def branch_counts(start: ReferenceModel, group: SchedulingGroup, found: Counter[NodeId]) -> list[int]:
     """Return the task counts of the first preference's branches, sorted because ties can be broken either way."""
     counts = Counter({path[0]: count for path, count in fleets.path_counts(start, group).items() if len(path) == 1})
     for node, count in found.items():

@@ -10,9 +10,9 @@ from itertools import product
 import pytest
 from ortools.graph.python import min_cost_flow
 
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.planner import plan
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, Group, requirements_of
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.planner import plan_placement
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, SchedulingGroup, build_requirements
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.specs import Annotations, NodeSpec
 from tests.support.convergence import a_node
@@ -30,18 +30,18 @@ class Case:
 
     def planned(self, *preferences: str) -> list[int]:
         """Return the number of tasks that the engine adds to each row."""
-        fleet = Fleet(len(self.existing))
-        old = Group(service=ServiceId("s"), name="s", version=1)
-        new = Group(
-            service=ServiceId("s"), name="s", version=2, needs=requirements_of({CPU: 10**9}), preferences=preferences
+        fleet = NodeIndex(len(self.existing))
+        old = SchedulingGroup(service=ServiceId("s"), name="s", version=1)
+        new = SchedulingGroup(
+            service=ServiceId("s"), name="s", version=2, needs=build_requirements({CPU: 10**9}), preferences=preferences
         )
         for row, (dc, rack) in enumerate(self.labels):
             spec = NodeSpec(annotations=Annotations(labels={"dc": dc, "rack": rack}))
-            fleet.put(a_node(f"n{row}", cpus=self.capacity[row], spec=spec))
+            fleet.add_or_update_node(a_node(f"n{row}", cpus=self.capacity[row], spec=spec))
             index = fleet.row_of[NodeId(f"n{row}")]
-            fleet.occupy(old, index, self.existing[row])
+            fleet.reserve_task_resources(old, index, self.existing[row])
             fleet.count(old, index, self.existing[row])
-        rows = plan(fleet, new, self.wanted, 0.0).rows
+        rows = plan_placement(fleet, new, self.wanted, 0.0).rows
         return [rows.get(fleet.row_of[NodeId(f"n{row}")], 0) for row in range(len(self.existing))]
 
     def cost(self, added: tuple[int, ...] | list[int], depth: int) -> int:

@@ -12,7 +12,7 @@ from hypothesis import given, note
 from hypothesis import strategies as st
 
 from swarmbus.agent.core import session as agent
-from swarmbus.dispatcher.core.sessions.sessions import GRACE, JITTER, Sessions
+from swarmbus.dispatcher.core.sessions.sessions import GRACE, JITTER, AgentSessions
 from swarmbus.kit.errors import InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.model.ids import NodeId, SessionId
 
@@ -29,8 +29,8 @@ class Simulation:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 0.0
-        self.leader = Sessions(random.Random(seed), PERIOD_S)
-        self.machine = agent.SessionMachine(random.Random(seed))
+        self.leader = AgentSessions(random.Random(seed), PERIOD_S)
+        self.machine = agent.SessionStateMachine(random.Random(seed))
         self.generation = 0
         """Incremented when the agent restarts, so that messages for the previous run are ignored."""
         self.valid = SessionId("")
@@ -41,7 +41,7 @@ class Simulation:
         self._due: list[tuple[float, int, Callable[[], None]]] = []
 
     def run(self) -> None:
-        self._at(0.0, lambda: self._step(agent.Start()))
+        self._at(0.0, lambda: self._step(agent.StartSession()))
         self._at(20.0, self._inject_fault)
         while self.now < RUN_S:
             self.now, _, do = heapq.heappop(self._due)
@@ -59,8 +59,8 @@ class Simulation:
             old = self.valid
             self._send(partial(self._beat, old), lambda _: None, late_s=2.0)
             self.generation += 1
-            self.machine = agent.SessionMachine(self.rng)
-            self._step(agent.Start())
+            self.machine = agent.SessionStateMachine(self.rng)
+            self._step(agent.StartSession())
         self._at(self.now + self.rng.uniform(30, 60), self._inject_fault)
 
     # -- the node
@@ -68,7 +68,7 @@ class Simulation:
     def _step(self, event: agent.Event) -> None:
         for action in self.machine.step(self.now, event):
             match action:
-                case agent.Open(offered):
+                case agent.OpenSession(offered):
                     self._step(agent.Connected())
                     self._send(partial(self._register, offered), self._step)
                 case agent.SendHeartbeat(session):
@@ -82,7 +82,7 @@ class Simulation:
     def _wake(self, generation: int) -> None:
         deadline = self.machine.deadline()
         if generation == self.generation and deadline is not None and deadline <= self.now:
-            self._step(agent.Due())
+            self._step(agent.SessionTimerExpired())
 
     def _send(
         self, request: Callable[[], agent.Event], then: Callable[[agent.Event], None], late_s: float = 0.0
@@ -99,7 +99,7 @@ class Simulation:
             self._at(self.now + self.rng.uniform(0, LATE_S), lambda: deliver(event))
 
         if self.now < self.cut_until:
-            self._at(self.now + TIMEOUT_S, lambda: deliver(agent.Lost("no answer")))
+            self._at(self.now + TIMEOUT_S, lambda: deliver(agent.SessionLost("no answer")))
         else:
             self._at(self.now + late_s + self.rng.uniform(0, LATE_S), arrive)
 
@@ -109,15 +109,15 @@ class Simulation:
         try:
             self.valid = self.leader.register(NODE, offered, SessionId(f"s{next(self._numbers)}"), self.now)
         except Unavailable:
-            return agent.Lost("too often")
+            return agent.SessionLost("too often")
         self.last_contact_at = self.now
         return agent.Registered(self.valid)
 
     def _beat(self, session: SessionId) -> agent.Event:
         try:
-            period_s = self.leader.heartbeat(NODE, session, self.now)
+            period_s = self.leader.record_heartbeat(NODE, session, self.now)
         except (InvalidArgument, NotFound):
-            return agent.Lost("session invalid", session_unknown=True)
+            return agent.SessionLost("session invalid", session_unknown=True)
         assert session == self.valid, "a node must have only one valid session"
         self.last_contact_at = self.now
         return agent.HeartbeatAcknowledged(period_s)
@@ -125,7 +125,7 @@ class Simulation:
     def _check_expiry(self) -> None:
         """Check for expired nodes, as the leader does at each deadline."""
         silent_s = self.now - self.last_contact_at
-        if self.leader.expired(self.now):
+        if self.leader.close_expired_sessions(self.now):
             assert silent_s > GRACE * PERIOD_S * (1 - 2 * JITTER), "the session expired despite a recent heartbeat"
             assert self.cut_until > self.last_contact_at, "the session expired although heartbeats were not blocked"
             self.valid = SessionId("")

@@ -10,7 +10,14 @@ import random
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.forwarding import Attempt, AwaitChange, ForwardToLeader, Origin, ReturnError, next_action
+from swarmbus.gateway.core.forwarding import (
+    FailedAttempt,
+    ForwardToLeader,
+    RequestOrigin,
+    ReturnError,
+    WaitForLeaderChange,
+    decide_retry_action,
+)
 from swarmbus.kit.errors import Details, Unavailable
 
 MANAGERS = ("m1", "m2", "m3")
@@ -30,21 +37,21 @@ class Call:
         self.failures = self.rng.randrange(6)
         """The number of failures left to inject."""
 
-    def at(self, manager: str, origin: Origin, hops: int) -> Unavailable | None:
+    def at(self, manager: str, origin: RequestOrigin, hops: int) -> Unavailable | None:
         """Handle the call on a manager's gateway. Return None on success, or the error for the caller."""
         assert hops <= 1, "a call was forwarded more than once"
         target = ""
         for number in range(1, ATTEMPTS_MAX):
-            error = self.at(target, Origin.MANAGER_GATEWAY, hops + 1) if target else self._run_on(manager)
+            error = self.at(target, RequestOrigin.MANAGER_GATEWAY, hops + 1) if target else self._run_on(manager)
             if error is None:
                 return None
-            attempt = Attempt(number=number, forwarded_to=target, error=error)
-            match next_action(attempt, origin=origin, may_repeat=self.may_repeat, local_id=manager):
+            attempt = FailedAttempt(number=number, forwarded_to=target, error=error)
+            match decide_retry_action(attempt, origin=origin, may_repeat=self.may_repeat, local_id=manager):
                 case ReturnError():
                     return error
                 case ForwardToLeader(node_id=leader):
                     target = leader
-                case AwaitChange():
+                case WaitForLeaderChange():
                     target = ""
                     self.known[manager] = self.leader
         raise AssertionError("the call never finished")
@@ -61,8 +68,12 @@ class Call:
         return Unavailable("connection lost", Details(maybe_executed=True)) if has_failure else None
 
 
-@given(seed=st.integers(0, 2**32), may_repeat=st.booleans(), origin=st.sampled_from((Origin.USER, Origin.JOINER)))
-def test_forwarded_call_reaches_leader_and_runs_once(seed: int, may_repeat: bool, origin: Origin) -> None:
+@given(
+    seed=st.integers(0, 2**32),
+    may_repeat=st.booleans(),
+    origin=st.sampled_from((RequestOrigin.USER, RequestOrigin.JOINER)),
+)
+def test_forwarded_call_reaches_leader_and_runs_once(seed: int, may_repeat: bool, origin: RequestOrigin) -> None:
     note(f"seed {seed}")
     call = Call(seed, may_repeat=may_repeat)
     error = call.at(call.rng.choice(MANAGERS), origin, 0)

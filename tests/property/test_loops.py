@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated as Orchestrator
-from swarmbus.dispatcher.core.orchestrator.update import Update
+from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service, Task
@@ -44,7 +44,7 @@ from swarmbus.kit.model.states import (
     UpdateOrder,
     UpdateState,
 )
-from swarmbus.kit.state.transaction import remove
+from swarmbus.kit.state.transaction import build_remove_op
 from tests.sim.checkers.archived import Archived
 from tests.sim.checkers.jobs import Jobs
 from tests.sim.checkers.observed import Observed
@@ -112,10 +112,10 @@ class Scenario:
         """Apply one action, if it is applicable."""
         swarm = self.swarm
         name, node = NAMES[number % 3], NODES[number % 4]
-        service = swarm.state.service_named(name)
+        service = swarm.state.find_service_by_name(name)
         match action:
             case "create":
-                if service is None and not swarm.state.specs_of(ServiceId(f"id-{name}")):
+                if service is None and not swarm.state.get_spec_versions(ServiceId(f"id-{name}")):
                     self._create(name, number)
             case "lose":
                 if NodeId(node) in swarm.responsive_nodes:
@@ -123,7 +123,7 @@ class Scenario:
             case "leader":
                 swarm.become_leader()
             case "time":
-                swarm.pass_time(number * 3.0)
+                swarm.advance_time(number * 3.0)
             case "return" | "activate" | "drain" | "pause" | "label":
                 self._node(action, node, number)
             case _ if service is not None:
@@ -158,7 +158,7 @@ class Scenario:
     def _to_task(self, action: str, tasks: list[Task], number: int) -> None:
         if action == "delete_task":
             for task in tasks[number % 4 : number % 4 + 1]:
-                self.swarm.write(remove(task))
+                self.swarm.write(build_remove_op(task))
             return
         state = TaskState.FAILED if action == "fail" else TaskState.COMPLETE
         running = [t for t in tasks if t.status.state is TaskState.RUNNING and t.node_id in self.swarm.responsive_nodes]
@@ -216,17 +216,17 @@ class Scenario:
             swarm.change_node(node_id, spec=_replace(node.spec, availability=Availability.ACTIVE))
             swarm.responsive_nodes.add(node_id)
             swarm.set_node_state(node_id, NodeState.READY)
-        swarm.pass_time(1)  # a failure at the moment of resuming would count against the update
+        swarm.advance_time(1)  # a failure at the moment of resuming would count against the update
         for name in NAMES:
-            service = swarm.state.service_named(name)
+            service = swarm.state.find_service_by_name(name)
             if self._is(service, UpdateState.PAUSED) or self._is(service, UpdateState.ROLLBACK_PAUSED):
                 swarm.update_service(name, resume=True)
         for _ in range(8):
-            swarm.pass_time(150)
+            swarm.advance_time(150)
             for task in list(swarm.state.tasks.values()):
                 if task.desired_state is TaskState.COMPLETE and task.status.state is TaskState.RUNNING:
                     swarm.end_task(task, TaskState.COMPLETE)
-        swarm.pass_time(700)
+        swarm.advance_time(700)
 
     def check(self) -> None:
         """Compare the actual state with the desired state."""
@@ -235,7 +235,7 @@ class Scenario:
         known = {service.id for service in swarm.state.services.values()}
         assert {task.service_id for task in swarm.state.tasks.values()} <= known, "tasks of a removed service are left"
         for service in swarm.state.services.values():
-            if any(swarm.state.service_named(each.service) is None for each in service.spec.depends_on):
+            if any(swarm.state.find_service_by_name(each.service) is None for each in service.spec.depends_on):
                 continue
             self._check_service(service)
 
@@ -279,8 +279,8 @@ class Scenario:
     def check_caches(self) -> None:
         """Check that the per-slot caches of the updater and the orchestrator match a full scan."""
         planning = self.swarm.planning
-        planning.loop(Update).check(planning.pending, self.swarm.now)
-        planning.loop(Orchestrator).check(planning.pending)
+        planning.loop(RollingUpdateLoop).check_invariants(planning.pending, self.swarm.now)
+        planning.loop(Orchestrator).check_invariants(planning.pending)
 
     def check_new_leader_is_idle(self) -> None:
         """Check that a new leader has nothing to do."""
@@ -306,7 +306,7 @@ FEW = settings(max_examples=120, deadline=None, print_blob=True, suppress_health
 @FEW
 @given(scenarios)
 def test_any_scenario_converges_to_desired_state(story: list[tuple[str, int, int]]) -> None:
-    run_scenario(story, lambda swarm, rounds: swarm.settle_for(rounds) if rounds < 3 else swarm.pass_time(20))
+    run_scenario(story, lambda swarm, rounds: swarm.settle_for(rounds) if rounds < 3 else swarm.advance_time(20))
 
 
 @FEW
@@ -352,7 +352,7 @@ def test_cron_job_runs_once_per_due_time_across_leader_changes() -> None:
     mode = ReplicatedJob(schedule=CronSchedule(cron="0 * * * *", keep_last=100))
     swarm.create_service(a_service_spec(mode=mode, restart=RestartPolicy(delay_s=0)))
     for turn in range(24):
-        swarm.pass_time(hour)
+        swarm.advance_time(hour)
         if turn % 3 == 0:
             swarm.become_leader()
         for task in swarm.tasks(where=lambda t: t.status.state is TaskState.RUNNING):

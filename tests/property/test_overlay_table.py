@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.kit.messages.overlay import OverlayTable, WatchOverlays
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig, ClusterSpec, NetworkingConfig
-from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
     Endpoint,
@@ -36,9 +36,9 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF
-from swarmbus.kit.state.transaction import Action, Transaction, create, remove, update
+from swarmbus.kit.state.transaction import Action, Transaction, build_remove_op, build_update_op, create
 
 NODES = tuple(NodeId(f"node{number}") for number in range(4))
 NETWORKS = tuple(NetworkId(f"net{number}") for number in range(3))
@@ -86,7 +86,7 @@ class Swarm:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
-        self.state = State()
+        self.state = StoreState()
         self.number = 0
         self.builder = None
         self.known = {node: NodeView() for node in NODES}
@@ -103,7 +103,7 @@ class Swarm:
         for old, new in self.state.touched:
             obj = old if new is None else new
             action = Action.CREATE if old is None else Action.REMOVE if new is None else Action.UPDATE
-            self.builder.notice(Event(action=action, table=TABLE_OF[type(obj)], old=old, new=new))
+            self.builder.on_store_event(ObjectChangeEvent(action=action, table=TABLE_OF[type(obj)], old=old, new=new))
 
     def step(self) -> None:
         rng, state = self.rng, self.state
@@ -111,7 +111,7 @@ class Swarm:
             case "service" if len(state.services) < 3:
                 made = service(f"s{self.number}", rng.sample(range(3), rng.randint(1, 2)), self.number % 200 + 20)
                 template = SpecVersion(
-                    id=spec_version_id(made.id, 1),
+                    id=build_spec_version_id(made.id, 1),
                     service_id=made.id,
                     version=1,
                     annotations=made.spec.annotations,
@@ -144,11 +144,11 @@ class Swarm:
                 later = [each for each in STATES if each >= task.status.state]
                 desired = max(task.desired_state, rng.choice((TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN)))
                 status = TaskStatus(state=rng.choice(later))
-                self.write(update(replace(task, desired_state=desired, status=status)))
+                self.write(build_update_op(replace(task, desired_state=desired, status=status)))
             case "node":
                 node = state.nodes[rng.choice(NODES)]
                 self.write(
-                    update(
+                    build_update_op(
                         replace(
                             node, status=NodeStatus(addr=node.id, state=rng.choice((NodeState.READY, NodeState.DOWN)))
                         )
@@ -164,23 +164,23 @@ class Swarm:
                 cluster = state.cluster
                 networking = NetworkingConfig(overlay_encrypted=rng.random() < 0.5)
                 ingress = ClusterIngressConfig(encrypted=rng.random() < 0.5)
-                self.write(update(replace(cluster, spec=ClusterSpec(networking=networking, ingress=ingress))))
+                self.write(build_update_op(replace(cluster, spec=ClusterSpec(networking=networking, ingress=ingress))))
             case "publish" if state.services:
                 owner = rng.choice(list(state.services.values()))
                 ports = (PortConfig(target_port=80, published_port=rng.choice((0, 8080))),)
-                self.write(update(replace(owner, endpoint=replace(owner.endpoint, ports=ports))))
+                self.write(build_update_op(replace(owner, endpoint=replace(owner.endpoint, ports=ports))))
             case "gone" if state.tasks:
-                self.write(remove(rng.choice(list(state.tasks.values()))))
+                self.write(build_remove_op(rng.choice(list(state.tasks.values()))))
 
     def publish(self) -> None:
         if not self.builder.refresh(self.state):
             return
         for node, known in self.known.items():
-            networks = self.builder.networks_of(node)
+            networks = self.builder.get_node_networks(node)
             if networks != known.networks:
                 known.networks = networks
-                known.take(self.builder.full(networks))
-            elif (table := self.builder.change(networks)) is not None:
+                known.take(self.builder.build_full_table(networks))
+            elif (table := self.builder.build_incremental_update(networks)) is not None:
                 known.take(table)
 
 
@@ -197,5 +197,5 @@ def test_incremental_overlay_updates_match_full_table(seed: int) -> None:
             fresh.set_tunnel_endpoint(swarm.state, node, end)
         fresh.refresh(swarm.state)
         for node, known in swarm.known.items():
-            assert known.networks == fresh.networks_of(node)
-            assert known.rows == rows_of(fresh.full(known.networks))
+            assert known.networks == fresh.get_node_networks(node)
+            assert known.rows == rows_of(fresh.build_full_table(known.networks))

@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Node, PortStatus, SavedVolume, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, GenericResource, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.packed import PackedTasks, Packer, StatusColumns, is_packable
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.packed import PackedTasks, StatusColumns, TaskWritePacker, is_packable
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import (
     OPS_MAX,
@@ -21,10 +21,10 @@ from swarmbus.kit.state.transaction import (
     Op,
     Transaction,
     TxResult,
+    build_update_op,
     create,
-    update,
 )
-from swarmbus.kit.state.transaction import Change as Told
+from swarmbus.kit.state.transaction import StoredObjectChange as Told
 
 _replace = msgspec.structs.replace
 SERVICES = tuple(ServiceId(f"s{number}") for number in range(3))
@@ -91,11 +91,11 @@ scripts = st.lists(
 )
 
 
-def initial_state() -> State:
+def initial_state() -> StoreState:
     """Return a state with nodes and the spec versions of two services."""
-    state = State()
+    state = StoreState()
     specs = [
-        SpecVersion(id=spec_version_id(s, v), service_id=s, version=v, annotations=Annotations(), task=TaskSpec())
+        SpecVersion(id=build_spec_version_id(s, v), service_id=s, version=v, annotations=Annotations(), task=TaskSpec())
         for s in SERVICES[:2]
         for v in (1, 2)
     ]
@@ -104,7 +104,7 @@ def initial_state() -> State:
     return state
 
 
-def writes(state: State, script: tuple[list[Change], TaskStatus | None]) -> list[tuple[Task | None, Task]]:
+def writes(state: StoreState, script: tuple[list[Change], TaskStatus | None]) -> list[tuple[Task | None, Task]]:
     """Return each task before and after a write. ``script`` can set one status for all of them."""
     found: list[tuple[Task | None, Task]] = []
     for change in script[0]:
@@ -120,23 +120,23 @@ def writes(state: State, script: tuple[list[Change], TaskStatus | None]) -> list
 
 
 def plain(pairs: list[tuple[Task | None, Task]]) -> tuple[Op, ...]:
-    return tuple(create(new) if old is None else update(new, base=old.meta.version) for old, new in pairs)
+    return tuple(create(new) if old is None else build_update_op(new, base=old.meta.version) for old, new in pairs)
 
 
 def packed(pairs: list[tuple[Task | None, Task]]) -> tuple[Op, ...]:
-    packer, rest = Packer(), []
+    packer, rest = TaskWritePacker(), []
     for old, new in pairs:
         if old is None:
             packer.create(new)
         elif is_packable(old, new):
             packer.update(old, new)
         else:
-            rest.append(update(new, base=old.meta.version))
-    op = packer.op()
+            rest.append(build_update_op(new, base=old.meta.version))
+    op = packer.build_operation()
     return (*rest, *(() if op is None else (op,)))
 
 
-def snapshot(state: State) -> tuple[object, ...]:
+def snapshot(state: StoreState) -> tuple[object, ...]:
     """Return everything that can be read from a state."""
     return (
         state.version,
@@ -146,7 +146,7 @@ def snapshot(state: State) -> tuple[object, ...]:
     )
 
 
-def run(state: State, number: int, ops: tuple[Op, ...]) -> tuple[TxResult, tuple[Told, ...]]:
+def run(state: StoreState, number: int, ops: tuple[Op, ...]) -> tuple[TxResult, tuple[Told, ...]]:
     """Apply a transaction after a round trip through the log encoding."""
     transaction = Transaction(client="c", sequence=number, at=float(number), ops=ops)
     return state.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(transaction), type=Transaction))
@@ -161,7 +161,7 @@ def test_packed_writes_match_individual_writes(script: list[tuple[list[Change], 
         result, changes = run(other, number, packed(pairs))
         assert (result.conflict is None) == (expected.conflict is None)
         before = dict(replica.tasks)
-        for event in replica.absorb(result.version, changes, float(number)):
+        for event in replica.apply_committed_changes(result.version, changes, float(number)):
             assert event.old == before.get(TaskId(event.object.id))
             assert event.action is (Action.CREATE if event.old is None else Action.UPDATE)
         assert snapshot(one) == snapshot(other) == snapshot(replica)
@@ -192,15 +192,15 @@ def test_status_columns_cover_every_status_field() -> None:
 
 
 def make_pack(tasks: int) -> Op:
-    packer = Packer()
+    packer = TaskWritePacker()
     for number in range(tasks):
         packer.create(Task(id=TaskId(f"t{number}"), service_id=SERVICES[0], spec_version=1, node_id=NODES[1]))
-    op = packer.op()
+    op = packer.build_operation()
     assert op is not None
     return op
 
 
-def rejection_reason(state: State, op: Op) -> ConflictReason | None:
+def rejection_reason(state: StoreState, op: Op) -> ConflictReason | None:
     conflict = state.apply(Transaction(client="c", sequence=state.version, at=1.0, ops=(op,)))[0].conflict
     return None if conflict is None else conflict.reason
 
@@ -235,4 +235,4 @@ def test_malformed_pack_is_rejected() -> None:
 
 
 def test_empty_packer_produces_no_operation() -> None:
-    assert Packer().op() is None
+    assert TaskWritePacker().build_operation() is None

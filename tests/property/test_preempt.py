@@ -8,18 +8,25 @@ from itertools import combinations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.preempt import Eviction, Tenant, eviction_on
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.preempt import Eviction, PreemptionCandidate, plan_eviction_on_node
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.kit.model.ids import NodeId, TaskId
 from tests.support.seeds import SEED
 from tests.support.tenants import DNS, HTTP, fleet_of, group, put
 
 
-def suffice(fleet: Fleet, wanted: Group, row: int, tenants: Sequence[Tenant], victims: Sequence[Tenant]) -> bool:
+def suffice(
+    fleet: NodeIndex,
+    wanted: SchedulingGroup,
+    row: int,
+    tenants: Sequence[PreemptionCandidate],
+    victims: Sequence[PreemptionCandidate],
+) -> bool:
     """Return whether evicting these victims frees enough capacity."""
     return all(
-        fleet.dimension(need.resource).free[row] + sum(each.group.amount(need.resource) for each in victims)
+        fleet.get_free_resource_index(need.resource).free[row]
+        + sum(each.group.required_amount(need.resource) for each in victims)
         >= need.amount
         for need in wanted.needs
     ) and not any(
@@ -27,7 +34,9 @@ def suffice(fleet: Fleet, wanted: Group, row: int, tenants: Sequence[Tenant], vi
     )
 
 
-def cheapest(fleet: Fleet, wanted: Group, row: int, tenants: Sequence[Tenant]) -> Eviction | None:
+def cheapest(
+    fleet: NodeIndex, wanted: SchedulingGroup, row: int, tenants: Sequence[PreemptionCandidate]
+) -> Eviction | None:
     """Return the best set of victims, found by exhaustive search."""
     lower = [tenant for tenant in tenants if tenant.group.priority < wanted.priority]
     choices = (chosen for count in range(len(lower) + 1) for chosen in combinations(lower, count))
@@ -43,18 +52,20 @@ def test_preemption_finds_victims_with_minimal_priority() -> None:
         fleet = fleet_of(rng.randrange(20, 60))
         row = fleet.row_of[NodeId("n0")]
         tenants = [
-            Tenant(TaskId(f"t{n}"), group(f"s{n}", rng.randrange(4), rng.randrange(1, 20), rng.randrange(1, 30)))
+            PreemptionCandidate(
+                TaskId(f"t{n}"), group(f"s{n}", rng.randrange(4), rng.randrange(1, 20), rng.randrange(1, 30))
+            )
             for n in range(rng.randrange(8))
         ]
         for port in (HTTP, DNS):
             if tenants and rng.random() < 0.5:  # only one task can hold a port
                 at = rng.randrange(len(tenants))
                 old = tenants[at].group
-                tenants[at] = Tenant(tenants[at].task, replace(old, host_ports=(*old.host_ports, port)))
+                tenants[at] = PreemptionCandidate(tenants[at].task, replace(old, host_ports=(*old.host_ports, port)))
         put(fleet, row, tenants)
         ports = rng.choice(((), (), (HTTP,), (HTTP, DNS)))
         wanted = group("vip", rng.randrange(1, 5), rng.randrange(1, 60), rng.randrange(1, 100), ports)
-        mine, best = eviction_on(fleet, wanted, row, tenants), cheapest(fleet, wanted, row, tenants)
+        mine, best = plan_eviction_on_node(fleet, wanted, row, tenants), cheapest(fleet, wanted, row, tenants)
         assert (mine is None) == (best is None), f"seed {seed}"
         if mine is not None and best is not None:
             assert mine.cost[0] == best.cost[0], f"seed {seed}"

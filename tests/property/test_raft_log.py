@@ -59,16 +59,16 @@ class Model:
     def _random_operation(self) -> None:
         entries = self.log.entries
         match self.rng.randrange(6):
-            case 0 if entries.last > self.log.commit_index + 1:
-                self.log.cut_from(self.rng.randint(self.log.commit_index + 1, entries.last))
+            case 0 if entries.last_index > self.log.commit_index + 1:
+                self.log.truncate_from(self.rng.randint(self.log.commit_index + 1, entries.last_index))
             case 1:
                 self.log.set_term(self.log.term + 1, self.rng.choice((None, "a", "b")))
             case 2:
-                self.log.set_commit_index(self.rng.randint(self.log.commit_index, entries.last))
-                self.log.append(Entry(TRANSACTIONS + self.rng.randbytes(5), entries.last + 1, self.log.term))
+                self.log.set_commit_index(self.rng.randint(self.log.commit_index, entries.last_index))
+                self.log.append(Entry(TRANSACTIONS + self.rng.randbytes(5), entries.last_index + 1, self.log.term))
             case _:
                 command = TRANSACTIONS + self.rng.randbytes(self.rng.randint(0, 200))
-                self.log.append(Entry(command, entries.last + 1, self.log.term))
+                self.log.append(Entry(command, entries.last_index + 1, self.log.term))
 
 
 def log_state(log: Log) -> tuple[object, ...]:
@@ -85,9 +85,9 @@ def test_log_reopens_with_synced_contents(seed: int, turns: int, segment_bytes: 
         model.log.close()
         again = model.open()
         assert log_state(again) == model.synced[-1]
-        again.append(Entry(NO_OP, again.entries.last + 1, again.term))
+        again.append(Entry(NO_OP, again.entries.last_index + 1, again.term))
         again.close()
-        assert model.open().entries.last == len(again.entries.items)
+        assert model.open().entries.last_index == len(again.entries.items)
 
 
 @given(seed=SEEDS, turns=st.integers(1, 8), fraction=st.floats(0, 1), garble=st.booleans(), reserved=st.booleans())
@@ -136,16 +136,16 @@ def test_compaction_keeps_entries_after_snapshot(seed: int, keep: int) -> None:
         model = Model(Path(directory), seed, 300)
         for _ in range(15):
             model.turn()
-        model.log.set_commit_index(model.log.entries.last)
-        model.log.append(Entry(NO_OP, model.log.entries.last + 1, model.log.term))
+        model.log.set_commit_index(model.log.entries.last_index)
+        model.log.append(Entry(NO_OP, model.log.entries.last_index + 1, model.log.term))
         model.log.sync()
         snapshot = model.rng.randint(1, model.log.commit_index)
-        wanted = model.log.entries.between(snapshot, model.log.entries.last)
-        model.log.discard(model.log.compact(snapshot, keep=keep, keep_bytes=1 << 20))
-        assert model.log.entries.first == max(1, snapshot - keep)
+        wanted = model.log.entries.get_range(snapshot, model.log.entries.last_index)
+        model.log.delete_segment_files(model.log.compact(snapshot, keep=keep, keep_bytes=1 << 20))
+        assert model.log.entries.first_index == max(1, snapshot - keep)
         model.log.close()
         again = model.open()
-        assert again.entries.between(snapshot, again.entries.last) == wanted
+        assert again.entries.get_range(snapshot, again.entries.last_index) == wanted
         assert (again.term, again.vote) == (model.log.term, model.log.vote)
 
 

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from swarmbus.raft.core.commands import TRANSACTIONS
 from swarmbus.raft.core.entries import NO_OP, Entry
 from swarmbus.raft.member.log import Log
-from swarmbus.raft.shell.keys import FileKey
-from swarmbus.raft.shell.recovery import recover
+from swarmbus.raft.shell.keys import DataKeyFile
+from swarmbus.raft.shell.recovery import recover_raft_state
 from tests.sim.disk import ProcessDied, SimDisk
 
 RUNS = 8
@@ -58,8 +58,8 @@ class Host:
 
     def _start(self) -> Log:
         mount = self.disk.mount()
-        keys = FileKey(self.directory / "data.key", self.rng.randbytes, mount)
-        log = recover(self.directory, keys, self.rng.randbytes, mount).log
+        keys = DataKeyFile(self.directory / "data.key", self.rng.randbytes, mount)
+        log = recover_raft_state(self.directory, keys, self.rng.randbytes, mount).log
         entries, vote = log_state(log)
         assert entries in (self.durable[0], self.attempted[0]), "log entries were lost or reappeared"
         assert vote in (self.durable[1], self.attempted[1]), "a vote was lost"
@@ -74,10 +74,10 @@ class Host:
         self.durable = self.attempted
 
     def _change(self, log: Log) -> None:
-        rng, last = self.rng, log.entries.last
+        rng, last = self.rng, log.entries.last_index
         match rng.randrange(5):
             case 0 if last > log.commit_index + 1:
-                log.cut_from(rng.randint(log.commit_index + 1, last))
+                log.truncate_from(rng.randint(log.commit_index + 1, last))
             case 1:
                 log.set_term(log.term + 1, rng.choice((None, "a", "b")))
             case _ if len(log.entries):

@@ -15,7 +15,7 @@ from hypothesis import given, note
 from hypothesis import strategies as st
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.members import majority
+from swarmbus.raft.core.members import quorum_size
 from swarmbus.raft.core.reads import LeaderState, ReadIndex
 
 STEPS = 200
@@ -74,7 +74,7 @@ class Group:
     def _random_quorum(self, first: Member) -> list[Member]:
         """Return a random quorum that includes this member."""
         others = [member for member in self.members if member is not first]
-        return [first, *self.rng.sample(others, majority(len(self.members)) - 1)]
+        return [first, *self.rng.sample(others, quorum_size(len(self.members)) - 1)]
 
     def _elect(self) -> None:
         """Elect a new leader with a random quorum. An old leader outside that quorum doesn't notice."""
@@ -100,18 +100,18 @@ class Group:
             assert index is None or index >= newest, f"{member.name} returned index {index}, but {newest} was committed"
             self.completed_reads += index is not None
 
-        member.reads.add(on_result)
+        member.reads.enqueue_read(on_result)
 
     def _turn(self, member: Member) -> None:
         number = member.reads.start_round(member.leading, self.now)
         if number is not None:
             member.in_flight += [self._ping(member, other, member.term, number) for other in self.members]
-        member.reads.settle(member.leading, self.ids, self.now)
+        member.reads.complete_finished_rounds(member.leading, self.ids, self.now)
 
     def _ping(self, leader: Member, other: Member, term: int, number: int) -> Callable[[], None]:
         def pong() -> None:
-            leader.reads.confirm(other.name, term, number)
-            leader.reads.settle(leader.leading, self.ids, self.now)
+            leader.reads.record_ping_response(other.name, term, number)
+            leader.reads.complete_finished_rounds(leader.leading, self.ids, self.now)
 
         def ping() -> None:
             if other.term == term and not other.leads:

@@ -8,12 +8,12 @@ import msgspec
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -32,7 +32,7 @@ class Scenario:
         cluster = self.swarm.state.cluster
         assert cluster is not None
         scheduling = SchedulingConfig(moves_max=PARALLELISM, moves_interval_s=5)
-        self.swarm.write(update(_replace(cluster, spec=_replace(cluster.spec, scheduling=scheduling))))
+        self.swarm.write(build_update_op(_replace(cluster, spec=_replace(cluster.spec, scheduling=scheduling))))
         self.swarm.create_service(a_service_spec(replicas=REPLICAS, rebalance=True))
         self.swarm.settle()
         self.swarm.on_events.append(self._watch)
@@ -49,15 +49,15 @@ class Scenario:
                 swarm.become_leader()
             case 3:
                 swarm.behavior = lambda _: TaskState.FAILED
-                swarm.pass_time(rng.uniform(0, 8))
+                swarm.advance_time(rng.uniform(0, 8))
                 swarm.behavior = lambda _: None
                 self.nodes_are_trusted = False
             case _:
-                swarm.pass_time(rng.uniform(0, 8))
+                swarm.advance_time(rng.uniform(0, 8))
 
-    def _watch(self, _events: list[Event]) -> None:
+    def _watch(self, _events: list[ObjectChangeEvent]) -> None:
         assert {task.slot for task in self.swarm.running()} == set(range(1, REPLICAS + 1)), "a slot has no running task"
-        assert len(self.swarm.tasks(where=is_wanted)) <= REPLICAS + PARALLELISM, (
+        assert len(self.swarm.tasks(where=is_task_active)) <= REPLICAS + PARALLELISM, (
             "too many tasks are moving concurrently"
         )
 
@@ -65,7 +65,7 @@ class Scenario:
         """Check that the nodes end up balanced, unless tasks have failed on some of them."""
         swarm = self.swarm
         swarm.responsive_nodes |= set(swarm.state.nodes)
-        swarm.pass_time(400)
+        swarm.advance_time(400)
         counts = [sum(task.node_id == node for task in swarm.running()) for node in swarm.state.nodes]
         assert max(counts) - min(counts) <= 1 or not self.nodes_are_trusted
 

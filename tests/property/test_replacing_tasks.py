@@ -15,14 +15,14 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.restart import STOP_WAIT_S
-from swarmbus.dispatcher.core.orchestrator.update import Update
-from swarmbus.dispatcher.core.planning.loop import is_usable
+from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
+from swarmbus.dispatcher.core.planning.loop import can_node_keep_tasks
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import RestartPolicy, UpdateConfig
 from swarmbus.kit.model.states import Availability, FailureAction, NodeState, TaskState, UpdateOrder
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import Op, TxResult
 from tests.sim.checkers.slots import Slots
 from tests.sim.checkers.updates import Updates
@@ -47,9 +47,9 @@ class Nodes(Swarm):
         self.now += 0.001
         return super().write(*ops)
 
-    def report(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
+    def report_task_statuses(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
         self.ended |= {each.task_id for each in updates if each.status.state.terminal}
-        return super().report(node, updates)
+        return super().report_task_statuses(node, updates)
 
 
 class Scenario:
@@ -87,7 +87,7 @@ class Scenario:
             case 7:
                 self._toggle_node(NodeId(name))
             case _:
-                swarm.pass_time(rng.uniform(0, 2 * DELAY_S))
+                swarm.advance_time(rng.uniform(0, 2 * DELAY_S))
 
     def _fail(self) -> None:
         running = [task for task in self.swarm.running() if task.node_id in self.swarm.responsive_nodes]
@@ -103,7 +103,7 @@ class Scenario:
 
     # -- invariants
 
-    def _watch(self, events: list[Event]) -> None:
+    def _watch(self, events: list[ObjectChangeEvent]) -> None:
         for event in events:
             old, new = event.old, event.new
             if isinstance(old, Task) and new is None:
@@ -133,7 +133,7 @@ class Scenario:
             )
         last = before[-1] if before else None
         if last is not None and last.status.state is TaskState.FAILED and last.spec_version == task.spec_version:
-            is_lost = last.reason or not is_usable(self.swarm.state.nodes.get(last.node_id or NodeId("")))
+            is_lost = last.reason or not can_node_keep_tasks(self.swarm.state.nodes.get(last.node_id or NodeId("")))
             assert waited_s >= DELAY_S or is_lost, f"{task.id} starts too soon after {last.id}"
 
     def _others(self, task: Task) -> list[Task]:
@@ -152,7 +152,7 @@ class Scenario:
             )
             self.swarm.set_node_state(name, NodeState.READY)
             self.swarm.responsive_nodes.add(NodeId(name))
-        self.swarm.pass_time(600)
+        self.swarm.advance_time(600)
         slots = [task.slot for task in self.swarm.running()]
         assert len(slots) == len(set(slots)) == self.replicas
         for task in self.swarm.tasks():
@@ -167,9 +167,9 @@ class Scenario:
         self.swarm.set_image("web", "last", UpdateConfig(parallelism=0))
         self.swarm.settle()
         self.swarm.remove_service("web")
-        self.swarm.pass_time(100)
+        self.swarm.advance_time(100)
         self.swarm.responsive_nodes |= set(map(NodeId, NODES))
-        self.swarm.pass_time(1)
+        self.swarm.advance_time(1)
         assert not self.swarm.tasks()
 
 
@@ -203,7 +203,7 @@ def test_failing_update_affects_at_most_parallelism_slots(
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED if swarm.images([task]) == ["bad"] else None
     swarm.set_image("web", "bad", UpdateConfig(parallelism=parallelism, order=order, failure_action=action))
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     lost = 0 if order is UpdateOrder.START_FIRST or action is FailureAction.ROLLBACK else parallelism
     assert swarm.images(swarm.running()).count("v1") >= replicas - lost
 
@@ -219,16 +219,16 @@ def test_full_nodes_neither_fail_update_nor_exceed_parallelism(
 ) -> None:
     swarm = Swarm(4)
     swarm.create_service(a_service_spec(replicas=replicas, restart=RestartPolicy(delay_s=1)))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.full = frozenset(full)
     swarm.behavior = lambda task: TaskState.REJECTED if task.node_id in full else None
     config = UpdateConfig(parallelism=parallelism, order=order, failure_action=FailureAction.ROLLBACK)
     swarm.set_image("web", "v2", config)
     least = replicas
     for _ in range(20 * replicas):
-        swarm.pass_time(1)
+        swarm.advance_time(1)
         least = min(least, len(swarm.running()))
-        swarm.planning.loop(Update).check(swarm.planning.pending, swarm.now)
+        swarm.planning.loop(RollingUpdateLoop).check_invariants(swarm.planning.pending, swarm.now)
     assert swarm.images(swarm.running()) == ["v2"] * replicas
     assert not full & {task.node_id for task in swarm.running()}
     assert least >= replicas - (0 if order is UpdateOrder.START_FIRST else parallelism)

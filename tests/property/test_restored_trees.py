@@ -12,8 +12,8 @@ from contextlib import contextmanager, nullcontext
 
 import pytest
 
-from swarmbus.addons.volume_backups.restoring import restore
-from swarmbus.addons.volume_backups.selection import Selection
+from swarmbus.addons.volume_backups.restoring import restore_snapshot
+from swarmbus.addons.volume_backups.selection import SnapshotSelector
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.storage.volume_backups import RESULT
 from tests.shell.test_backup_job import Job, Store
@@ -63,7 +63,7 @@ def test_restored_tree_matches_backed_up_tree(
         change_tree(job.volume, rng, features=features)
         job.save()  # a newer backup, which must not be restored
         restored = job.volume.with_name("restored")
-        restore(job.repository(), restored, Selection(until=first.at), verify=is_root)
+        restore_snapshot(job.repository(), restored, SnapshotSelector(until=first.at), verify=is_root)
         # restic restores hard links only between regular files, and holes only at the start of its chunks.
         unlinked = ("rsync: hL", "rsync: hS", "rsync: hD")
         differences = [
@@ -88,15 +88,19 @@ def test_restore_changes_nothing_unless_it_succeeds(version: str, monkeypatch: p
         subprocess.run(["cp", "-a", job.volume, volumes / ".arriving-stale"], check=True)  # left by a killed restore
 
         with pytest.raises(FailedPrecondition, match="not empty"):
-            restore(job.repository(), stale, Selection(), verify=False)
+            restore_snapshot(job.repository(), stale, SnapshotSelector(), verify=False)
         with pytest.raises(NotFound, match="snapshot deadbeef"):
-            restore(job.repository(), stale, Selection(id="deadbeef", until=0.0), verify=False, aside="old")
+            restore_snapshot(
+                job.repository(), stale, SnapshotSelector(id="deadbeef", until=0.0), verify=False, aside="old"
+            )
         with pytest.raises(FailedPrecondition, match="cannot restore into"):
-            restore(job.repository(), stale, Selection(), verify=False, aside="data")  # that name is taken
+            restore_snapshot(
+                job.repository(), stale, SnapshotSelector(), verify=False, aside="data"
+            )  # that name is taken
         assert sorted(os.listdir(volumes)) == ["data", "stale"]
         assert (stale / "table").read_text() == "old rows"
 
-        restore(job.repository(), stale, Selection(), verify=True, aside="old")
+        restore_snapshot(job.repository(), stale, SnapshotSelector(), verify=True, aside="old")
         assert tree_differences(job.volume, stale) == []
         assert (volumes / "old" / "table").read_text() == "old rows"
 
@@ -111,7 +115,7 @@ def test_restore_keeps_attributes_of_read_only_files(version: str, monkeypatch: 
             path.chmod(0o555)
         job.save()
         restored = job.volume.with_name("restored")
-        restore(job.repository(), restored, Selection(), verify=False)
+        restore_snapshot(job.repository(), restored, SnapshotSelector(), verify=False)
         assert tree_differences(job.volume, restored) == []
 
 
@@ -121,7 +125,7 @@ def test_restore_sets_aside_link_to_failed_disk(version: str, monkeypatch: pytes
         linked = job.volume.with_name("linked")
         linked.symlink_to(job.base_dir / "failed-disk")
         with pytest.raises(FailedPrecondition, match="it is a symbolic link"):
-            restore(job.repository(), linked, Selection(), verify=False)
-        restore(job.repository(), linked, Selection(), verify=False, aside="old")
+            restore_snapshot(job.repository(), linked, SnapshotSelector(), verify=False)
+        restore_snapshot(job.repository(), linked, SnapshotSelector(), verify=False, aside="old")
         assert tree_differences(job.volume, linked) == []
         assert linked.with_name("old").readlink() == job.base_dir / "failed-disk"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.route_table import Change, Gap, RouteReplica
+from swarmbus.gateway.core.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 
@@ -39,7 +39,7 @@ def between(epoch: int, before: dict[str, Route], now: dict[str, Route]) -> Rout
 
 @given(st.lists(st.tuples(tables, st.booleans(), st.booleans()), min_size=1, max_size=12), st.integers(0, 1000))
 def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], bool, bool]], epoch: int) -> None:
-    replica = RouteReplica()
+    replica = RouteTableReplica()
     mirror: dict[str, Route] = {}
     table: dict[str, Route] = {}
     must_be_full = True
@@ -52,7 +52,7 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
         table = wanted
         if is_lost:
             stale = dict(replica.routes)
-            assert isinstance(replica.apply(between(epoch + 1, wanted, wanted)), Gap), (
+            assert isinstance(replica.apply(between(epoch + 1, wanted, wanted)), MissedRouteUpdate), (
                 "a change after a gap must be detected"
             )
             assert replica.routes == stale, "a change after a gap must not be applied"
@@ -60,7 +60,7 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
             continue
         change = replica.apply(update)
         must_be_full = False
-        assert isinstance(change, Change)
+        assert isinstance(change, RouteTableChange)
         if change.full:
             mirror = {}
         for key in change.removed:
@@ -73,7 +73,7 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
 
 @given(st.lists(st.binary(min_size=1, max_size=4), max_size=5))
 def test_revoked_keys_persist_until_replaced(keys: list[bytes]) -> None:
-    replica = RouteReplica()
+    replica = RouteTableReplica()
     replica.apply(RouteTable(epoch=1, full=True, revoked=tuple(keys)))
     replica.apply(RouteTable(epoch=2, full=False))
     assert replica.revoked == frozenset(keys)

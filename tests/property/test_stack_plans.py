@@ -15,16 +15,16 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.output import Output
+from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.parser import Parser
+from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.subcommands import stack as verbs
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import Annotations, NodeSpec, Replicated
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.operations.stack.last_applied import compute_fingerprint, stored_fingerprint
+from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.simulated_control import SwarmTime, client_of
 
@@ -43,10 +43,10 @@ class User:
     async def run(self, verb: str, *flags: str) -> str:
         """Run a ``stack`` subcommand and return its output. Raises the cluster's error if the command is rejected."""
         command = next(each for each in verbs.COMMANDS if each.name == verb)
-        parser = Parser("swarmctl", "")
+        parser = CommandParser("swarmctl", "")
         command.arguments(parser)
         out = io.StringIO()
-        output = Output(out=out, err=io.StringIO())
+        output = CommandOutput(out=out, err=io.StringIO())
         context = Context(client=self.client, output=output, clock=SwarmTime(self.swarm))
         await command.run(context, parser.read([*flags, "-c", str(self.file), "s"]))
         return out.getvalue()
@@ -170,7 +170,7 @@ async def check_edit(user: User, flags: list[str]) -> None:
             plan = plan or json.loads(output)
         except SwarmError as error:
             errors.append(str(error))
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     if errors:
         assert errors == [errors[0]] * 2, "the plan must fail with the same error as the deployment"
         return
@@ -185,7 +185,7 @@ async def check_edit(user: User, flags: list[str]) -> None:
     assert {step["verb"] for step in [*again["steps"], *again.get("payloads", ())]} <= {"leave"}
     assert again["effects"] == {}
     marks = {
-        name: (stored_fingerprint(spec), compute_fingerprint(spec))
+        name: (get_stored_fingerprint(spec), compute_fingerprint(spec))
         for name, spec in specs(swarm).items()
         if name in verbs_of
     }
@@ -228,7 +228,7 @@ async def edits(seed: int, file: Path) -> None:
         for _ in range(EDITS):
             if rng.random() < 0.4:
                 change_random_node(rng, swarm)
-                swarm.pass_time(3600)
+                swarm.advance_time(3600)
             file.write_text(yaml.safe_dump(random_stack(rng)))
             await check_edit(user, ["--prune"] if rng.random() < 0.5 else [])
 

@@ -6,12 +6,12 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Node, Object, Service, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, PortConfig, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import ANY_VERSION, Op, Transaction, create, remove, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import ANY_VERSION, Op, Transaction, build_remove_op, build_update_op, create
 
 services = st.builds(
     lambda n, name, port: Service(
@@ -27,7 +27,7 @@ services = st.builds(
 )
 templates = st.builds(
     lambda n, v: SpecVersion(
-        id=spec_version_id(ServiceId(f"s{n}"), v),
+        id=build_spec_version_id(ServiceId(f"s{n}"), v),
         service_id=ServiceId(f"s{n}"),
         version=v,
         annotations=Annotations(),
@@ -57,8 +57,8 @@ objects: st.SearchStrategy[Object] = st.one_of(services, templates, tasks, nodes
 bases = st.one_of(st.just(ANY_VERSION), st.integers(0, 12))
 ops = st.one_of(
     objects.map(create),
-    st.builds(lambda obj, base: update(obj, base=base), objects, bases),
-    st.builds(lambda obj, base: remove(obj, base=base), objects, bases),
+    st.builds(lambda obj, base: build_update_op(obj, base=base), objects, bases),
+    st.builds(lambda obj, base: build_remove_op(obj, base=base), objects, bases),
 )
 scripts = st.lists(st.lists(ops, min_size=1, max_size=4), max_size=14)
 
@@ -69,7 +69,7 @@ def transactions(script: list[list[Op]]) -> list[Transaction]:
 
 @given(scripts)
 def test_managers_and_replica_reach_same_state(script: list[list[Op]]) -> None:
-    one, two, replica = State(), State(), State()
+    one, two, replica = StoreState(), StoreState(), StoreState()
     for transaction in transactions(script):
         result, changes = one.apply(transaction)
         assert two.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(transaction), type=Transaction)) == (
@@ -77,26 +77,29 @@ def test_managers_and_replica_reach_same_state(script: list[list[Op]]) -> None:
             changes,
         )
         if result.conflict is None:
-            replica.absorb(result.version, changes, transaction.at)
-    by_id = {(change.table, change.id): change for change in one.full()}
-    assert list(one.full()) == list(two.full())
-    assert {(change.table, change.id): change for change in replica.full()} == by_id
+            replica.apply_committed_changes(result.version, changes, transaction.at)
+    by_id = {(change.table, change.id): change for change in one.iter_objects_as_creates()}
+    assert list(one.iter_objects_as_creates()) == list(two.iter_objects_as_creates())
+    assert {(change.table, change.id): change for change in replica.iter_objects_as_creates()} == by_id
 
 
 @given(scripts)
 def test_rejected_transaction_has_no_effect(script: list[list[Op]]) -> None:
-    state = State()
+    state = StoreState()
     for transaction in transactions(script):
-        before = {(change.table, change.id): change for change in state.full()}, state.version
+        before = {(change.table, change.id): change for change in state.iter_objects_as_creates()}, state.version
         result, changes = state.apply(transaction)
         if result.conflict is not None:
             assert not changes
-            assert ({(change.table, change.id): change for change in state.full()}, state.version) == before
+            assert (
+                {(change.table, change.id): change for change in state.iter_objects_as_creates()},
+                state.version,
+            ) == before
 
 
 @given(scripts)
 def test_indexes_match_full_scan(script: list[list[Op]]) -> None:
-    state = State()
+    state = StoreState()
     for transaction in transactions(script):
         state.apply(transaction)
     for service_id in {task.service_id for task in state.tasks.values()}:
@@ -108,5 +111,5 @@ def test_indexes_match_full_scan(script: list[list[Op]]) -> None:
     names = [service.spec.annotations.name.lower() for service in state.services.values()]
     assert len(names) == len(set(names))
     for service in state.services.values():
-        assert state.service_named(service.spec.annotations.name) == service
+        assert state.find_service_by_name(service.spec.annotations.name) == service
         assert state.ports.find_conflict(service) is None

@@ -14,21 +14,30 @@ import msgspec
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Meta, Node, Object, Service, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, PortConfig, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.audit import blocks_of
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.audit import pack_records_into_blocks
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
-from swarmbus.kit.state.transaction import ANY_VERSION, Action, Op, Transaction, TxResult, create, remove, update
-from swarmbus.kit.store.replica import difference
+from swarmbus.kit.state.transaction import (
+    ANY_VERSION,
+    Action,
+    Op,
+    Transaction,
+    TxResult,
+    build_remove_op,
+    build_update_op,
+    create,
+)
+from swarmbus.kit.store.replica import diff_against_snapshot
 from swarmbus.raft.core.audit_log import AuditLog
 from swarmbus.raft.core.commands import encode_transactions
 from swarmbus.raft.core.entries import Entry
-from swarmbus.raft.core.state_machine import Machine
-from swarmbus.raft.core.watch_buffer import WatchRing
-from swarmbus.raft.shell.audit import whole
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
+from swarmbus.raft.core.watch_buffer import WatchRingBuffer
+from swarmbus.raft.shell.audit import iter_all_audit_blocks
 
 _replace = msgspec.structs.replace
 TRANSACTIONS = 70
@@ -93,7 +102,7 @@ def violates_rule(objects: dict[Key, Object], op: Op, old: Object | None, new: O
         case Task() if isinstance(old, Task):
             return new.status.state < old.status.state or new.desired_state < old.desired_state
         case Task():
-            return (Table.SPEC, spec_version_id(new.service_id, new.spec_version)) not in objects
+            return (Table.SPEC, build_spec_version_id(new.service_id, new.spec_version)) not in objects
         case _:
             return False
 
@@ -103,12 +112,12 @@ class Run:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.machine = Machine()
-        self.machine.ring = WatchRing(bytes_max=4000)
+        self.machine = ReplicatedStateMachine()
+        self.machine.ring = WatchRingBuffer(bytes_max=4000)
         self.machine.audit_log = AuditLog(bytes_max=40_000)
         self.model = StoreModel()
         self.done: list[Transaction] = []
-        self.watcher = State()
+        self.watcher = StoreState()
 
     def run(self) -> None:
         for sequence in range(TRANSACTIONS):
@@ -120,7 +129,7 @@ class Run:
                 self._watch()
             if self.rng.random() < 0.1:
                 loose = self.machine.audit_log.freeze().loose
-                self.machine.audit_log.pack(loose, tuple(blocks_of(loose)))
+                self.machine.audit_log.replace_records_with_blocks(loose, tuple(pack_records_into_blocks(loose)))
         self._compare_audit_log()
 
     # -- the user
@@ -161,9 +170,9 @@ class Run:
             case 0:
                 return create(obj), obj
             case 1 | 2:
-                return remove(obj, base=base), obj
+                return build_remove_op(obj, base=base), obj
             case _:
-                return update(obj, base=base), obj
+                return build_update_op(obj, base=base), obj
 
     def _service(self) -> Service:
         ports = self.rng.choice(((), (80,), (81,)))
@@ -174,7 +183,7 @@ class Run:
     def _spec(self) -> SpecVersion:
         service, version = ServiceId(self.rng.choice(SERVICES)), self.rng.choice((1, 2))
         return SpecVersion(
-            id=spec_version_id(service, version),
+            id=build_spec_version_id(service, version),
             service_id=service,
             version=version,
             annotations=Annotations(),
@@ -216,27 +225,29 @@ class Run:
     def _watch(self) -> None:
         """Reconnect the watcher, which resumes from its version or, if that is too old, loads the full state."""
         ring, watcher = self.machine.ring, self.watcher
-        if not ring.resumable(watcher.version):
-            full = list(self.machine.state.full())
-            watcher.absorb(self.machine.state.version, tuple(difference(watcher, full)), 0.0)
-        while watcher.version < ring.newest:
-            version, changes, origin = ring.after(watcher.version)
-            watcher.absorb(version, changes, origin.at)
+        if not ring.can_resume_from(watcher.version):
+            full = list(self.machine.state.iter_objects_as_creates())
+            watcher.apply_committed_changes(
+                self.machine.state.version, tuple(diff_against_snapshot(watcher, full)), 0.0
+            )
+        while watcher.version < ring.newest_version:
+            version, changes, origin = ring.get_transaction_after(watcher.version)
+            watcher.apply_committed_changes(version, changes, origin.at)
         assert watcher.version == self.model.version
         assert {key_of(obj): obj for obj in all_objects(watcher)} == self.model.objects
 
     def _compare_audit_log(self) -> None:
         records = [
             (version, origin.actor, tuple((event.table, event.old, event.new) for event in events))
-            for block in whole(self.machine.audit_log.freeze())
+            for block in iter_all_audit_blocks(self.machine.audit_log.freeze())
             for version, origin, events in block.records()
         ]
         assert records, "the history limit must allow some records"
         assert records == self.model.history[-len(records) :], "only the oldest records may be evicted"
 
 
-def all_objects(state: State) -> Iterator[Object]:
-    return (obj for _, objects in state.freeze().tables for obj in objects)
+def all_objects(state: StoreState) -> Iterator[Object]:
+    return (obj for _, objects in state.take_snapshot().tables for obj in objects)
 
 
 @given(seed=st.integers(0, 2**32))

@@ -54,7 +54,7 @@ def test_task_table_returns_stored_tasks(steps: list[tuple[Task, bool]]) -> None
     for task, stays in steps:
         old = expected.pop(task.id, None)
         if old is not None and not stays:
-            table.drop(old)
+            table.remove_task(old)
             old = None
         table.put([(old, task)])
         expected[task.id] = task
@@ -63,10 +63,10 @@ def test_task_table_returns_stored_tasks(steps: list[tuple[Task, bool]]) -> None
         assert table.get_many([*expected, TaskId("nobody")]) == [*expected.values(), None]
         for service in ("s0", "s1"):
             own = {key: each for key, each in expected.items() if each.service_id == service}
-            assert dict(table.of_service(ServiceId(service))) == own
+            assert dict(table.get_service_tasks(ServiceId(service))) == own
         for node in ("n0", "n1"):
             own = {key: each for key, each in expected.items() if each.node_id == node}
-            assert dict(table.of_node(NodeId(node))) == own
+            assert dict(table.get_node_tasks(NodeId(node))) == own
 
 
 def running_task(number: int) -> Task:
@@ -77,8 +77,8 @@ def running_task(number: int) -> Task:
 def test_frozen_task_table_is_unaffected_by_later_writes() -> None:
     table = TaskTable()
     table.put([(None, running_task(number)) for number in range(3)])
-    frozen = table.frozen()
-    table.drop(running_task(1))
+    frozen = table.snapshot_all()
+    table.remove_task(running_task(1))
     assert list(frozen) == [running_task(number) for number in range(3)]
     assert len(frozen) == 3
     assert running_task(1) in frozen

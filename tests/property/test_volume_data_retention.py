@@ -8,7 +8,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from swarmbus.kit.model.data_mounts import data_mounts
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.specs import (
@@ -29,8 +29,8 @@ from swarmbus.kit.model.states import (
     TaskState,
     UpdateOrder,
 )
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, key_of
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, get_volume_key
+from swarmbus.kit.state.state import ObjectChangeEvent
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -68,7 +68,7 @@ class Scenario:
         self.swarm.create_service(database_spec("reports", "data", 1))
         self.swarm.create_service(database_spec("pg", "pg-{{.Task.Slot}}", 3))
         self.swarm.create_service(a_service_spec("web", replicas=4, update=QUICK))
-        self.swarm.pass_time(5)
+        self.swarm.advance_time(5)
 
     def simulate_move(self, task: Task) -> TaskState | None:
         """Simulate a move job, which sometimes fails. All other tasks keep running."""
@@ -90,9 +90,9 @@ class Scenario:
         pinned = sorted(each.id for each in self.swarm.state.local_volumes.values() if each.kept)
         volume = self.swarm.state.local_volumes[self.rng.choice(pinned)]
         target = f"n{self.rng.randint(1, 5)}"
-        self.swarm.create_service(move_job_spec(f"move-{number}", key_of(volume.held), target))
+        self.swarm.create_service(move_job_spec(f"move-{number}", get_volume_key(volume.held), target))
 
-    def on_events(self, events: list[Event]) -> None:
+    def on_events(self, events: list[ObjectChangeEvent]) -> None:
         for event in events:
             task, old = event.new, event.old
             if isinstance(old, LocalVolume) and old.kept and isinstance(event.new, LocalVolume) and not event.new.kept:
@@ -105,7 +105,7 @@ class Scenario:
                 continue
             template = self.swarm.state.spec(task.service_id, task.spec_version)
             assert template is not None
-            for mounted in data_mounts(template, task.service_id, task.slot):
+            for mounted in list_slot_volume_mounts(template, task.service_id, task.slot):
                 found, newest = self.written.get((mounted.key, task.node_id), 0), self.newest[mounted.key]
                 assert found == newest, (
                     f"{task.service_id}.{task.slot} started on {task.node_id} with {found} of {newest}"
@@ -118,7 +118,7 @@ class Scenario:
         template = self.swarm.state.spec(task.service_id, task.spec_version)
         if template is None or task.node_id is None or not task.status.state.terminal:
             return
-        for mounted in data_mounts(template, task.service_id, task.slot):
+        for mounted in list_slot_volume_mounts(template, task.service_id, task.slot):
             if self.written.get((mounted.key, task.node_id), 0) == self.newest[mounted.key]:
                 self.newest[mounted.key] += 1
                 self.written[mounted.key, task.node_id] = self.newest[mounted.key]
@@ -128,9 +128,9 @@ class Scenario:
         spec = self.swarm.state.nodes[NodeId(name)].spec
         self.swarm.change_node(name, spec=_replace(spec, availability=Availability.DRAIN))
         if self.rng.random() < 0.5:
-            self.swarm.pass_time(self.rng.choice((1, 20)))
+            self.swarm.advance_time(self.rng.choice((1, 20)))
             self.move(number)
-        self.swarm.pass_time(self.rng.choice((1, 20, 200)))
+        self.swarm.advance_time(self.rng.choice((1, 20, 200)))
         self.swarm.change_node(name, spec=spec)
 
     def act(self, number: int) -> None:
@@ -149,7 +149,7 @@ class Scenario:
                 self.drain(name, number)
             case "down":
                 swarm.lose_node(name)
-                swarm.pass_time(rng.choice((1, 20, 200)))
+                swarm.advance_time(rng.choice((1, 20, 200)))
                 swarm.set_node_state(name, NodeState.READY)
                 swarm.responsive_nodes.add(NodeId(name))
             case "kill" if swarm.running(service):
@@ -159,7 +159,7 @@ class Scenario:
             case "remove":
                 spec = swarm.service(service).spec
                 swarm.remove_service(service)
-                swarm.pass_time(rng.choice((0, 30)))
+                swarm.advance_time(rng.choice((0, 30)))
                 swarm.create_service(_replace(spec, update=QUICK))
             case "move":
                 self.move(number)
@@ -170,7 +170,7 @@ class Scenario:
                 return
             case _:
                 pass
-        swarm.pass_time(rng.choice((0, 1, 30)))
+        swarm.advance_time(rng.choice((0, 1, 30)))
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
@@ -178,7 +178,7 @@ def test_task_never_starts_without_latest_volume_data(seed: int) -> None:
     scenario = Scenario(seed)
     for number in range(EVENTS):
         scenario.act(number)
-    scenario.swarm.pass_time(600)
+    scenario.swarm.advance_time(600)
     slots = {(task.service_id, task.slot) for name in ("db", "reports", "pg") for task in scenario.swarm.running(name)}
     replicas = scenario.swarm.service("pg").spec.mode.replicas  # type: ignore[union-attr]
     assert len(slots) == 2 + replicas, "every slot must eventually have a running task"
@@ -197,5 +197,5 @@ def test_unpinned_volumes_are_found_by_services_after_upgrade() -> None:
     swarm.settle()
     for name in nodes:
         swarm.create_service(database_spec(f"db-{name}", name, 1))
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     assert {name: swarm.running(f"db-{name}")[0].node_id for name in nodes} == nodes

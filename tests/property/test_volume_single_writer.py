@@ -22,7 +22,7 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from swarmbus.kit.model.ids import ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType, TaskState
@@ -130,7 +130,7 @@ class Scenario:
             "moody", version=self.service, container=ContainerSpec(mounts=(mount,), stop_grace_period_s=300)
         )
         service = ServiceId(f"service{self.service}")
-        return replace(made, id=spec_version_id(service, self.service), service_id=service)
+        return replace(made, id=build_spec_version_id(service, self.service), service_id=service)
 
     def order(self, *tasks: Task, removed: tuple[TaskId, ...] = ()) -> None:
         self.world.dispatcher.assign(*tasks, specs=(self.spec(),), removed=removed)

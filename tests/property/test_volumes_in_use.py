@@ -17,8 +17,8 @@ import msgspec
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from swarmbus.agent.core.volumes import RunStep, VolumeMachine
-from swarmbus.agent.core.volumes import Step as Way
+from swarmbus.agent.core.volumes import RunSetupOrTeardown, VolumeStateMachine
+from swarmbus.agent.core.volumes import SetupOrTeardown as Way
 from swarmbus.dispatcher.core.allocator import volume_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import with_node_unpublished
 from swarmbus.dispatcher.core.control.volumes import remove_volume
@@ -37,8 +37,8 @@ from swarmbus.kit.model.storage.volumes import (
     VolumeInfo,
     VolumeSpec,
 )
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.convergence import Swarm, a_node, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -57,7 +57,7 @@ class Tasks(Swarm):
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(0, seed=rng.randrange(1000), history=1)
-        self.machines = {node: VolumeMachine() for node in NODES}
+        self.machines = {node: VolumeStateMachine() for node in NODES}
         self.running_on: dict[NodeId, set[TaskId]] = {node: set() for node in NODES}
         """The nodes' own view, which is ahead of the store."""
         for node in NODES:
@@ -65,19 +65,19 @@ class Tasks(Swarm):
                 node, description=_replace(a_node(node).description, volume_drivers=(VolumeDriverNode(name="disk"),))
             )
 
-    def _next_state(self, task: Task) -> TaskState | None:
-        state = super()._next_state(task)
+    def _next_task_state(self, task: Task) -> TaskState | None:
+        state = super()._next_task_state(task)
         assert task.node_id is not None
         has_all = all(self.machines[task.node_id].path(use.volume_id) for use in task.volumes)
         return state if has_all or state is not TaskState.RUNNING else None
 
-    def report(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
+    def report_task_statuses(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
         for each in updates:
             if each.status.state is TaskState.RUNNING:
                 self.running_on[node].add(each.task_id)
             else:
                 self.running_on[node].discard(each.task_id)
-        return super().report(node, updates)
+        return super().report_task_statuses(node, updates)
 
     def used(self, node: NodeId) -> set[VolumeId]:
         """Return the volumes that tasks have mounted on a node."""
@@ -111,7 +111,7 @@ class Storage:
             case steps.Create():
                 pass
 
-    def mount(self, do: RunStep, node: NodeId) -> None:
+    def mount(self, do: RunSetupOrTeardown, node: NodeId) -> None:
         """Perform a step on a node."""
         volume = do.volume.id
         if do.step is Way.UP:
@@ -129,15 +129,15 @@ class Scenario:
         self.rng = random.Random(seed)
         self.swarm = Tasks(self.rng)
         self.storage = Storage(self.swarm)
-        self.in_flight: list[tuple[NodeId, RunStep]] = []
+        self.in_flight: list[tuple[NodeId, RunSetupOrTeardown]] = []
         self.builders = {node: AssignmentsBuilder(node, self.swarm.state) for node in NODES}
         self.swarm.on_events.append(self._notify)
 
-    def _notify(self, events: Sequence[Event]) -> None:
+    def _notify(self, events: Sequence[ObjectChangeEvent]) -> None:
         for event in events:
             if isinstance(event.object, Volume):
                 for builder in self.builders.values():
-                    builder.notice_volume(event)
+                    builder.on_volume_change(event)
 
     # -- users
 
@@ -161,7 +161,7 @@ class Scenario:
             case 7:
                 self.builders[node] = AssignmentsBuilder(node, swarm.state)
             case 8:
-                swarm.pass_time(5)
+                swarm.advance_time(5)
             case _:
                 swarm.settle_for(rng.randrange(3))
                 self.work()
@@ -179,12 +179,12 @@ class Scenario:
 
     def _service(self, name: str) -> None:
         swarm = self.swarm
-        if swarm.state.service_named(name) is None:
+        if swarm.state.find_service_by_name(name) is None:
             mount = Mount(type=MountType.CLUSTER, source=name, target="/data")
             template = TaskSpec(
                 driver="fake", container=ContainerSpec(mounts=(mount,)), restart=RestartPolicy(delay_s=0)
             )
-            if not swarm.state.specs_of(ServiceId(f"id-{name}")):
+            if not swarm.state.get_spec_versions(ServiceId(f"id-{name}")):
                 swarm.create_service(a_service_spec(name, task=template, replicas=self.rng.randrange(4)))
         elif self.rng.random() < 0.5:
             swarm.scale(name, self.rng.randrange(4))
@@ -197,7 +197,7 @@ class Scenario:
         """Run driver steps for the leader and on nodes. Some remain in flight, and some fail."""
         busy = False
         for volume in list(self.swarm.state.volumes.values()):
-            step = steps.next_step(volume)
+            step = steps.next_driver_operation(volume)
             if step is not None and (not patient or self.rng.random() < 0.7):
                 self.storage.control(volume, step)
                 self._store(volume, step)
@@ -210,38 +210,38 @@ class Scenario:
             machine = self.swarm.machines[node]
             self.storage.mount(do, node)
             if patient and self.rng.random() < 0.2:
-                machine.failed(do.volume.id, self.swarm.now)
+                machine.on_step_failed(do.volume.id, self.swarm.now)
             else:
-                machine.done(do.volume.id, do.step, "/mnt" if do.step is Way.UP else "")
+                machine.on_step_succeeded(do.volume.id, do.step, "/mnt" if do.step is Way.UP else "")
             busy = True
         return busy
 
     def _store(self, volume: Volume, step: steps.VolumeStep) -> None:
         match step:
             case steps.Create():
-                self.swarm.write(update(steps.created(volume, VolumeInfo(volume_id=volume.id))))
+                self.swarm.write(build_update_op(steps.mark_volume_created(volume, VolumeInfo(volume_id=volume.id))))
             case steps.Attach(node):
-                self.swarm.write(update(steps.attached(volume, node, {})))
+                self.swarm.write(build_update_op(steps.mark_volume_attached(volume, node, {})))
             case steps.Detach(node):
-                self.swarm.write(update(steps.detached(volume, node)))
+                self.swarm.write(build_update_op(steps.mark_volume_detached(volume, node)))
             case steps.Delete():
-                self.swarm.write(remove(volume))
+                self.swarm.write(build_remove_op(volume))
 
     def _work_on(self, node: NodeId) -> bool:
         machine, busy = self.swarm.machines[node], False
         message = self.builders[node].next_message(self.swarm.state)
         if message is not None:
             machine.assign(full=message.full, given=message.volumes, removed=message.removed_volumes)
-        due = machine.due(self.swarm.now, self.swarm.used(node))
+        due = machine.start_due_steps(self.swarm.now, self.swarm.used(node))
         self.in_flight += [(node, do) for do in due]
-        down = machine.reports()
+        down = machine.get_pending_unpublish_reports()
         for volume_id in down:
             volume = self.swarm.state.volumes.get(volume_id)
             fresh = None if volume is None else with_node_unpublished(volume, node)
             if fresh is not None:
-                self.swarm.write(update(fresh))
+                self.swarm.write(build_update_op(fresh))
                 busy = True
-        machine.acknowledged(down)
+        machine.on_reports_acknowledged(down)
         return busy or bool(due) or message is not None
 
     # -- final checks
@@ -260,13 +260,13 @@ class Scenario:
     def _settle(self) -> None:
         busy = True
         while busy:
-            self.swarm.pass_time(700)
+            self.swarm.advance_time(700)
             busy = self.work(patient=False)
 
     def check(self) -> None:
         swarm = self.swarm
         for name, mode in MODES.items():
-            service = swarm.state.service_named(name)
+            service = swarm.state.find_service_by_name(name)
             wanted = 0 if service is None else service.spec.mode.replicas  # type: ignore[union-attr]
             if mode.sharing in (AccessSharing.NONE, AccessSharing.ONE_WRITER):
                 wanted = min(wanted, 1)  # every task is a writer

@@ -68,7 +68,7 @@ def test_acme_rate_limit_reports_retry_delay(
     async def scenario() -> None:
         async with acme_server(cert_dir, status, body, Retry_After=rest) as directory:
             with pytest.raises(error) as caught:
-                await AcmeClient(directory, make_signing_key(), ManualClock()).register("ops@example.org")
+                await AcmeClient(directory, make_signing_key(), ManualClock()).register_account("ops@example.org")
             assert caught.value.retry_after_s == pytest.approx(rest_s)
 
     run_async(scenario())
@@ -79,12 +79,14 @@ def test_already_valid_challenge_is_not_an_error(cert_dir: Path) -> None:
 
     async def scenario() -> None:
         async with acme_server(cert_dir, 400, done) as directory:
-            await AcmeClient(directory, make_signing_key(), ManualClock(), account=directory).validate(directory + "/1")
+            await AcmeClient(
+                directory, make_signing_key(), ManualClock(), account=directory
+            ).request_challenge_validation(directory + "/1")
         async with acme_server(cert_dir, 429, LIMITED) as directory:
             with pytest.raises(AcmeRejected):
-                await AcmeClient(directory, make_signing_key(), ManualClock(), account=directory).validate(
-                    directory + "/1"
-                )
+                await AcmeClient(
+                    directory, make_signing_key(), ManualClock(), account=directory
+                ).request_challenge_validation(directory + "/1")
 
     run_async(scenario())
 
@@ -101,4 +103,4 @@ def test_already_valid_challenge_is_not_an_error(cert_dir: Path) -> None:
 )
 def test_invalid_acme_directory_url_raises_expected_error(directory: str, why: str) -> None:
     with pytest.raises(AcmeUnavailable, match=why):
-        run_async(AcmeClient(directory, make_signing_key(), ManualClock()).register("ops@example.org"))
+        run_async(AcmeClient(directory, make_signing_key(), ManualClock()).register_account("ops@example.org"))

@@ -13,7 +13,7 @@ import pytest
 
 from swarmbus.agent.core.health import HttpProbe
 from swarmbus.agent.drivers.api import Controller, Observed
-from swarmbus.agent.shell.health import Prober
+from swarmbus.agent.shell.health import HealthProber
 from swarmbus.kit.errors import DeadlineExceeded, Unavailable
 from swarmbus.kit.messages.logs import LogOptions, LogRequest
 from swarmbus.kit.messages.session import Assignments, SessionMessage
@@ -128,7 +128,7 @@ def test_task_is_stopped_and_removed_on_request(tmp_path: Path) -> None:
             dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))
             assert (await dispatcher.saw(ONE, TaskState.SHUTDOWN)).exit_code == 128 + 15
             dispatcher.assign(removed=(ONE,))
-            await eventually(lambda: not app.tasks.describe())
+            await eventually(lambda: not app.tasks.describe_tasks())
             assert not list((tmp_path / "worker" / "fake").iterdir())
 
     run_async(scenario())
@@ -139,7 +139,7 @@ def test_task_waits_at_ready_until_desired_state_is_running(tmp_path: Path) -> N
         async with one_agent(tmp_path) as (app, dispatcher):
             dispatcher.assign(make_task(desired=TaskState.READY), specs=(make_spec(),))
             await dispatcher.saw(ONE, TaskState.READY)
-            assert app.tasks.describe()[0]["state"] == "READY"
+            assert app.tasks.describe_tasks()[0]["state"] == "READY"
             dispatcher.assign(make_task(desired=TaskState.RUNNING))
             await dispatcher.saw(ONE, TaskState.RUNNING)
 
@@ -186,7 +186,7 @@ def test_running_is_reported_only_after_first_healthy_check(tmp_path: Path) -> N
                 make_task(1), make_task(2, version=2), specs=(make_spec(ready_after="60"), make_spec(version=2))
             )
             await dispatcher.saw(task_id(2), TaskState.RUNNING)
-            await eventually(lambda: app.tasks.describe()[0]["verb"] == "ready")
+            await eventually(lambda: app.tasks.describe_tasks()[0]["verb"] == "ready")
             assert TaskState.RUNNING not in {status.state for status in dispatcher.history[ONE]}
 
     run_async(scenario())
@@ -241,7 +241,7 @@ def test_health_check_accepts_fragmented_response() -> None:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             port = server.sockets[0].getsockname()[1]
             controller = cast("Controller", None)  # only command checks use the controller
-            assert not await Prober("").probe(HttpProbe(str(port), "/"), controller, Observed(), 10.0)
+            assert not await HealthProber("").probe(HttpProbe(str(port), "/"), controller, Observed(), 10.0)
             await served.wait()
 
     run_async(scenario())
@@ -315,8 +315,8 @@ def test_restarted_agent_adopts_tasks_without_restarting_them(tmp_path: Path) ->
             await world.shut()
             world.dispatcher.history.clear()
             async with world.agent() as app:
-                assert [task["state"] for task in app.tasks.describe()] == ["RUNNING", "RUNNING"]
-                await eventually(lambda: all(task["verb"] == "wait" for task in app.tasks.describe()))
+                assert [task["state"] for task in app.tasks.describe_tasks()] == ["RUNNING", "RUNNING"]
+                await eventually(lambda: all(task["verb"] == "wait" for task in app.tasks.describe_tasks()))
                 await world.open()
                 await world.dispatcher.saw(task_id(1), TaskState.RUNNING)
                 assert world.dispatcher.state(task_id(2)) is TaskState.RUNNING
@@ -344,7 +344,7 @@ def test_tasks_unassigned_during_agent_downtime_are_removed(tmp_path: Path) -> N
                 await world.dispatcher.saw(ONE, TaskState.RUNNING)
             world.dispatcher.assign(removed=(ONE,))
             async with world.agent() as app:
-                await eventually(lambda: world.node.ready.is_set() and not app.tasks.describe())
+                await eventually(lambda: world.node.ready.is_set() and not app.tasks.describe_tasks())
                 assert not list((tmp_path / "worker" / "fake").iterdir())
 
     run_async(scenario())
@@ -366,7 +366,7 @@ def test_agent_recovers_tasks_from_driver_when_database_is_lost(tmp_path: Path, 
             async with world.agent() as app:
                 records = tmp_path / "worker" / "fake"
                 await eventually(lambda: [path.name for path in records.iterdir()] == [task_id(1)])
-                await eventually(lambda: [task["verb"] for task in app.tasks.describe()] == ["wait"])
+                await eventually(lambda: [task["verb"] for task in app.tasks.describe_tasks()] == ["wait"])
                 world.dispatcher.assign(make_task(1, desired=TaskState.SHUTDOWN))
                 await world.dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
             assert (tmp_path / "worker" / "tasks.db.damaged").exists()
@@ -445,7 +445,7 @@ def test_statuses_are_resent_until_acknowledged(tmp_path: Path) -> None:
             await world.dispatcher.saw(ONE, TaskState.RUNNING)
             world.dispatcher.status_error = Unavailable("not now")
             await eventually(lambda: len(world.dispatcher.registrations) >= 2)
-            assert app.tasks.describe()[0]["state"] == "COMPLETE"
+            assert app.tasks.describe_tasks()[0]["state"] == "COMPLETE"
             assert world.dispatcher.state(ONE) is TaskState.RUNNING
             world.dispatcher.status_error = None
             await world.dispatcher.saw(ONE, TaskState.COMPLETE)
@@ -628,7 +628,7 @@ def test_log_follower_gets_task_prepared_by_previous_agent(tmp_path: Path) -> No
                 await eventually(lambda: len(dispatcher.registrations) == 2)
                 dispatcher.request_logs(request(1, 1, follow=True))
                 await eventually(lambda: any("read " in task.get_name() for task in asyncio.all_tasks()))
-                assert app.tasks.describe()[0]["state"] == "READY"
+                assert app.tasks.describe_tasks()[0]["state"] == "READY"
                 dispatcher.assign(make_task())
                 await eventually(lambda: len(dispatcher.lines) == 3)
 
@@ -661,7 +661,7 @@ def test_unknown_out_of_order_message_is_not_applied(tmp_path: Path) -> None:
             await dispatcher.saw(ONE, TaskState.RUNNING)
             dispatcher.send(Assignments(full=False, applies_to=77, results_in=78, removed_tasks=(ONE,)))
             await eventually(lambda: dispatcher.assignment_streams == 2)
-            assert [task["verb"] for task in app.tasks.describe()] == ["wait"]
+            assert [task["verb"] for task in app.tasks.describe_tasks()] == ["wait"]
 
     run_async(scenario())
 

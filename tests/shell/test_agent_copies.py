@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 from swarmbus.agent.drivers.api import TaskGone
-from swarmbus.agent.shell.backup_tasks import CopyController
+from swarmbus.agent.shell.backup_tasks import VolumeCopyController
 from swarmbus.kit.model.specs import VolumeCopy
 from tests.support.file_trees import scratch_directory, unprivileged
 
@@ -20,7 +20,7 @@ def test_stop_backup_reads_volume_in_place_when_its_parent_is_read_only() -> Non
         inner, bundle = AsyncMock(**{"inspect.side_effect": TaskGone("not started")}), Mock(id="task")
         copies = Mock(volume_path=AsyncMock(return_value=volume))
         try:
-            asyncio.run(CopyController(inner, bundle, VolumeCopy(name="data", stop=True), copies).start())
+            asyncio.run(VolumeCopyController(inner, bundle, VolumeCopy(name="data", stop=True), copies).start())
         finally:
             volume.parent.chmod(0o755)
     copies.with_copy_environment.assert_called_once_with(bundle, volume)

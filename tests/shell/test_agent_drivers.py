@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.config import AgentSettings
-from swarmbus.agent.drivers import known_drivers, wanted_drivers
+from swarmbus.agent.drivers import list_available_drivers, select_drivers_to_load
 from swarmbus.agent.shell.stop_tasks import stop_all_tasks
 from swarmbus.kit.model.states import TaskState
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
@@ -217,7 +217,7 @@ def test_broken_driver_is_disabled_until_reloaded(tmp_path: Path, site: Path) ->
                 await dispatcher.saw(task_id(1), TaskState.RUNNING)
                 await eventually(lambda: drivers_of(world) == ("fake",))
                 await eventually(lambda: drivers_of(world) == ("clumsy", "fake"))
-                await eventually(lambda: agent.tasks.describe()[0]["verb"] == "wait")
+                await eventually(lambda: agent.tasks.describe_tasks()[0]["verb"] == "wait")
                 dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))
                 await dispatcher.saw(task_id(1), TaskState.SHUTDOWN)
                 names = {task.get_name() for task in asyncio.all_tasks()}
@@ -326,7 +326,7 @@ def test_task_reassigned_during_removal_follows_latest_assignment(tmp_path: Path
 
 def test_all_known_drivers_are_enabled_unless_blocked(site: Path) -> None:
     install(site, "paper", PAPER)
-    assert known_drivers() == ("process", "docker", "oci", "fake", "paper")
-    assert wanted_drivers((), BUILT_IN) == ("fake", "paper")
-    assert wanted_drivers(("docker", "fake"), "fake") == ("docker",)
-    assert wanted_drivers(("docker",), "") == ("docker",)
+    assert list_available_drivers() == ("process", "docker", "oci", "fake", "paper")
+    assert select_drivers_to_load((), BUILT_IN) == ("fake", "paper")
+    assert select_drivers_to_load(("docker", "fake"), "fake") == ("docker",)
+    assert select_drivers_to_load(("docker",), "") == ("docker",)

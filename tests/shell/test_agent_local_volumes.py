@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.shell.directory_jobs import Extent, clear, measure
+from swarmbus.agent.shell.directory_jobs import DirectoryUsage, measure_disk_usage, remove_tree_incrementally
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.session import ReportVolumes, SessionMessage
 from swarmbus.kit.model.ids import SessionId
@@ -60,7 +60,7 @@ def test_volumes_are_reported_before_task_statuses(tmp_path: Path) -> None:
         dispatcher.assign(make_task(), specs=(SPEC,))
         dispatcher.hold_volumes.clear()
         async with world.agent() as app:
-            await eventually(lambda: app.tasks.describe() and app.tasks.describe()[0]["state"] == "RUNNING")
+            await eventually(lambda: app.tasks.describe_tasks() and app.tasks.describe_tasks()[0]["state"] == "RUNNING")
             await asyncio.sleep(1)
             assert not dispatcher.batches
             dispatcher.hold_volumes.set()
@@ -184,7 +184,7 @@ def test_clear_without_root_removes_directory_without_search_permission() -> Non
     with scratch_directory() as scratch, unprivileged():
         (scratch / "top" / "listed" / "inner").mkdir(parents=True)
         (scratch / "top" / "listed").chmod(0o600)
-        list(clear(scratch / "top"))
+        list(remove_tree_incrementally(scratch / "top"))
         assert not (scratch / "top").exists()
 
 
@@ -205,10 +205,10 @@ def test_directory_of_any_depth_and_permissions_is_measured_and_removed(deep: Pa
         os.close(folder)
         folder = deeper
     os.close(folder)
-    extent = Extent()
-    steps = sum(1 for _ in measure(top, extent))
+    extent = DirectoryUsage()
+    steps = sum(1 for _ in measure_disk_usage(top, extent))
     assert steps > 100
     assert 1 << 20 <= extent.size_bytes < 2 << 20, "symbolic links must not be followed"
-    assert sum(1 for _ in clear(top)) > 1500
+    assert sum(1 for _ in remove_tree_incrementally(top)) > 1500
     assert not top.exists()
     assert (outside / "file").exists()

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.agent.shell.volumes import Volumes
+from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from swarmbus.kit.messages.session import AssignedVolume, Assignments
 from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode, VolumeSecret, VolumeUse
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.drivers.volume_driver import StepRequest, VolumeDriver, VolumeDrivers
+from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriver, VolumeDriverRegistry, VolumeDriverRequest
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.agents import make_spec, make_task, one_agent
 from tests.support.running import run_async
@@ -51,11 +51,11 @@ def steps_of(log: Path) -> list[str]:
     return [step for step in steps if step != "info"]
 
 
-def volumes(tmp_path: Path, owner: TaskOwner, used: set[VolumeId]) -> Volumes:
-    return Volumes(
+def volumes(tmp_path: Path, owner: TaskOwner, used: set[VolumeId]) -> ClusterVolumeMounter:
+    return ClusterVolumeMounter(
         clock=SystemClock(),
         owner=owner,
-        programs=VolumeDrivers(tmp_path / "drivers"),
+        programs=VolumeDriverRegistry(tmp_path / "drivers"),
         directory=tmp_path / "cluster-volumes",
         node_id="our-node",
         used=lambda: used,
@@ -91,8 +91,8 @@ def test_volume_lifecycle_never_writes_secrets_to_disk(tmp_path: Path) -> None:
             await asyncio.sleep(0)
             assert steps_of(log) == ["stage", "publish"], "the volume must stay published while a task uses it"
             used.clear()
-            held.notify()
-            await eventually(held.machine.reports)
+            held.notify_tasks_changed()
+            await eventually(held.machine.get_pending_unpublish_reports)
             assert steps_of(log) == ["stage", "publish", "unpublish", "unstage"]
             assert not (tmp_path / "cluster-volumes" / "v").exists()
 
@@ -110,10 +110,10 @@ def test_restarted_agent_unpublishes_unassigned_volumes(tmp_path: Path) -> None:
             await eventually(lambda: held.machine.path(V))
         async with TaskOwner("second") as owner:
             again = volumes(tmp_path, owner, set())
-            again.adopt()
+            again.load_recorded_volumes()
             owner.spawn("run", again.run())
             again.apply(Assignments(full=True, applies_to=0, results_in=1))
-            await eventually(again.machine.reports)
+            await eventually(again.machine.get_pending_unpublish_reports)
             assert steps_of(log)[-2:] == ["unpublish", "unstage"]
 
     run_async(scenario())
@@ -161,21 +161,25 @@ def test_misbehaving_volume_drivers_cause_errors(tmp_path: Path) -> None:
     (drivers / "no-program").write_text("")
 
     async def scenario() -> None:
-        assert VolumeDrivers(drivers).names() == ("babbler", "sleeper")
+        assert VolumeDriverRegistry(drivers).names() == ("babbler", "sleeper")
         with pytest.raises(FailedPrecondition, match="invalid response"):
-            await VolumeDrivers(drivers).find("babbler").step("create", StepRequest())
+            await VolumeDriverRegistry(drivers).find("babbler").run_operation("create", VolumeDriverRequest())
         with pytest.raises(DeadlineExceeded):
-            await VolumeDriver(drivers / "sleeper", step_s=0.2).step("create", StepRequest())
+            await VolumeDriver(drivers / "sleeper", step_s=0.2).run_operation("create", VolumeDriverRequest())
         for name in ("missing", "../drivers/babbler", "no-program"):
             with pytest.raises(NotFound):
-                VolumeDrivers(drivers).find(name)
+                VolumeDriverRegistry(drivers).find(name)
 
     run_async(scenario())
 
 
 def test_volume_driver_step_receives_documented_fields(tmp_path: Path) -> None:
     log = install(tmp_path / "drivers")
-    run_async(VolumeDrivers(tmp_path / "drivers").find("shared").step("create", StepRequest(name="data")))
+    run_async(
+        VolumeDriverRegistry(tmp_path / "drivers")
+        .find("shared")
+        .run_operation("create", VolumeDriverRequest(name="data"))
+    )
     step, _, request = log.read_text().strip().partition(" ")
     defaults = {"scope": "single", "sharing": "none", "block": False, "fs_type": "", "mount_flags": []}
     assert (step, json.loads(request)) == (

@@ -15,8 +15,8 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.alerts.core.notifications import Message
-from swarmbus.alerts.shell.alert_delivery import DeliveryFailed, Receivers
+from swarmbus.alerts.core.notifications import AlertNotification
+from swarmbus.alerts.shell.alert_delivery import DeliveryFailed, NotificationTransport
 from swarmbus.alerts.shell.app import HANDOVER_S
 from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
@@ -42,7 +42,7 @@ from tests.support.running import run_async
 from tests.support.waiting import eventually
 
 NODE = Need(kind="node", id="n2", name="n2", severity="bad", text="node n2 is down", mend="start it again")
-DOWN = Message(firing=(NODE,))
+DOWN = AlertNotification(firing=(NODE,))
 MAIL = MailConfig(server="smtp://ops@127.0.0.1:{port}", sender="swarm@example.org", password_secret="smtp")
 TOKEN = "T0KEN"
 
@@ -62,7 +62,9 @@ class Swarm:
     def next_leader(self) -> AlertSender:
         """Start a new leader's sender, which has only the stored state."""
         raft = cast("StoreClient", SimpleNamespace(barrier=self._fresh))
-        self.sender = AlertSender(self.clock, raft, self._dispatcher, self.client, Receivers(self.clock), self._tasks)
+        self.sender = AlertSender(
+            self.clock, raft, self._dispatcher, self.client, NotificationTransport(self.clock), self._tasks
+        )
         return self.sender
 
     async def _fresh(self) -> object:
@@ -132,10 +134,10 @@ def test_failed_receiver_is_retried_without_blocking_others() -> None:
             state = await swarm.client.alerts.get("bad")
             assert state.problem == "the alert receiver returned status 404: no_service"
             with pytest.raises(FailedPrecondition, match="no_service") as caught:
-                await swarm.sender.test("bad")
+                await swarm.sender.send_test_notification("bad")
             assert TOKEN not in str(caught.value)
             bad.status, bad.response_body = "200 OK", "ok"
-            assert await swarm.sender.test("bad") == "200 ok"
+            assert await swarm.sender.send_test_notification("bad") == "200 ok"
             await swarm.pass_time(10)
             assert json.loads(bad.requests[-1].body)["title"] == "node n2 is down"
             assert (await swarm.client.alerts.get("bad")).problem == ""
@@ -165,7 +167,7 @@ def test_departing_leader_records_in_flight_deliveries() -> None:
             swarm.server.needs = (NODE,)
             await swarm.sender.check()
             assert (await swarm.client.alerts.get("ops")).told == ()
-            await swarm.sender.finish(HANDOVER_S)
+            await swarm.sender.wait_for_deliveries(HANDOVER_S)
             assert len(receiver.requests) == 1
             assert (await swarm.client.alerts.get("ops")).told == (NODE,)
 
@@ -192,7 +194,7 @@ def test_notification_is_not_sent_when_leadership_is_lost_after_check() -> None:
             swarm.server.needs = (NODE,)
             await swarm.sender.check()
             swarm.leads = False
-            await swarm.sender.finish(HANDOVER_S)
+            await swarm.sender.wait_for_deliveries(HANDOVER_S)
             alert = await swarm.client.alerts.get("ops")
             assert (receiver.requests, alert.told, alert.problem) == ([], (), "")
 
@@ -208,7 +210,7 @@ def test_finish_cancels_delivery_after_timeout() -> None:
             await swarm.sender.check()
             await eventually(lambda: receiver.requests)
             (delivery,) = swarm.sender._busy.values()
-            await swarm.sender.finish(0)
+            await swarm.sender.wait_for_deliveries(0)
             await eventually(delivery.cancelled)
 
     run_async(scenario())
@@ -266,7 +268,7 @@ def test_alert_ignores_foreign_secret_with_same_name() -> None:
             with pytest.raises(
                 FailedPrecondition, match="the secret alert-ops that holds the alert's address does not exist"
             ):
-                await swarm.sender.test("ops")
+                await swarm.sender.send_test_notification("ops")
             assert receiver.requests == []
 
     run_async(scenario())
@@ -313,11 +315,14 @@ def tls(tmp_path: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 
 
 async def send_alert(
-    address: str, trusted: ssl.SSLContext | None = None, mail: MailConfig = MailConfig(), message: Message = DOWN
+    address: str,
+    trusted: ssl.SSLContext | None = None,
+    mail: MailConfig = MailConfig(),
+    message: AlertNotification = DOWN,
 ) -> str:
     kind = AlertFormat.MAIL if address.startswith("mailto:") else AlertFormat.JSON
     context = ssl.create_default_context if trusted is None else lambda: trusted
-    return await Receivers(ManualClock(), context).send(kind, address, message, "default", mail, "s3cret")
+    return await NotificationTransport(ManualClock(), context).send(kind, address, message, "default", mail, "s3cret")
 
 
 def test_tls_delivery_requires_valid_server_certificate(tls: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
@@ -354,7 +359,7 @@ def test_delivery_to_unresponsive_receiver_times_out() -> None:
         async with http_receiver() as receiver:
             receiver.is_silent = True
             with pytest.raises(DeliveryFailed, match="did not respond within"):
-                await Receivers(ManualClock(), attempt_s=0.2).send(
+                await NotificationTransport(ManualClock(), attempt_s=0.2).send(
                     AlertFormat.JSON, f"http://127.0.0.1:{receiver.port}/", DOWN, "default", MailConfig(), ""
                 )
 
@@ -369,7 +374,7 @@ def test_email_is_submitted_over_tls_with_password(
     with mail_server(server, is_tls_from_the_start=is_tls_first) as receiver:
         scheme = "smtps" if is_tls_first else "smtp"
         mail = replace(MAIL, server=f"{scheme}://ops%40example.org@127.0.0.1:{receiver.port}")
-        many = Message(firing=(replace(NODE, text="node Zürich is down"),))
+        many = AlertNotification(firing=(replace(NODE, text="node Zürich is down"),))
         assert (
             run_async(send_alert("mailto:a@example.org,b@example.org", trusted, mail, many))
             == "127.0.0.1 accepted the email"
@@ -409,7 +414,9 @@ def test_mail_subject_cannot_add_headers(start: str) -> None:
     text = f"{start}?utf-8?q?=0AX-Other:_x?= =?utf-8?q?=0AX-Marker:_injected?="
     with mail_server() as receiver:
         mail = replace(MAIL, server=f"smtp://127.0.0.1:{receiver.port}")
-        run_async(send_alert("mailto:a@example.org", mail=mail, message=Message(firing=(replace(NODE, text=text),))))
+        run_async(
+            send_alert("mailto:a@example.org", mail=mail, message=AlertNotification(firing=(replace(NODE, text=text),)))
+        )
         email = message_from_string(receiver.messages[0], policy=default)
     assert [name for name in email if name.startswith("X-")] == []
     assert "=0AX-Marker" in email["Subject"]

@@ -20,14 +20,14 @@ from pathlib import Path
 import pytest
 
 from swarmbus.addons.images.archive import load_archive
-from swarmbus.addons.images.store import Store
+from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.drivers.api import NoRoom, Rejected, Temporary
-from swarmbus.agent.drivers.app_cache import UNUSED_S, AppCache, Trees
+from swarmbus.agent.drivers.app_cache import UNUSED_S, AppCache, CachedAppDirectories
 from swarmbus.agent.drivers.program_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images import source_files as sender
-from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack
+from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_application
 from tests.support.image_nodes import ImageNode, chunk_boundary_names, served
 from tests.support.python_trees import FOREIGN_ARCH, NATIVE_ARCH, patch_executable
 from tests.support.small_disk import SmallDisk, is_possible
@@ -47,7 +47,7 @@ class Images(ImageNode):
         return f"127.0.0.1:{self.for_engine.server_port}/shop-web:1@{digest}"
 
     def upload(self, make_app_dir: Path, pythons: Mapping[str, Path] | None = None) -> str:
-        with pack(make_app_dir, pythons=pythons) as program, program.opened() as archive:
+        with pack_application(make_app_dir, pythons=pythons) as program, program.open_archive() as archive:
             return self.store_archive(io.BytesIO(archive.read()))
 
 
@@ -94,8 +94,8 @@ def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path
             continue
         work = tmp_path / name
         work.mkdir()
-        cache.fill(work, tree, user)
-        cache.fill(work, tree, user)
+        cache.copy_app_to_task_directory(work, tree, user)
+        cache.copy_app_to_task_directory(work, tree, user)
         assert (work / "run").read_text() == "one"
         assert os.access(work / "run", os.X_OK)
         assert os.readlink(work / "link") == "lib/a"
@@ -107,7 +107,7 @@ def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path
             assert not (work / "lib/a").stat().st_mode & 0o022, "the task must not be able to modify the files"
     again = tmp_path / "again"
     again.mkdir()
-    cache.fill(again, tree, None)
+    cache.copy_app_to_task_directory(again, tree, None)
     assert (again / "lib/a").read_text() == "a"
 
 
@@ -128,15 +128,15 @@ def test_applications_with_shared_layers_download_concurrently(images: Images, t
     first = images.upload(app)
     (app / "zzz").write_text("two")
     second, cache = images.upload(app), programs(tmp_path)
-    trees: list[Trees] = []
+    trees: list[CachedAppDirectories] = []
 
     def get_the_other(_: str) -> None:
         if not trees:
-            trees.append(Trees(""))
+            trees.append(CachedAppDirectories(""))
             trees.append(cache.get(second, ignore_progress))
 
     trees.append(cache.get(first, get_the_other))
-    assert [(cache.tree_path(each.app) / "zzz").read_text() for each in trees[1:]] == ["two", "one"]
+    assert [(cache.cached_directory_path(each.app) / "zzz").read_text() for each in trees[1:]] == ["two", "one"]
     assert len(list((tmp_path / "programs/pieces").iterdir())) == 3
 
 
@@ -152,7 +152,7 @@ def test_download_leaves_no_files_when_disk_fills_up(images: Images, tmp_path: P
             cache.get(name, lambda _: disk.fill())
         assert not list((tmp_path / "programs/pieces").iterdir())
         disk.spare()
-        assert (cache.tree_path(cache.get(name, ignore_progress).app) / "run").read_text() == "one"
+        assert (cache.cached_directory_path(cache.get(name, ignore_progress).app) / "run").read_text() == "one"
 
 
 def test_application_is_intact_after_download_is_killed_at_any_point(images: Images, tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_cached_application_starts_without_image_server(images: Images, tmp_path
     trees = cache.get(name, ignore_progress)
     gone = name.replace(f":{images.for_engine.server_port}/", ":9/")
     assert cache.get(gone, ignore_progress) == trees
-    shutil.rmtree(cache.tree_path(trees.app))
+    shutil.rmtree(cache.cached_directory_path(trees.app))
     with pytest.raises(Temporary):
         cache.get(gone, ignore_progress)
 
@@ -188,7 +188,7 @@ def test_node_gets_python_for_its_architecture(images: Images, tmp_path: Path) -
         "the application files must be the same for both architectures"
     )
     for each, tree in trees.items():
-        cache = programs(tmp_path / f"node-{each}").tree_path(tree.python)
+        cache = programs(tmp_path / f"node-{each}").cached_directory_path(tree.python)
         assert (cache / "bin/python").read_bytes() == (pythons[each] / "bin/python").read_bytes()
         assert len(list((tmp_path / f"node-{each}/programs/pieces").iterdir())) == 2, (
             "a node must not download other architectures' chunks"
@@ -281,7 +281,7 @@ def test_download_does_not_start_when_application_exceeds_free_space(images: Ima
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_store_created_by_root_belongs_to_node_user(tmp_path: Path) -> None:
     os.chown(tmp_path, UNPRIVILEGED_USER.uid, UNPRIVILEGED_USER.gid)
-    Store(tmp_path / "volumes/images").open()
+    BlobStore(tmp_path / "volumes/images").open()
     assert {each.stat().st_uid for each in tmp_path.rglob("*")} == {UNPRIVILEGED_USER.uid}
 
 
@@ -389,7 +389,7 @@ def test_links_inside_application_may_be_chained_dangling_or_circular(images: Im
     links = {"a/up": "..", "chained": "a/up/a/../file", "dangling": "missing", "loop": "loop"}
     name = upload_layers(images, [member("file"), *(member(path, tarfile.SYMTYPE, to) for path, to in links.items())])
     cache = programs(tmp_path)
-    assert (cache.tree_path(cache.get(name, ignore_progress).app) / "chained").is_file()
+    assert (cache.cached_directory_path(cache.get(name, ignore_progress).app) / "chained").is_file()
 
 
 @pytest.mark.parametrize("is_cached", [False, True])

@@ -71,18 +71,18 @@ class Job:
         (base_dir / "secrets" / BACKUP_SERVER_SECRET).write_text("word")
         create_repository(self.stored, "key")
 
-    def repository(self, node: str = "n1", stall_s: float = restic.STALL_S) -> restic.Repository:
+    def repository(self, node: str = "n1", stall_s: float = restic.STALL_S) -> restic.ResticRepository:
         environment = {
             **os.environ,
             "SWARMBUS_SECRETS_DIR": str(self.base_dir / "secrets"),
             CACHE: str(self.base_dir / f"cache-{node}"),
         }
-        return restic.Repository("data", "n2:/backups", self.store.server_port, environment, stall_s)
+        return restic.ResticRepository("data", "n2:/backups", self.store.server_port, environment, stall_s)
 
     def save(self, *keep: str, node: str = "n1", weeks_later: int = 0) -> SavedVolume:
         (self.base_dir / MESSAGE_FILE).unlink(missing_ok=True)
         now = time.time() + weeks_later * WEEK_S
-        return restic.save(self.repository(node), self.volume, keep, now, is_quiesced=True)
+        return restic.back_up_volume(self.repository(node), self.volume, keep, now, is_quiesced=True)
 
     def command(self, *arguments: str) -> list[str]:
         """Return a restic command that opens the repository's directory, as an administrator would."""
@@ -98,7 +98,7 @@ class Job:
         return {path.name[:8] for path in (self.stored / "snapshots").iterdir()}
 
     def counted_ids(self) -> list[str]:
-        return [each.id[:8] for each in self.repository("elsewhere").snapshots()]
+        return [each.id[:8] for each in self.repository("elsewhere").list_complete_snapshots()]
 
     def reported_ids(self) -> list[str]:
         return [each.id for each in msgspec.json.decode((self.base_dir / "saved").read_bytes(), type=list[SavedVolume])]
@@ -149,7 +149,9 @@ def test_only_complete_snapshots_count_and_are_retained(job: Job, monkeypatch: p
     made = job.save("--keep-daily=2")
     assert job.reported_ids() == [old, made.id]
     assert job.stored_ids() == {old, made.id}
-    assert made.at == job.repository().snapshots()[-1].at, "restoring the listed time selects this snapshot"
+    assert made.at == job.repository().list_complete_snapshots()[-1].at, (
+        "restoring the listed time selects this snapshot"
+    )
     assert not job.message()
 
 
@@ -196,7 +198,7 @@ def test_lock_is_a_warning_and_not_damage(job: Job) -> None:
             assert job.reported_ids() == job.counted_ids() == [first.id, second.id]
             assert job.run_restic("dump", "latest", "/data/table") == "rows"
             with pytest.raises(FailedPrecondition, match="another restic process"):
-                restic.check(job.repository())
+                restic.verify_all_backup_data(job.repository())
         finally:
             process.kill()
     third = job.save("--keep-last=2")
@@ -218,7 +220,7 @@ def test_damage_fails_every_run_until_a_full_check_passes(job: Job, monkeypatch:
     pack.chmod(0o600)
     pack.write_bytes(intact[:1000] + bytes(100) + intact[1100:])
     with pytest.raises(DataLoss, match="the backup repository is damaged"):
-        restic.check(job.repository("n3"))
+        restic.verify_all_backup_data(job.repository("n3"))
     with pytest.raises(DataLoss, match="the backup repository is damaged"):
         job.save("--keep-last=1")
     assert "the backup repository is damaged" in job.message()
@@ -238,7 +240,7 @@ def test_damage_fails_every_run_until_a_full_check_passes(job: Job, monkeypatch:
 def test_weekly_check_is_repeated_after_it_fails(job: Job) -> None:
     (job.volume / "table").write_bytes(os.urandom(50_000))
     job.save()
-    restic.check(job.repository())
+    restic.verify_all_backup_data(job.repository())
     pack = max((job.stored / "data").glob("*/*"), key=lambda path: path.stat().st_size)
     pack.write_bytes(pack.read_bytes() + b"extra")  # every check notices a wrong size
     for _ in range(2):
@@ -266,7 +268,7 @@ def test_store_errors_name_their_cause_and_path(job: Job, monkeypatch: pytest.Mo
         job.save()
     monkeypatch.setattr(Path, "open", deny_keys)
     with pytest.raises(Unavailable, match=f"Permission denied: {job.stored}/keys/.*chown -R"):
-        restic.preflight(job.repository())
+        restic.check_repository_usable(job.repository())
     assert "word" not in job.message().replace("password", "")
 
 
@@ -274,7 +276,7 @@ def test_missing_repository_is_created_only_once(job: Job) -> None:
     job.repository().open()
     shutil.rmtree(job.stored)
     with pytest.raises(Unavailable, match="is missing from n2:/backups"):
-        restic.preflight(job.repository())
+        restic.check_repository_usable(job.repository())
     assert not job.stored.exists()
 
 
@@ -283,7 +285,7 @@ def test_connection_error_is_not_reported_as_missing_repository(job: Job) -> Non
     job.store.shutdown()
     job.store.server_close()
     with pytest.raises(Unavailable, match="cannot open the repository at n2:/backups") as raised:
-        restic.preflight(job.repository(stall_s=SHORT_STALL_S))
+        restic.check_repository_usable(job.repository(stall_s=SHORT_STALL_S))
     assert job.message() == str(raised.value)
     assert "swarm:word" not in job.message()
 

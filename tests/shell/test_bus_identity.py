@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmbus.kit.bus.api import Caller, Limits, Meta, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.bus.zmq_listener import ZmqListener
@@ -125,7 +125,7 @@ def test_certificate_from_another_ca_is_rejected() -> None:
     async def check() -> None:
         async with world() as on:
             outsider = Authority()
-            key = new_key()
+            key = generate_key()
             identity = Identity(key, outsider.issue("evil", MANAGER, public_key=key.public), outsider.pem)
             identity.check = on.authority.manager().check  # type: ignore[method-assign]  # the attacker does not check
             await assert_rejected(on, identity, Unauthenticated, "is not signed by this cluster's root")
@@ -382,7 +382,7 @@ def test_nodes_of_new_root_are_admitted_after_rotation() -> None:
     async def check() -> None:
         async with world() as on:
             second = Authority()
-            key = new_key()
+            key = generate_key()
             bundle = on.authority.pem + second.pem
             newcomer = Identity(key, second.issue("worker-5", public_key=key.public), bundle)
             await assert_rejected(on, newcomer, Unauthenticated, "root")

@@ -19,7 +19,7 @@ from swarmbus.kit.bus.api import Limits, RemoteAddress
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.bus.ports import HostPort, parse_address
 from swarmbus.kit.bus.zmq import ZmqBus
-from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, inode_of, peer_uid
+from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, get_inode, peer_uid
 from swarmbus.kit.bus.zmq_listener import ZmqListener
 from swarmbus.kit.bus.zmq_socket import SocketReader, new_context
 from swarmbus.kit.errors import (
@@ -98,7 +98,7 @@ def test_message_received_before_send_is_still_read() -> None:
                 left.send(b"%d" % number)
                 right.send(b"swallows the edge", zmq.DONTWAIT)
                 right.getsockopt(zmq.EVENTS)
-                drained.read_soon()
+                drained.schedule_read()
                 await eventually(lambda number=number: len(seen) == number + 1, 2)  # type: ignore[misc]
             drained.close()
         finally:
@@ -171,18 +171,18 @@ def test_descriptor_operations_do_not_leak_when_number_is_reused_for_file(tmp_pa
     with (tmp_path / "file").open("w") as file:
         before = open_descriptors()
         for _ in range(5):
-            disconnect(file.fileno(), inode_of(file.fileno()))
+            disconnect(file.fileno(), get_inode(file.fileno()))
             assert peer_uid(file.fileno()) is None
         assert open_descriptors() <= before
-        assert inode_of(file.fileno()) is not None
+        assert get_inode(file.fileno()) is not None
 
 
 def test_disconnect_skips_descriptor_when_it_is_reused_for_another_socket() -> None:
     near, far = socket.socketpair()
     with near, far:
-        disconnect(near.fileno(), inode_of(far.fileno()))
+        disconnect(near.fileno(), get_inode(far.fileno()))
         assert near.send(b"x") == 1
-        disconnect(near.fileno(), inode_of(near.fileno()))
+        disconnect(near.fileno(), get_inode(near.fileno()))
         assert (far.recv(9), far.recv(9)) == (b"x", b"")
 
 
@@ -355,7 +355,7 @@ def test_peer_messages_are_processed_when_disconnect_is_seen_first() -> None:
             peer.socket.close()
             peer.context.term()
             assert listener._monitor._socket.poll(5000), "both the messages and the disconnect must be pending"
-            listener._monitor._reader.read_soon()  # the test's own poll consumed the edge
+            listener._monitor._reader.schedule_read()  # the test's own poll consumed the edge
             await eventually(lambda: not listener.connections)
             assert handlers.notified == list(range(500))
             assert not listener.connection_count

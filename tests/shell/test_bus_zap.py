@@ -9,7 +9,7 @@ import asyncio
 import pytest
 import zmq
 
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -32,7 +32,7 @@ _REJECTED_EVENTS = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAI
 def admitted(enforce: int, domain: bytes, *, handler: bool, mechanism: str, timeout_ms: int) -> bool:
     """Return whether an unknown peer's message reaches a CURVE or NULL server with these settings."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    server_key, client_key = new_key(), new_key()
+    server_key, client_key = generate_key(), generate_key()
     zap = context.socket(zmq.REP)
     server = context.socket(zmq.ROUTER)
     client = context.socket(zmq.DEALER)

@@ -19,13 +19,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from examples.external_ca.signer import Authority
 from swarmbus.ca.config import CaSettings
-from swarmbus.ca.core.issuance import Root
+from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.app import CaApp
-from swarmbus.ca.shell.keystore import Keystore
+from swarmbus.ca.shell.keystore import RootCaKeystore
 from swarmbus.kit.bus.api import Caller, LocalAddress, Meta
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.identity import Identity, save_node, save_roots
-from swarmbus.kit.bus.node_key import NodeKey, new_key
+from swarmbus.kit.bus.identity import Identity, save_key_and_certificate, save_root_certificates
+from swarmbus.kit.bus.node_key import NodeKey, generate_key
 from swarmbus.kit.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -36,7 +36,7 @@ from swarmbus.kit.errors import (
     SwarmError,
     Unavailable,
 )
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import identity
 from swarmbus.kit.messages.input_limits import RECORD_BYTES_MAX
 from swarmbus.kit.messages.method import OPEN, Call, Owner
@@ -44,13 +44,13 @@ from swarmbus.kit.messages.supervise import BootstrapOptions, Facts, NodeReport
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec, ExternalCa
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, ManagerPeer, Node, RevokedCertificate
-from swarmbus.kit.model.security.tokens import make_token, parse_token, root_digest
+from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest, parse_token
 from swarmbus.kit.model.states import Availability, IssuanceState, Role
 from swarmbus.kit.runtime.clock import Clock, SystemClock
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.tables import encode_object
-from swarmbus.kit.state.transaction import Transaction, update
+from swarmbus.kit.state.transaction import Transaction, build_update_op
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.odd_messages import NON_MANAGER_METHODS, MessageGenerator
 from tests.support.one_member_store import OneMemberStore
@@ -74,7 +74,7 @@ class FakeNode:
             certificates_dir=str(certificates),
             founding=bootstrap_settings,
         )
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
 
     def set_identity(self, node: Identity) -> None:
         """Set the node's identity."""
@@ -85,7 +85,7 @@ class FakeNode:
             identity_serial=1,
             remote_addr="10.0.0.1:4242",
         )
-        self._changes.announce()
+        self._changes.notify_all()
 
     async def changes(self) -> AsyncIterator[Facts]:
         """Yield the facts when they change."""
@@ -126,8 +126,8 @@ class CaHarness:
         """Bootstrap, save the identity, and wait until the cluster is stored."""
         request = identity.Bootstrap(public_key=self.key.public, node_id=FIRST, cluster_id=CLUSTER)
         issued = await self.connection.call(identity.BOOTSTRAP, request)
-        save_roots(self.certificates, issued.roots)
-        save_node(self.certificates, self.key, issued.certificate)
+        save_root_certificates(self.certificates, issued.roots)
+        save_key_and_certificate(self.certificates, self.key, issued.certificate)
         self.node.set_identity(Identity(self.key, issued.certificate, issued.roots))
         await eventually(lambda: self.store.state.cluster is not None)
         await eventually(lambda: not (self.certificates / "swarm-root-ca.key").exists())
@@ -152,7 +152,9 @@ class CaHarness:
 
     def change(self, obj: Cluster | Node) -> None:
         """Write to the store directly, bypassing the ca."""
-        transaction = Transaction(client="test", sequence=self.store.state.version + 1, at=1.0, ops=(update(obj),))
+        transaction = Transaction(
+            client="test", sequence=self.store.state.version + 1, at=1.0, ops=(build_update_op(obj),)
+        )
         result, changes = self.store.state.apply(transaction)
         assert result.conflict is None
         self.store.record(changes)
@@ -180,14 +182,14 @@ async def running_ca(
     store = OneMemberStore()
     await store.open(bus, settings.socket("raft"))
     clock = clock or SystemClock()
-    runtime = Runtime(process="ca", clock=clock, ids=SeededIds(1), rng=random.Random(1), bus=bus, node=node)
+    runtime = AppDependencies(process="ca", clock=clock, ids=SeededIds(1), rng=random.Random(1), bus=bus, node=node)
     app = CaApp(settings, runtime)
     client = MemoryBus(network, process="gateway")
     async with TaskOwner("test") as tasks:
         await app.start()
         serving = tasks.spawn("serve", app.serve())
         yield CaHarness(
-            store, node, await client.dial(LocalAddress(path=settings.socket("ca"))), certificates, new_key()
+            store, node, await client.dial(LocalAddress(path=settings.socket("ca"))), certificates, generate_key()
         )
         assert not serving.done(), serving.exception()
         await app.stop()
@@ -203,10 +205,10 @@ def test_bootstrap_creates_cluster_and_removes_root_key_from_disk(tmp_path: Path
             assert cluster.id == CLUSTER
             assert cluster.root_ca.ca_cert == roots
             assert b"PRIVATE KEY" in cluster.root_ca.ca_key
-            assert cluster.root_ca.digest == root_digest(roots)
+            assert cluster.root_ca.digest == compute_root_ca_digest(roots)
             tokens = {parse_token(cluster.root_ca.join_tokens.worker), parse_token(cluster.root_ca.join_tokens.manager)}
             assert len(tokens) == 2
-            assert {token.digest for token in tokens} == {root_digest(roots)}
+            assert {token.digest for token in tokens} == {compute_root_ca_digest(roots)}
             node = ca.store.state.nodes[FIRST]
             assert node.role is node.spec.desired_role is Role.MANAGER
             assert node.certificate.state is IssuanceState.ISSUED
@@ -243,7 +245,7 @@ def test_token_sets_role_and_certificate_matches_connection_key(tmp_path: Path) 
         async with running_ca(tmp_path) as ca:
             tokens = (await ca.bootstrap()).root_ca.join_tokens
             for token, role in ((tokens.worker, Role.WORKER), (tokens.manager, Role.MANAGER)):
-                key = new_key()
+                key = generate_key()
                 issued = await ca.issue(token, key, availability=Availability.DRAIN, remote_addr="10.0.0.9:4242")
                 joined = Identity(key, issued.certificate, issued.roots)
                 assert (joined.node_id, joined.cluster_id) == (issued.node_id, CLUSTER)
@@ -262,7 +264,7 @@ def test_repeated_join_with_same_key_creates_one_node(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             tokens = (await ca.bootstrap()).root_ca.join_tokens
-            key = new_key()
+            key = generate_key()
             first, second = await asyncio.gather(ca.issue(tokens.worker, key), ca.issue(tokens.worker, key))
             assert first == second
             assert len(ca.store.state.nodes) == 2
@@ -276,9 +278,9 @@ def test_invalid_token_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             cluster = await ca.bootstrap()
-            for token in ("", "SWMTKN-1", make_token(cluster.root_ca.digest, bytes(16))):
+            for token in ("", "SWMTKN-1", build_join_token(cluster.root_ca.digest, bytes(16))):
                 with pytest.raises(InvalidArgument, match="valid join token"):
-                    await ca.issue(token, new_key())
+                    await ca.issue(token, generate_key())
             assert len(ca.store.state.nodes) == 1
 
     run_async(scenario())
@@ -288,7 +290,7 @@ def test_removed_node_key_cannot_get_certificate(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             cluster = await ca.bootstrap()
-            key = new_key()
+            key = generate_key()
             revoked = RevokedCertificate(node_id=NodeId("x" * 25), public_key=key.public, expires_at=1e12)
             ca.change(msgspec.structs.replace(cluster, revoked=(revoked,)))
             with pytest.raises(PermissionDenied, match="removed"):
@@ -311,7 +313,7 @@ def test_renewal_uses_observed_role(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             token = (await ca.bootstrap()).root_ca.join_tokens.worker
-            key = new_key()
+            key = generate_key()
             node_id = (await ca.issue(token, key)).node_id
             ca.change(msgspec.structs.replace(ca.store.state.nodes[node_id], role=Role.MANAGER))
             renewed = await ca.renew(node_id, key)
@@ -326,7 +328,7 @@ def test_removed_node_cannot_renew(tmp_path: Path) -> None:
         async with running_ca(tmp_path) as ca:
             await ca.bootstrap()
             with pytest.raises(NotFound):
-                await ca.renew("g" * 25, new_key())
+                await ca.renew("g" * 25, generate_key())
 
     run_async(scenario())
 
@@ -337,7 +339,7 @@ def test_follower_redirects_to_leader(tmp_path: Path) -> None:
             token = (await ca.bootstrap()).root_ca.join_tokens.worker
             ca.store.follow_leader(ManagerPeer(node_id=NodeId("l" * 25), addr="10.0.0.2:4242"))
             with pytest.raises(Unavailable) as caught:
-                await ca.issue(token, new_key())
+                await ca.issue(token, generate_key())
             assert caught.value.details.leader_addr == "10.0.0.2:4242"
             ca.store.follow_leader(None)
             await eventually(lambda: ca.store.status.ready)
@@ -349,7 +351,7 @@ def test_node_gets_tls_certificate_until_removed(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             cluster = await ca.bootstrap()
-            key = new_key()
+            key = generate_key()
             joined = await ca.issue(cluster.root_ca.join_tokens.worker, key)
             private = ec.generate_private_key(ec.SECP256R1())
             public = private.public_key().public_bytes(
@@ -369,7 +371,7 @@ def test_node_gets_tls_certificate_until_removed(tmp_path: Path) -> None:
                 await ca.connection.call(
                     identity.ISSUE_TLS, identity.IssueTlsRequest(public_key=b"no key"), meta=Meta(caller=caller)
                 )
-            unknown_caller = Caller(node_id="nobody", role="swarm-worker", public_key=new_key().public)
+            unknown_caller = Caller(node_id="nobody", role="swarm-worker", public_key=generate_key().public)
             with pytest.raises(NotFound):
                 await ca.connection.call(identity.ISSUE_TLS, request, meta=Meta(caller=unknown_caller))
 
@@ -406,7 +408,7 @@ def test_rotation_from_expired_root_fails_with_reason(tmp_path: Path) -> None:
             ca.change(msgspec.structs.replace(cluster, spec=ClusterSpec(ca=CaConfig(force_rotate=1))))
             await eventually(lambda: "expired" in ca.cluster.root_ca.problem)
             with pytest.raises(Unavailable, match="has expired"):
-                await ca.issue(cluster.root_ca.join_tokens.worker, new_key())
+                await ca.issue(cluster.root_ca.join_tokens.worker, generate_key())
 
     run_async(scenario())
 
@@ -417,7 +419,7 @@ def test_switch_to_external_ca_removes_current_root_key(tmp_path: Path) -> None:
         authority = Authority(outside, days=30)
         key = (outside / "root.key").read_bytes()
         (tmp_path / "run").mkdir()
-        Keystore(tmp_path / "certificates").save(Root(certificate=authority.pem, key=key))
+        RootCaKeystore(tmp_path / "certificates").save(RootCaMaterial(certificate=authority.pem, key=key))
         async with running_ca(tmp_path) as ca:
             own = (await ca.bootstrap()).root_ca
             assert own.ca_key == key, "a user-supplied root must keep its key"
@@ -426,7 +428,7 @@ def test_switch_to_external_ca_removes_current_root_key(tmp_path: Path) -> None:
                 ca.change(msgspec.structs.replace(ca.cluster, spec=ClusterSpec(ca=wanted)))
                 await eventually(lambda: ca.cluster.root_ca.ca_key != own.ca_key)
             assert ca.cluster.root_ca.ca_cert == own.ca_cert
-            joining = new_key()
+            joining = generate_key()
             issued = await ca.issue(own.join_tokens.worker, joining)
             assert Identity(joining, issued.certificate, own.ca_cert).role == "swarm-worker"
 
@@ -438,13 +440,13 @@ def test_fuzzed_node_messages_neither_crash_ca_nor_fill_store(tmp_path: Path) ->
         fuzzer = MessageGenerator(random.Random(1))
         async with running_ca(tmp_path) as ca:
             fuzzer.known = {"token": [(await ca.bootstrap()).root_ca.join_tokens.worker]}
-            key = new_key()
+            key = generate_key()
             issued = await ca.issue(str(fuzzer.known["token"][0]), key)
             member = Caller(node_id=issued.node_id, role="swarm-worker", public_key=key.public)
             for method in NON_MANAGER_METHODS:
                 for number in range(12 if method.owner is Owner.CA else 0):
                     assert isinstance(method, Call)
-                    unknown_caller = Caller(addr="10.0.0.9", public_key=new_key().public)
+                    unknown_caller = Caller(addr="10.0.0.9", public_key=generate_key().public)
                     caller = unknown_caller if method.roles == OPEN and number % 2 else member
                     message = fuzzer.generate(method.request, is_large=number % 3 == 0)
                     try:

@@ -20,10 +20,14 @@ from msgspec.structs import replace
 from swarmbus.ca.shell.certificate_orders import CertificateOrderWorker
 from swarmbus.ca.shell.store import CaStore
 from swarmbus.client.client import Client
-from swarmbus.dispatcher.core.control.secrets_configs import create_payload, rotate_payload, update_payload
+from swarmbus.dispatcher.core.control.secrets_configs import (
+    create_secret_or_config,
+    rotate_secret_or_config,
+    update_secret_or_config,
+)
 from swarmbus.dispatcher.core.secret_rotation import SECRETS
-from swarmbus.gateway.shell.acme_tls_alpn import challenge_certificate
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.gateway.shell.acme_tls_alpn import create_challenge_certificate
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.secrets_configs import Rotation
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, ServiceId
@@ -33,7 +37,7 @@ from swarmbus.kit.model.specs import SecretSpec
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import Op, Transaction, create, remove, update
+from swarmbus.kit.state.transaction import Op, Transaction, build_remove_op, build_update_op, create
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.one_member_store import OneMemberStore
 from tests.support.pebble import Pebble, pebble
@@ -67,20 +71,22 @@ class Swarm:
         return self.store.state.cluster
 
     async def create(self, spec: SecretSpec) -> Secret:
-        result = create_payload(self.store.state, SECRETS, spec, "", f"s{self.store.state.version}")
+        result = create_secret_or_config(self.store.state, SECRETS, spec, "", f"s{self.store.state.version}")
         self.write(*result.ops)
         return cast("Secret", result.obj)
 
     async def rotate(self, ref: str, data: bytes) -> Rotation:
         state = self.store.state
-        result, _ = rotate_payload(state, SECRETS, ref, data, "", f"s{state.version}", 1.0)
+        result, _ = rotate_secret_or_config(state, SECRETS, ref, data, "", f"s{state.version}", 1.0)
         self.write(*result.ops)
         return Rotation(secret=cast("Secret", result.obj))
 
     async def update(self, ref: str, change: object) -> None:
         secret = self.newest
         assert callable(change)
-        self.write(*update_payload(self.store.state, SECRETS, ref, secret.meta.version, change(secret.spec)).ops)
+        self.write(
+            *update_secret_or_config(self.store.state, SECRETS, ref, secret.meta.version, change(secret.spec)).ops
+        )
 
     @property
     def newest(self) -> Secret:
@@ -103,7 +109,9 @@ async def swarm(authority: Pebble, http_port: int) -> AsyncIterator[tuple[Swarm,
     acme = AcmeConfig(directory=authority.directory, contact="ops@example.org")
     harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(acme=acme))), create(site("shop", HOST)))
     await harness.store.open(bus, "raft.sock")
-    runtime = Runtime(process="ca", clock=SystemClock(), ids=SeededIds(1), rng=random.Random(1), bus=bus, node=None)  # type: ignore[arg-type]
+    runtime = AppDependencies(
+        process="ca", clock=SystemClock(), ids=SeededIds(1), rng=random.Random(1), bus=bus, node=None
+    )  # type: ignore[arg-type]
     store = CaStore(runtime, "raft.sock", (Table.CLUSTER, Table.SERVICE, Table.SECRET))
     server = await asyncio.start_server(harness.serve_challenge, "127.0.0.1", http_port)
     async with TaskOwner("test") as tasks:
@@ -121,8 +129,8 @@ async def run_one_step(harness: Swarm, store: CaStore) -> None:
     worker = CertificateOrderWorker(
         SystemClock(), store, cast("Client", harness), timeout_s=5.0, dns_drivers=harness.dns_drivers
     )
-    await worker.work()
-    await store.fresh_view()
+    await worker.advance_due_orders()
+    await store.read_consistent_view()
 
 
 @pytest.mark.system
@@ -141,8 +149,10 @@ def test_certificate_is_ordered_once_and_renewed_across_leaders(
             assert harness.cluster.certificate_orders == (), "the order must be complete"
 
             elsewhere = replace(harness.newest.spec.annotations, labels={ORDERED_FROM: "https://127.0.0.1:1/"})
-            harness.write(update(replace(harness.newest, spec=replace(harness.newest.spec, annotations=elsewhere))))
-            await store.fresh_view()
+            harness.write(
+                build_update_op(replace(harness.newest, spec=replace(harness.newest.spec, annotations=elsewhere)))
+            )
+            await store.read_consistent_view()
             while harness.newest.number == 1 or harness.newest.spec.annotations == elsewhere:
                 await run_one_step(harness, store)
             assert harness.newest.number == 2
@@ -171,7 +181,9 @@ def test_tls_alpn_challenge_is_used_when_port_80_is_closed(tmp_path: Path, monke
                     await run_one_step(harness, store)
                     for order in harness.cluster.certificate_orders:
                         if HOST in order.answers:
-                            (tmp_path / "proof.pem").write_text(challenge_certificate(HOST, order.answers[HOST], NOW))
+                            (tmp_path / "proof.pem").write_text(
+                                create_challenge_certificate(HOST, order.answers[HOST], NOW)
+                            )
                             tls_context.load_cert_chain(tmp_path / "proof.pem")
             assert harness.request_count == 0
 
@@ -200,9 +212,9 @@ def test_dns_driver_validates_wildcard_and_removes_record(tmp_path: Path, monkey
         async with swarm(authority, free_port()) as (harness, store):
             acme = replace(harness.cluster.spec.acme, dns_driver="zone")
             harness.write(
-                remove(harness.store.state.services[ServiceId("shop")]),
+                build_remove_op(harness.store.state.services[ServiceId("shop")]),
                 create(site("all", "*.example.org")),
-                update(replace(harness.cluster, spec=ClusterSpec(acme=acme))),
+                build_update_op(replace(harness.cluster, spec=ClusterSpec(acme=acme))),
             )
             harness.dns_drivers = tmp_path
             while not harness.store.state.secrets:
@@ -231,9 +243,11 @@ def test_misrouted_name_does_not_block_other_names(tmp_path: Path, monkeypatch: 
     async def scenario() -> None:
         async with swarm(authority, port) as (harness, store):
             harness.write(
-                update(replace(site("shop", HOST, gone), meta=harness.store.state.services[ServiceId("shop")].meta))
+                build_update_op(
+                    replace(site("shop", HOST, gone), meta=harness.store.state.services[ServiceId("shop")].meta)
+                )
             )
-            await store.fresh_view()
+            await store.read_consistent_view()
             while not harness.store.state.secrets:
                 await run_one_step(harness, store)
             leaf = x509.load_pem_x509_certificate(harness.newest.spec.data)
@@ -245,8 +259,10 @@ def test_misrouted_name_does_not_block_other_names(tmp_path: Path, monkeypatch: 
                 "the order must report the problem and be retried"
             )
             assert order.not_before > SystemClock().wall()
-            harness.write(update(replace(harness.cluster, certificate_orders=(replace(order, not_before=0.0),))))
-            await store.fresh_view()
+            harness.write(
+                build_update_op(replace(harness.cluster, certificate_orders=(replace(order, not_before=0.0),)))
+            )
+            await store.read_consistent_view()
             while harness.cluster.certificate_orders[0].failures == order.failures:
                 await run_one_step(harness, store)
             assert harness.newest.number == 1, "the existing certificate must be reused"

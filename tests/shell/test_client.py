@@ -30,7 +30,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task, UpdateStatus
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Replicated, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import Availability, LogStream, RestartCondition, TaskState, UpdateState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.replay import ManualClock
@@ -156,7 +156,7 @@ def test_conflicting_update_is_reapplied_to_current_spec() -> None:
             seen.append(spec.mode.replicas)
             if len(seen) == 1:
                 now = server.state.services[service.id]
-                server.commit(update(replace(now, spec=replace(now.spec, mode=Replicated(replicas=9)))))
+                server.commit(build_update_op(replace(now, spec=replace(now.spec, mode=Replicated(replicas=9)))))
             return replace(spec, annotations=Annotations(name="web", labels={"a": "b"}))
 
         changed = await client.services.update("web", change)
@@ -222,7 +222,7 @@ def test_maybe_executed_is_preserved_when_socket_becomes_unavailable() -> None:
         with pytest.raises(Unavailable) as caught:
             await client.services.create(web())
         assert caught.value.details.maybe_executed
-        assert server.state.service_named("web") is not None
+        assert server.state.find_service_by_name("web") is not None
 
     run(work, timeout_s=0.3)
 
@@ -365,7 +365,7 @@ def test_wait_fails_with_reason_when_update_pauses() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         service = await client.services.create(web())
         paused = UpdateStatus(state=UpdateState.PAUSED, message="task failed")
-        server.commit(update(replace(server.state.services[service.id], update_status=paused)))
+        server.commit(build_update_op(replace(server.state.services[service.id], update_status=paused)))
         with pytest.raises(FailedPrecondition, match="paused: task failed"):
             await client.services.wait("web")
 

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.ca.shell.crypto import make_root
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.ca.shell.crypto import create_root_ca
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.plane.messages import PortSettings
-from swarmbus.gateway.plane.tls_stream import TlsStream, context_from
+from swarmbus.gateway.plane.tls_stream import TlsStream, create_server_tls_context
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.shell.test_data_plane_worker import HTTP, Node
 from tests.shell.test_silent_clients import StoppedClock
@@ -58,14 +58,14 @@ class Scene:
 
     def identify(self, directory: Path, far: str = "n2") -> None:
         """Give both nodes certificates from the same cluster."""
-        root = make_root(SystemClock().wall())
+        root = create_root_ca(SystemClock().wall())
         for node, name in ((self.near, "n1"), (self.far, far)):
-            node.ports.connections.mesh.set_identity(identity(directory / name, root, name))
+            node.ports.connections.mesh.set_tls_identity(identity(directory / name, root, name))
 
-    def route(self, settings: PortSettings, *targets: Target) -> None:
+    def route(self, settings: PortSettings, *targets: BackendTarget) -> None:
         """Publish tasks on the first node. The default is the task at the listening socket."""
         key = "1/tcp/web" if settings.http_head_bytes_max else "1/tcp"
-        own = Target("own", *self.task_listener.getsockname(), local=True, node_id="n1")
+        own = BackendTarget("own", *self.task_listener.getsockname(), local=True, node_id="n1")
         if not self.port:
             self.port = self.near.publish(key, own, settings)
         self.near.ports.route(key, list(targets) or [own], settings)
@@ -167,7 +167,7 @@ def test_tls_shutdown_waits_for_buffer_space() -> None:
         theirs.setblocking(False)
         client = context.wrap_socket(theirs, do_handshake_on_connect=False)
         ours.setblocking(False)
-        stream = TlsStream(ours, context_from(web_certificate("a").decode(), for_http=False))
+        stream = TlsStream(ours, create_server_tls_context(web_certificate("a").decode(), for_http=False))
         for side in (client.do_handshake, stream.handshake, client.do_handshake, stream.handshake):
             with suppress(BlockingIOError, ssl.SSLWantReadError):
                 side()
@@ -208,8 +208,8 @@ def test_non_idempotent_request_avoids_connection_that_may_be_closing(scene: Sce
     scene.relay(client, task, POST, b"hi")
     scene.relay(task, client, RESPONSE, b"ok")
     with socket.create_server((HOST, 0)) as other:
-        own = Target("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
-        scene.route(HTTP, own, Target("other", *other.getsockname(), local=True, node_id="n1"))
+        own = BackendTarget("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
+        scene.route(HTTP, own, BackendTarget("other", *other.getsockname(), local=True, node_id="n1"))
         for _ in range(5):
             scene.turn(5.0)
             client.sendall(POST)
@@ -223,8 +223,8 @@ def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene
     scene.identify(tmp_path)
     with socket.create_server((HOST, 0)) as gone:
         via = f"{HOST}:{gone.getsockname()[1]}"
-    lost = [Target(f"lost{number}", HOST, 1, node_id="n2", via=via) for number in range(9)]
-    own = Target("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
+    lost = [BackendTarget(f"lost{number}", HOST, 1, node_id="n2", via=via) for number in range(9)]
+    own = BackendTarget("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
     scene.route(PortSettings(), *lost, own)
     for _ in range(10):
         client = scene.connect_client(b"hello")
@@ -232,7 +232,7 @@ def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene
         client.close()
     assert scene.near.ports.connections.retried <= 1, "other clients must not be sent to the lost node"
     scene.far.open_mesh(int(via.rpartition(":")[2]))
-    back = [Target(target.task_id, *scene.task_listener.getsockname(), local=True) for target in lost]
+    back = [BackendTarget(target.task_id, *scene.task_listener.getsockname(), local=True) for target in lost]
     scene.far.ports.route("1/tcp", back, PortSettings())
     for _ in range(20):
         scene.turn(1.0)
@@ -250,8 +250,8 @@ def test_retry_after_unresponsive_task_skips_its_neighbors(scene: Scene) -> None
             waiting = queue.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(silent.getsockname())
-        lost = [Target(f"lost{number}", *silent.getsockname(), node_id="n2") for number in range(9)]
-        own = Target("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
+        lost = [BackendTarget(f"lost{number}", *silent.getsockname(), node_id="n2") for number in range(9)]
+        own = BackendTarget("own", *scene.task_listener.getsockname(), local=True, node_id="n1")
         scene.route(PortSettings(), *lost, own)
         for _ in range(5):
             client = scene.connect_client(b"hello")
@@ -265,14 +265,16 @@ def test_host_that_rejoined_as_new_node_is_reachable(scene: Scene, tmp_path: Pat
     scene.identify(tmp_path, far="n3")
     with socket.create_server((HOST, 0)) as gone:
         port = gone.getsockname()[1]
-    scene.route(PortSettings(), Target("old", HOST, 1, node_id="n2", via=f"{HOST}:{port}"))
+    scene.route(PortSettings(), BackendTarget("old", HOST, 1, node_id="n2", via=f"{HOST}:{port}"))
     scene.turn(10.0)
     client = scene.connect_client(b"")
     scene.wait_readable(client)
     assert client.recv(1) == b""
     scene.far.open_mesh(port)
-    scene.far.ports.route("1/tcp", [Target("new", *scene.task_listener.getsockname(), local=True)], PortSettings())
-    scene.route(PortSettings(), Target("new", HOST, 1, node_id="n3", via=f"{HOST}:{port}"))
+    scene.far.ports.route(
+        "1/tcp", [BackendTarget("new", *scene.task_listener.getsockname(), local=True)], PortSettings()
+    )
+    scene.route(PortSettings(), BackendTarget("new", HOST, 1, node_id="n3", via=f"{HOST}:{port}"))
     scene.connect_client(b"hello")
     scene.receive_until(scene.accept_task_connection(), b"hello")
 
@@ -294,8 +296,10 @@ def test_client_of_lost_host_is_disconnected_soon_after_tasks_are_removed(tmp_pa
             scene.identify(tmp_path)
             task_address = scene.task_listener.getsockname()
             port = scene.far.open_mesh() if is_private else task_address[1]
-            scene.far.ports.route("1/tcp/web", [Target("t", *task_address, local=True)], HTTP)
-            scene.route(HTTP, Target("t", *task_address, node_id="n2", via=f"{HOST}:{port}" if is_private else ""))
+            scene.far.ports.route("1/tcp/web", [BackendTarget("t", *task_address, local=True)], HTTP)
+            scene.route(
+                HTTP, BackendTarget("t", *task_address, node_id="n2", via=f"{HOST}:{port}" if is_private else "")
+            )
             client = scene.connect_client(POST)
             task = scene.accept_task_connection()
             scene.receive_until(task, b"hi")

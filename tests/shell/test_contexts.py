@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from swarmbus import BlockingClient, service_spec
-from swarmbus.cli.framework.exit_codes import Outcome
-from swarmbus.cli.framework.ssh_tunnel import managers_of
+from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.operations.ssh import ssh_target_args
@@ -54,9 +54,9 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ServedSock
 
 
 def test_context_skips_unreachable_manager_and_prints_cluster_name(node: ServedSocket, capsys: Text) -> None:
-    assert main(["context", "add", "prod", f"ssh://ana@gone,m2{node.path}"]) == Outcome.OK
+    assert main(["context", "add", "prod", f"ssh://ana@gone,m2{node.path}"]) == CommandExitCode.OK
     capsys.readouterr()
-    assert main(["service", "ls"]) == Outcome.OK
+    assert main(["service", "ls"]) == CommandExitCode.OK
     output = capsys.readouterr()
     assert output.out.startswith("ID")
     assert "prod, through ana@m2" in output.err
@@ -64,21 +64,21 @@ def test_context_skips_unreachable_manager_and_prints_cluster_name(node: ServedS
 
 def test_context_skips_host_without_running_node(node: ServedSocket, capsys: Text, tmp_path: Path) -> None:
     (tmp_path / "config").mkdir()
-    assert main(["-s", f"ssh://m1,m2{tmp_path}/nobody.sock", "service", "ls"]) == Outcome.UNAVAILABLE
+    assert main(["-s", f"ssh://m1,m2{tmp_path}/nobody.sock", "service", "ls"]) == CommandExitCode.UNAVAILABLE
     assert "m1: no node is responding; m2: no node is responding" in capsys.readouterr().err
 
 
 def test_switching_back_to_local_node(node: ServedSocket, capsys: Text) -> None:
-    assert main(["context", "add", "prod", "ssh://gone"]) == Outcome.OK
-    assert main(["-s", node.path, "service", "ls"]) == Outcome.OK
+    assert main(["context", "add", "prod", "ssh://gone"]) == CommandExitCode.OK
+    assert main(["-s", node.path, "service", "ls"]) == CommandExitCode.OK
     assert "through" not in capsys.readouterr().err
-    assert main(["service", "ls"]) == Outcome.UNAVAILABLE
+    assert main(["service", "ls"]) == CommandExitCode.UNAVAILABLE
     assert "No route to host" in capsys.readouterr().err
-    assert main(["context", "use", "here"]) == Outcome.OK
-    assert main(["context", "ls"]) == Outcome.OK
+    assert main(["context", "use", "here"]) == CommandExitCode.OK
+    assert main(["context", "ls"]) == CommandExitCode.OK
     assert "here *" in capsys.readouterr().out
-    assert main(["context", "rm", "prod"]) == Outcome.OK
-    assert main(["context", "use", "prod"]) == Outcome.USAGE
+    assert main(["context", "rm", "prod"]) == CommandExitCode.OK
+    assert main(["context", "use", "prod"]) == CommandExitCode.USAGE
 
 
 @pytest.mark.parametrize(
@@ -91,14 +91,14 @@ def test_corrupt_contexts_file_never_redirects_commands(
     file.parent.mkdir(parents=True)
     file.write_text(content)
     for command in (["service", "ls"], ["context", "ls"], ["context", "use", "here"]):
-        assert main(command) == Outcome.USAGE
+        assert main(command) == CommandExitCode.USAGE
         assert str(file) in capsys.readouterr().err
-    assert main(["__complete", "context", "use", ""]) == Outcome.OK
-    assert main(["-s", node.path, "service", "ls"]) == Outcome.OK
+    assert main(["__complete", "context", "use", ""]) == CommandExitCode.OK
+    assert main(["-s", node.path, "service", "ls"]) == CommandExitCode.OK
 
 
 def test_unknown_context_error_mentions_context(node: ServedSocket, capsys: Text) -> None:
-    assert main(["-s", "prdo", "service", "ls"]) == Outcome.UNAVAILABLE
+    assert main(["-s", "prdo", "service", "ls"]) == CommandExitCode.UNAVAILABLE
     assert "there is no context 'prdo' either" in capsys.readouterr().err
 
 
@@ -108,14 +108,14 @@ def test_context_completion_does_not_offer_names_from_other_cluster(
     with BlockingClient(node.path) as client:
         client.services.create(service_spec("web", command=["true"]))
     monkeypatch.setenv("SWARM_SOCKET", node.path)
-    assert main(["__complete", "service", "ps", ""]) == Outcome.OK
+    assert main(["__complete", "service", "ps", ""]) == CommandExitCode.OK
     assert capsys.readouterr().out.startswith("web")
-    assert main(["context", "add", "prod", "ssh://m2"]) == Outcome.OK
+    assert main(["context", "add", "prod", "ssh://m2"]) == CommandExitCode.OK
     capsys.readouterr()
     monkeypatch.setenv("SWARM_SOCKET", "prod")
-    assert main(["__complete", "service", "ps", ""]) == Outcome.OK
+    assert main(["__complete", "service", "ps", ""]) == CommandExitCode.OK
     assert capsys.readouterr().out == ""
-    assert main(["__complete", "context", "use", ""]) == Outcome.OK
+    assert main(["__complete", "context", "use", ""]) == CommandExitCode.OK
     assert capsys.readouterr().out == "here\tthe local node\nprod\tssh://m2\n"
 
 
@@ -138,4 +138,4 @@ def test_ssh_receives_user_and_host_separately(target: str, expected_args: str) 
 @pytest.mark.parametrize("address", ["ssh://", "ssh://a,,b", "ssh://-oProxyCommand=x", "ssh://a,-b", "m1", "ssh://a b"])
 def test_invalid_manager_address_is_rejected(address: str) -> None:
     with pytest.raises(InvalidArgument, match=r"ssh://root@m1|must be an ssh address"):
-        managers_of(address)
+        parse_ssh_address(address)

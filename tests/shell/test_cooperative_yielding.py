@@ -7,7 +7,7 @@ import gc
 from itertools import count
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.shell.term import run_cooperatively, time_sliced
+from swarmbus.dispatcher.shell.term import run_cooperatively, run_in_time_slices
 
 
 def test_other_tasks_run_before_long_work_finishes() -> None:
@@ -32,6 +32,6 @@ def test_table_reaches_oldest_gc_generation_before_it_grows() -> None:
         yield
         table.extend(range(100))
 
-    turns = time_sliced(work(), count().__next__)  # the clock advances so fast that every step yields
+    turns = run_in_time_slices(work(), count().__next__)  # the clock advances so fast that every step yields
     next(turns)
     assert any(each is table for each in gc.get_objects(generation=2))

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientSession, WSServerHandshakeError
 
 from swarmbus import BlockingClient, service_spec
-from swarmbus.kit.model.security.users import digest_of
+from swarmbus.kit.model.security.users import hash_token
 from swarmbus.kit.state.transaction import create
 from tests.shell.test_signed_in_users import RECORD, TOKEN, USER_EXTENSION
 from tests.support.ports import free_remote_api
@@ -50,7 +50,7 @@ def test_ticket_opens_one_terminal_as_requesting_user(dashboard: tuple[WebHarnes
 
     async def scenario() -> None:
         async with ClientSession() as session:
-            for token, stamp in ((TOKEN, digest_of(TOKEN)), ("open sesame", b"")):
+            for token, stamp in ((TOKEN, hash_token(TOKEN)), ("open sesame", b"")):
                 status, given = await ticket(session, address, task, token)
                 assert status == 201
                 web.server.stamps.clear()

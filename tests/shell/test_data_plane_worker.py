@@ -17,13 +17,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from swarmbus.ca.shell.crypto import make_root
-from swarmbus.gateway.core.load_balancer import RandomSource, Target
-from swarmbus.gateway.plane.loop import Loop
+from swarmbus.ca.shell.crypto import create_root_ca
+from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
+from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.gateway.plane.mesh import MESH
-from swarmbus.gateway.plane.messages import PortSettings, SharedFiles
-from swarmbus.gateway.plane.ports import Ports
-from swarmbus.gateway.shell.acme_tls_alpn import ACME_IDENTIFIER, challenge_responses
+from swarmbus.gateway.plane.messages import PortSettings, SharedFilePaths
+from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.shell.acme_tls_alpn import ACME_IDENTIFIER, build_challenge_responses
 from swarmbus.kit.runtime.clock import Clock, SystemClock
 from tests.support.pki import web_certificate
 from tests.support.plane_home import HOST, identity
@@ -58,10 +58,10 @@ class Node:
     """One worker with its listeners."""
 
     def __init__(self, clock: Clock | None = None) -> None:
-        self.loop = Loop(clock or SystemClock())
-        self.ports = Ports(self.loop, RandomSource(1), 100)
+        self.loop = EpollEventLoop(clock or SystemClock())
+        self.ports = PublishedPortTable(self.loop, RandomSource(1), 100)
 
-    def publish(self, key: str, target: Target, settings: PortSettings) -> int:
+    def publish(self, key: str, target: BackendTarget, settings: PortSettings) -> int:
         """Route a port and listen on it. Return the bound port number."""
         kind = socket.SOCK_DGRAM if "/udp" in key else socket.SOCK_STREAM
         sock = socket.socket(socket.AF_INET, kind)
@@ -169,9 +169,9 @@ def get(target: str, host: str = "a") -> bytes:
 
 
 def test_each_port_kind_reaches_its_task(nodes: Nodes) -> None:
-    tcp = nodes.near.publish("1/tcp", Target("t", HOST, nodes.tcp, local=True), PortSettings())
-    http = nodes.near.publish("2/tcp/web", Target("t", HOST, nodes.tcp, local=True), HTTP)
-    udp = nodes.near.publish("3/udp", Target("u", HOST, nodes.udp, local=True), PortSettings())
+    tcp = nodes.near.publish("1/tcp", BackendTarget("t", HOST, nodes.tcp, local=True), PortSettings())
+    http = nodes.near.publish("2/tcp/web", BackendTarget("t", HOST, nodes.tcp, local=True), HTTP)
+    udp = nodes.near.publish("3/udp", BackendTarget("u", HOST, nodes.udp, local=True), PortSettings())
     assert nodes.run_client(lambda: send_tcp(tcp)) == b"echo hello"
     assert nodes.run_client(lambda: send_tcp(http, get("/x"))).endswith(b"\r\n\r\n/x")
     assert nodes.run_client(lambda: send_udp(udp)) == b"echo hello"
@@ -179,7 +179,7 @@ def test_each_port_kind_reaches_its_task(nodes: Nodes) -> None:
 
 
 def test_long_lived_task_connection_gets_tcp_keepalive(nodes: Nodes) -> None:
-    task, connections = Target("t", HOST, nodes.tcp, local=True), nodes.near.ports.connections
+    task, connections = BackendTarget("t", HOST, nodes.tcp, local=True), nodes.near.ports.connections
     port = nodes.near.publish("1/tcp", task, PortSettings(idle_timeout_s=60.0, answer_timeout_s=0.2))
     with socket.create_connection((HOST, port), TIMEOUT_S):
         nodes.until(lambda: bool(connections.new_upstreams))
@@ -194,7 +194,12 @@ def test_final_task_data_arrives_after_close_or_reset(nodes: Nodes, reads_all: b
     connections = nodes.near.ports.connections
     with socket.create_server((HOST, 0)) as server, socket.socket() as client:
         client.connect(
-            (HOST, nodes.near.publish("1/tcp", Target("t", HOST, server.getsockname()[1], local=True), PortSettings()))
+            (
+                HOST,
+                nodes.near.publish(
+                    "1/tcp", BackendTarget("t", HOST, server.getsockname()[1], local=True), PortSettings()
+                ),
+            )
         )
         client.sendall(b"hello")
         nodes.until(lambda: sum(flow.bytes_transferred for flow in connections.flows) == 5)
@@ -221,7 +226,7 @@ def test_truncated_response_is_forwarded_as_far_as_received(
 ) -> None:
     """``received`` is None if the client couldn't distinguish a truncated response from a complete one."""
     with socket.create_server((HOST, 0)) as server, socket.socket() as client:
-        published = nodes.near.publish("1/tcp/web", Target("t", HOST, server.getsockname()[1], local=True), HTTP)
+        published = nodes.near.publish("1/tcp/web", BackendTarget("t", HOST, server.getsockname()[1], local=True), HTTP)
         client.connect((HOST, published))
         client.sendall(f"GET / HTTP/{version}\r\nHost: a\r\n\r\n".encode())
         nodes.until(lambda: bool(select.select([server], [], [], 0)[0]))
@@ -241,7 +246,9 @@ def test_truncated_response_is_forwarded_as_far_as_received(
 def test_stalled_response_is_closed_after_idle_timeout(nodes: Nodes) -> None:
     with socket.create_server((HOST, 0)) as server, socket.socket() as client:
         settings = PortSettings(http_head_bytes_max=8192, idle_timeout_s=0.3)
-        published = nodes.near.publish("1/tcp/web", Target("t", HOST, server.getsockname()[1], local=True), settings)
+        published = nodes.near.publish(
+            "1/tcp/web", BackendTarget("t", HOST, server.getsockname()[1], local=True), settings
+        )
         client.connect((HOST, published))
         client.sendall(get("/"))
         nodes.until(lambda: bool(select.select([server], [], [], 0)[0]))
@@ -255,7 +262,7 @@ def test_stalled_response_is_closed_after_idle_timeout(nodes: Nodes) -> None:
 
 def test_client_gets_error_or_close_when_no_task_is_reachable(nodes: Nodes) -> None:
     with socket.create_server((HOST, 0)) as gone:
-        unreachable = Target("t", HOST, gone.getsockname()[1], local=True)
+        unreachable = BackendTarget("t", HOST, gone.getsockname()[1], local=True)
     tcp = nodes.near.publish("1/tcp", unreachable, PortSettings())
     http = nodes.near.publish("2/tcp/web", unreachable, HTTP)
     assert nodes.run_client(lambda: send_tcp(tcp, b"")) == b""
@@ -266,7 +273,7 @@ def test_client_gets_error_or_close_when_no_task_is_reachable(nodes: Nodes) -> N
 
 
 def test_pipelined_requests_get_responses_in_order(nodes: Nodes) -> None:
-    port = nodes.near.publish("2/tcp/web", Target("t", HOST, nodes.tcp, local=True), HTTP)
+    port = nodes.near.publish("2/tcp/web", BackendTarget("t", HOST, nodes.tcp, local=True), HTTP)
     first = [b"GET /%d HTTP/1.1\r\nHost: a\r\n\r\n" % number for number in range(40)]
     responses = nodes.run_client(lambda: send_tcp(port, b"".join(first) + get("/last")))
     assert [response.split(b"\r\n\r\n/")[1] for response in responses.split(b"HTTP/1.1 200 ")[1:]] == [
@@ -276,7 +283,7 @@ def test_pipelined_requests_get_responses_in_order(nodes: Nodes) -> None:
 
 
 def test_unsolicited_response_is_not_used_for_next_request(nodes: Nodes) -> None:
-    port = nodes.near.publish("2/tcp/web", Target("t", HOST, nodes.tcp, local=True), HTTP)
+    port = nodes.near.publish("2/tcp/web", BackendTarget("t", HOST, nodes.tcp, local=True), HTTP)
     first = b"GET /twice HTTP/1.1\r\nHost: a\r\n\r\n"
     responses = nodes.run_client(lambda: send_tcp(port, first + get("/mine")))
     assert responses.count(b"\r\n\r\n/twice") == 1
@@ -284,7 +291,7 @@ def test_unsolicited_response_is_not_used_for_next_request(nodes: Nodes) -> None
 
 
 def test_oversized_request_gets_error_response(nodes: Nodes) -> None:
-    task = Target("t", HOST, nodes.tcp, local=True)
+    task = BackendTarget("t", HOST, nodes.tcp, local=True)
     port = nodes.near.publish("2/tcp/web", task, HTTP._replace(http_body_bytes_max=5))
     head = b"POST / HTTP/1.1\r\nHost: a\r\n"
     flood = b"x" * 3_000_000
@@ -298,11 +305,11 @@ def test_oversized_request_gets_error_response(nodes: Nodes) -> None:
 
 
 def test_rate_limited_client_gets_retry_after(nodes: Nodes, tmp_path: Path) -> None:
-    task = Target("t", HOST, nodes.tcp, local=True)
+    task = BackendTarget("t", HOST, nodes.tcp, local=True)
     seldom = HTTP._replace(rate_per_s=0.01, rate_burst=2)
     strict = nodes.near.publish("2/tcp/web", task, seldom)
     behind = nodes.near.publish("3/tcp/web", task, seldom._replace(proxy_from=["127.0.0.0/8", "10.0.0.0/8"]))
-    files = SharedFiles(str(tmp_path / "client-rates"), "")
+    files = SharedFilePaths(str(tmp_path / "client-rates"), "")
 
     def statuses(port: int, *clients: str) -> list[int]:
         requests = [
@@ -325,7 +332,7 @@ def test_rate_limited_client_gets_retry_after(nodes: Nodes, tmp_path: Path) -> N
 
 
 def test_response_timeout_returns_error(nodes: Nodes) -> None:
-    task = Target("t", HOST, nodes.tcp, local=True)
+    task = BackendTarget("t", HOST, nodes.tcp, local=True)
     port = nodes.near.publish("2/tcp/web", task, HTTP._replace(answer_timeout_s=0.3))
     response = nodes.run_client(lambda: send_tcp(port, get("/never")))
     assert response.startswith(b"HTTP/1.1 504 ")
@@ -335,9 +342,11 @@ def test_response_timeout_returns_error(nodes: Nodes) -> None:
 
 def test_access_log_omits_secrets(nodes: Nodes, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
-    nodes.near.ports.connections.files = SharedFiles("", str(log))
+    nodes.near.ports.connections.files = SharedFilePaths("", str(log))
     port = nodes.near.publish(
-        "2/tcp/web", Target("t", HOST, nodes.tcp, local=True), HTTP._replace(logged_as="shop", answer_timeout_s=0.3)
+        "2/tcp/web",
+        BackendTarget("t", HOST, nodes.tcp, local=True),
+        HTTP._replace(logged_as="shop", answer_timeout_s=0.3),
     )
     for path in ("/cart?token=secret", "/never"):
         nodes.run_client(lambda path=path: send_tcp(port, get(path, "shop.example")))
@@ -353,9 +362,9 @@ def test_access_log_omits_secrets(nodes: Nodes, tmp_path: Path) -> None:
 
 
 def test_port_serves_acme_paths_and_redirects_others_to_https(nodes: Nodes) -> None:
-    task = Target("t", HOST, nodes.tcp, local=True)
+    task = BackendTarget("t", HOST, nodes.tcp, local=True)
     port = nodes.near.publish("2/tcp/web", task, HTTP._replace(hosts=["a"], https_port=8443))
-    nodes.near.ports.route("2/tcp/open", [Target("o", HOST, nodes.tcp, local=True)], HTTP._replace(hosts=["b"]))
+    nodes.near.ports.route("2/tcp/open", [BackendTarget("o", HOST, nodes.tcp, local=True)], HTTP._replace(hosts=["b"]))
     nodes.near.ports.connections.static_responses = {"/.well-known/acme-challenge/x": "x.y"}
     for host in ("a", "b", "stranger"):
         response = nodes.run_client(lambda host=host: send_tcp(port, get("/.well-known/acme-challenge/x?z", host)))
@@ -368,7 +377,7 @@ def test_port_serves_acme_paths_and_redirects_others_to_https(nodes: Nodes) -> N
 
 
 def test_no_https_redirect_before_certificate_exists(nodes: Nodes) -> None:
-    task = Target("t", HOST, nodes.tcp, local=True)
+    task = BackendTarget("t", HOST, nodes.tcp, local=True)
     port = nodes.near.publish("2/tcp/web", task, HTTP._replace(hosts=["a"], https_port=443, is_uncertified=True))
     response = nodes.run_client(lambda: send_tcp(port, get("/shop")))
     assert response.startswith(b"HTTP/1.1 503 ")
@@ -380,15 +389,17 @@ def test_single_alpn_protocol_is_negotiated(nodes: Nodes, protocol: str, is_http
     """gRPC clients require this. On a non-HTTP port, the service decides which protocol it supports."""
     settings = HTTP if is_http else PortSettings()
     site = settings._replace(hosts=["a"], is_tls=True, tls_ends=True, tls_pem=web_certificate("a").decode())
-    port = nodes.near.publish("1/tcp/site", Target("t", HOST, nodes.tcp, local=True), site)
+    port = nodes.near.publish("1/tcp/site", BackendTarget("t", HOST, nodes.tcp, local=True), site)
     assert nodes.run_client(lambda: tls_handshake(port, "a", protocol))[1] == protocol
 
 
 def test_tls_port_serves_acme_challenge_certificate(nodes: Nodes) -> None:
     site = HTTP._replace(hosts=["site.example"], is_tls=True, tls_ends=True)
-    port = nodes.near.publish("1/tcp/site", Target("t", HOST, nodes.tcp, local=True), site)
+    port = nodes.near.publish("1/tcp/site", BackendTarget("t", HOST, nodes.tcp, local=True), site)
     for name in ("site.example", "other.example"):
-        nodes.near.ports.connections.static_responses = challenge_responses({name: "token.thumb"}, SystemClock().wall())
+        nodes.near.ports.connections.static_responses = build_challenge_responses(
+            {name: "token.thumb"}, SystemClock().wall()
+        )
         certificate, protocol = nodes.run_client(lambda name=name: tls_handshake(port, name, "acme-tls/1"))
         assert protocol == "acme-tls/1"
         proof = certificate.extensions.get_extension_for_oid(ACME_IDENTIFIER)
@@ -411,14 +422,14 @@ def tls_handshake(port: int, name: str, protocol: str) -> tuple[x509.Certificate
 
 
 def test_shared_tls_port_terminates_or_passes_through(nodes: Nodes) -> None:
-    task = Target("t", HOST, nodes.tcp, local=True)
+    task = BackendTarget("t", HOST, nodes.tcp, local=True)
     ends = {"is_tls": True, "tls_ends": True}
     site = HTTP._replace(hosts=["site.example"], hsts_s=60, tls_pem=web_certificate("site.example").decode(), **ends)
     plain = PortSettings(hosts=["plain.example"], tls_pem=web_certificate("plain.example").decode(), **ends)
     port = nodes.near.publish("1/tcp/site", task, site)
-    nodes.near.ports.route("1/tcp/plain", [Target("p", HOST, nodes.tcp, local=True)], plain)
+    nodes.near.ports.route("1/tcp/plain", [BackendTarget("p", HOST, nodes.tcp, local=True)], plain)
     passed = PortSettings(hosts=["own.example"], is_tls=True)
-    nodes.near.ports.route("1/tcp/own", [Target("o", HOST, nodes.tcp, local=True)], passed)
+    nodes.near.ports.route("1/tcp/own", [BackendTarget("o", HOST, nodes.tcp, local=True)], passed)
     request = get("/s", "site.example")
     response = nodes.run_client(lambda: send_tcp(port, request, tls="site.example"))
     assert response.startswith(b"HTTP/1.1 200 ")
@@ -432,14 +443,14 @@ def test_shared_tls_port_terminates_or_passes_through(nodes: Nodes) -> None:
 
 
 def test_remote_tasks_are_reached_through_their_gateway(nodes: Nodes, tmp_path: Path) -> None:
-    root = make_root(SystemClock().wall())
+    root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
-        node.ports.connections.mesh.set_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
+        node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
     via = f"{HOST}:{nodes.far.open_mesh()}"
 
     def publish(key: str, name: str, task_port: int, settings: PortSettings) -> int:
-        nodes.far.ports.route(key, [Target(name, HOST, task_port, local=True, node_id="n2")], settings)
-        return nodes.near.publish(key, Target(name, HOST, task_port, node_id="n2", via=via), settings)
+        nodes.far.ports.route(key, [BackendTarget(name, HOST, task_port, local=True, node_id="n2")], settings)
+        return nodes.near.publish(key, BackendTarget(name, HOST, task_port, node_id="n2", via=via), settings)
 
     tcp = publish("1/tcp", "t", nodes.tcp, PortSettings())
     http = publish("2/tcp/web", "t", nodes.tcp, HTTP)
@@ -456,19 +467,19 @@ def test_remote_tasks_are_reached_through_their_gateway(nodes: Nodes, tmp_path: 
 
 
 def test_task_not_listening_is_problem_only_when_no_other_serves(nodes: Nodes, tmp_path: Path) -> None:
-    root = make_root(SystemClock().wall())
+    root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
-        node.ports.connections.mesh.set_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
+        node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
     with socket.create_server((HOST, 0)) as server:
         unreachable = server.getsockname()[1]
     via = f"{HOST}:{nodes.far.open_mesh()}"
-    port = nodes.near.publish("1/tcp", Target("new", HOST, unreachable, node_id="n2", via=via), PortSettings())
-    old = Target("old", HOST, nodes.tcp, local=True, node_id="n2")
+    port = nodes.near.publish("1/tcp", BackendTarget("new", HOST, unreachable, node_id="n2", via=via), PortSettings())
+    old = BackendTarget("old", HOST, nodes.tcp, local=True, node_id="n2")
     for others, problems in (
         ([old], {}),
         ([], {"1/tcp": f"no task responds: nothing is listening on {HOST}:{unreachable}"}),
     ):
-        new = Target("new", HOST, unreachable, local=True, node_id="n2")
+        new = BackendTarget("new", HOST, unreachable, local=True, node_id="n2")
         nodes.far.ports.route("1/tcp", [], PortSettings())
         nodes.far.ports.route("1/tcp", [new, *others], PortSettings())
         with socket.create_connection((HOST, port), TIMEOUT_S):
@@ -477,12 +488,12 @@ def test_task_not_listening_is_problem_only_when_no_other_serves(nodes: Nodes, t
 
 
 def test_relayed_connection_waits_for_route(nodes: Nodes, tmp_path: Path) -> None:
-    root = make_root(SystemClock().wall())
+    root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
-        node.ports.connections.mesh.set_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
-    target = Target("t", HOST, nodes.tcp, node_id="n2", via=f"{HOST}:{nodes.far.open_mesh()}")
+        node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
+    target = BackendTarget("t", HOST, nodes.tcp, node_id="n2", via=f"{HOST}:{nodes.far.open_mesh()}")
     port = nodes.near.publish("1/tcp", target, PortSettings())
-    local_target = Target("t", HOST, nodes.tcp, local=True, node_id="n2")
+    local_target = BackendTarget("t", HOST, nodes.tcp, local=True, node_id="n2")
     nodes.far.loop.call_later(0.1, lambda: nodes.far.ports.route("1/tcp", [local_target], PortSettings()))
     assert nodes.run_client(lambda: send_tcp(port)) == b"echo hello"
     assert nodes.near.ports.connections.retried == 0

@@ -9,7 +9,7 @@ import socket
 from pathlib import Path
 
 from swarmbus.gateway.shell import default_socket
-from swarmbus.gateway.shell.default_socket import claim, release
+from swarmbus.gateway.shell.default_socket import claim_default_symlink, remove_default_symlink
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.running import run_async
 from tests.support.waiting import eventually
@@ -25,8 +25,8 @@ def listening(path: Path) -> socket.socket:
 def test_first_node_on_host_claims_default_socket(tmp_path: Path) -> None:
     link = tmp_path / "swarmbus" / "control.sock"
     with listening(tmp_path / "n1.sock"):
-        assert claim(str(tmp_path / "n1.sock"), link)
-        assert claim(str(tmp_path / "n1.sock"), link), "claiming the socket twice must succeed"
+        assert claim_default_symlink(str(tmp_path / "n1.sock"), link)
+        assert claim_default_symlink(str(tmp_path / "n1.sock"), link), "claiming the socket twice must succeed"
         assert link.parent.stat().st_mode & 0o777 == 0o700
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(str(link))
@@ -36,28 +36,28 @@ def test_live_claim_is_preserved_and_stale_claim_is_replaced(tmp_path: Path) -> 
     link = tmp_path / "control.sock"
     first, second = tmp_path / "n1.sock", tmp_path / "n2.sock"
     with listening(first):
-        claim(str(first), link)
-        assert not claim(str(second), link)
+        claim_default_symlink(str(first), link)
+        assert not claim_default_symlink(str(second), link)
         assert os.readlink(link) == str(first)
-    assert claim(str(second), link)
+    assert claim_default_symlink(str(second), link)
     assert os.readlink(link) == str(second)
 
 
 def test_node_releases_only_its_own_claim(tmp_path: Path) -> None:
     link = tmp_path / "control.sock"
     with listening(tmp_path / "n1.sock"):
-        claim(str(tmp_path / "n1.sock"), link)
-        release(str(tmp_path / "n2.sock"), link)
+        claim_default_symlink(str(tmp_path / "n1.sock"), link)
+        remove_default_symlink(str(tmp_path / "n2.sock"), link)
         assert link.is_symlink()
-    release(str(tmp_path / "n1.sock"), link)
-    release(str(tmp_path / "n1.sock"), link)
+    remove_default_symlink(str(tmp_path / "n1.sock"), link)
+    remove_default_symlink(str(tmp_path / "n1.sock"), link)
     assert not link.is_symlink()
 
 
 def test_claim_rejects_symlinked_directory(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "swarmbus").symlink_to(tmp_path / "elsewhere")
-    assert not claim(str(tmp_path / "n1.sock"), tmp_path / "swarmbus" / "control.sock")
+    assert not claim_default_symlink(str(tmp_path / "n1.sock"), tmp_path / "swarmbus" / "control.sock")
     assert not (tmp_path / "elsewhere" / "control.sock").is_symlink()
 
 
@@ -69,9 +69,12 @@ def test_claim_is_restored_when_user_logs_in_again(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with TaskOwner("test") as owner:
             session.mkdir()
-            assert default_socket.claim(target, link)
+            assert default_socket.claim_default_symlink(target, link)
             shutil.rmtree(session)
-            owner.spawn("keep", default_socket.keep_claimed(target, is_open=lambda: True, link=link, interval_s=0.01))
+            owner.spawn(
+                "keep",
+                default_socket.maintain_default_symlink(target, is_open=lambda: True, link=link, interval_s=0.01),
+            )
             await asyncio.sleep(0)
             session.mkdir()
             await eventually(link.is_symlink)

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from swarmbus.kit.bus.api import Caller, RemoteAddress
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import consensus, control, session
 from swarmbus.kit.messages.method import MANAGER
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeCertificate, NodeDescription
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.transaction import create, update
+from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.raft.core import messages
 from tests.shell.test_gateway import BEAT, CLUSTER, REMOVE, swarm
 from tests.support.memory_bus import MemoryBus
@@ -68,14 +68,14 @@ def test_raft_rejects_certificates_issued_before_demotion(tmp_path: Path) -> Non
         x = Node(id=NodeId("x"), role=Role.MANAGER, certificate=NodeCertificate(certificate=certificate))
         await store.propose([create(Node(id=NodeId("a"), role=Role.MANAGER)), create(x)])
         await members.until(leader, lambda status: status.managers == ("a", "x"))
-        await store.propose([update(replace(x, role=Role.WORKER), base=1)])
+        await store.propose([build_update_op(replace(x, role=Role.WORKER), base=1)])
         await members.until(leader, lambda status: status.managers == ("a",))
         assert leader.app is not None
         peers = leader.app.member.peers
         for certified_at, is_accepted in ((issued_at, False), (issued_at + 1, True)):
             caller = Caller(node_id="x", role=MANAGER, cluster_id=HOMES_CLUSTER, certified_at=certified_at)
             bus = MemoryBus(members.network, caller, host="x")
-            raft_address = node_ports(leader.peer.addr).raft
+            raft_address = derive_node_ports(leader.peer.addr).raft
             raft = await bus.dial(RemoteAddress(host=raft_address.host, port=raft_address.port, certificate=b"a"))
             hello = messages.encode(messages.PreVoteRequest(round=1, term=99, last_index=99, last_term=99))
             raft.cast(consensus.RAFT, consensus.RaftMessage(message=hello))

@@ -22,7 +22,7 @@ from swarmbus import (
     deploy_stack,
 )
 from swarmbus.kit.messages import secrets_configs
-from swarmbus.kit.state.transaction import remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.plan_count import recorded_plans
 
@@ -74,7 +74,7 @@ def test_deploy_plans_once_and_uses_ids_of_new_objects(server: ControlServer, tt
 def test_deploy_raises_conflict_when_service_changes_after_plan(server: ControlServer) -> None:
     (web,) = deploy().services
     scaled = replace(web, spec=replace(web.spec, mode=Replicated(replicas=7)))
-    server.before[secrets_configs.ROTATE_SECRET.name] = lambda: server.commit(update(scaled))
+    server.before[secrets_configs.ROTATE_SECRET.name] = lambda: server.commit(build_update_op(scaled))
     with pytest.raises(Conflict, match="shop_web"):
         deploy(environment={"PASSWORD": "two", "TAG": "2"})
     assert server.state.services[web.id].spec == scaled.spec
@@ -82,7 +82,9 @@ def test_deploy_raises_conflict_when_service_changes_after_plan(server: ControlS
 
 def test_deploy_plans_again_when_stack_expires_during_deploy(server: ControlServer) -> None:
     (old,) = deploy(ttl_s=60).services
-    server.before[secrets_configs.UPDATE_CONFIG.name] = lambda: server.commit(remove(server.state.services[old.id]))
+    server.before[secrets_configs.UPDATE_CONFIG.name] = lambda: server.commit(
+        build_remove_op(server.state.services[old.id])
+    )
     result = deploy(ttl_s=3600)
     assert changes(result) == {"create service shop_web"}
     assert [each.id != old.id for each in result.services] == [True]

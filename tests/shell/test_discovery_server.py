@@ -73,7 +73,7 @@ def test_discovery_is_read_only_and_head_has_no_body() -> None:
             )
             assert b"200" in head
             assert body == b""
-            page = await running.page("/v1/discovery/prometheus")
+            page = await running.render_page("/v1/discovery/prometheus")
             assert json.loads(page.text)[0]["labels"]["__meta_swarmbus_service"] == "web"
 
     run_async(scenario())

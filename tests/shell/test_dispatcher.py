@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.specs import template_of
-from swarmbus.dispatcher.shell.term import Term
+from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import (
     AlreadyExists,
@@ -29,7 +29,7 @@ from swarmbus.kit.model.objects import ManagerPeer, Service, TaskStatus
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import Availability, LogStream, NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_node_state, has_duplicate_identity
-from swarmbus.kit.state.transaction import Op, create, update
+from swarmbus.kit.state.transaction import Op, build_update_op, create
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import house, wait_for_leader
 from tests.support.one_member_store import OneMemberStore
@@ -138,18 +138,18 @@ def test_session_reports_only_node_and_root_changes(tmp_path: Path) -> None:
             await wait_for_leader(swarm)
             cluster = swarm.store.state.cluster
             assert cluster is not None
-            swarm.write(update(_replace(cluster, root_ca=_replace(cluster.root_ca, ca_cert=b"a root"))))
+            swarm.write(build_update_op(_replace(cluster, root_ca=_replace(cluster.root_ca, ca_cert=b"a root"))))
             agent = await swarm.start_agent("n1")
             first = agent.messages[0]
             assert first.node is not None
             assert (first.root_bundle, [manager.node_id for manager in first.managers]) == (b"a root", ["manager"])
             cluster = swarm.store.state.cluster
             assert cluster is not None
-            swarm.write(update(_replace(cluster, root_ca=_replace(cluster.root_ca, ca_cert=b"another root"))))
+            swarm.write(build_update_op(_replace(cluster, root_ca=_replace(cluster.root_ca, ca_cert=b"another root"))))
             await eventually(lambda: agent.messages[-1].root_bundle == b"another root")
             assert agent.messages[-1].node is None
             node = swarm.store.state.nodes[NodeId("n1")]
-            swarm.write(update(_replace(node, spec=_replace(node.spec, availability=Availability.PAUSE))))
+            swarm.write(build_update_op(_replace(node, spec=_replace(node.spec, availability=Availability.PAUSE))))
             await eventually(lambda: agent.messages[-1].node is not None)
             assert agent.messages[-1].root_bundle == b""
 
@@ -330,7 +330,7 @@ def test_leadership_loss_ends_calls_with_new_leader_address(tmp_path: Path) -> N
 
 def test_finished_term_is_garbage_collected(tmp_path: Path) -> None:
     def terms() -> int:
-        return sum(isinstance(each, Term) for each in gc.get_objects())
+        return sum(isinstance(each, LeaderTerm) for each in gc.get_objects())
 
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
@@ -353,7 +353,7 @@ def test_finished_term_is_garbage_collected(tmp_path: Path) -> None:
 def test_writes_during_leader_startup_are_processed_once(tmp_path: Path) -> None:
     def service(name: str, replicas: int) -> tuple[Op, Op]:
         made = Service(id=ServiceId(f"id-{name}"), spec=a_service_spec(name, replicas=replicas))
-        return create(made), create(template_of(made))
+        return create(made), create(build_spec_version(made))
 
     async def scenario() -> None:
         async with house(tmp_path) as swarm:

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.specs import template_of
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.messages import control, diagnosis, extensions, issues, secrets_configs, session
 from swarmbus.kit.messages.extensions import CreateExtensionRequest, CreateResourceRequest
@@ -33,8 +33,8 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.storage.volumes import VolumeSpec
-from swarmbus.kit.state.tables import Table, decode_object, name_of
-from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, create, remove
+from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
+from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, build_remove_op, create
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import DispatcherHarness, house, wait_for_leader
 from tests.support.one_member_store import OneMemberStore
@@ -340,7 +340,7 @@ def test_events_and_history_include_changes_before_dispatcher_start(tmp_path: Pa
         async with swarm.connection.open(control.WATCH, request, meta=swarm.user) as items:
             assert (await anext(items)).version == 1
             async for item in items:
-                names += [name_of(decode_object(Table.SERVICE, event.object)) for event in item.events]
+                names += [get_unique_name(decode_object(Table.SERVICE, event.object)) for event in item.events]
                 if "c" in names:
                     break
         assert list(dict.fromkeys(names)) == ["b", "c"]
@@ -369,11 +369,11 @@ def test_transaction_larger_than_frame_appears_in_events_and_history(tmp_path: P
 
     async def scenario(swarm: DispatcherHarness) -> None:
         service = Service(id=ServiceId("web"), spec=a_service_spec("web", replicas=0))
-        swarm.write(create(service), create(template_of(service)))
+        swarm.write(create(service), create(build_spec_version(service)))
         for at in range(0, len(tasks), 100):
             swarm.write(*map(create, tasks[at : at + 100]))
         version = swarm.store.state.version
-        swarm.write(*(remove(task, base=ANY_VERSION) for task in tasks))
+        swarm.write(*(build_remove_op(task, base=ANY_VERSION) for task in tasks))
         # after this call, the dispatcher has applied the transaction
         await swarm.call(control.LIST_SERVICES, control.ListRequest())
         request = control.WatchObjects(version=version, tables=("task",), with_old=True)
@@ -396,4 +396,4 @@ async def changed_services(swarm: DispatcherHarness, *, since: float) -> list[st
     request = control.WatchObjects(since=since, follow=False, tables=("service",))
     async with swarm.connection.open(control.WATCH, request, meta=swarm.user) as items:
         events = [event async for item in items for event in item.events]
-    return list(dict.fromkeys(name_of(decode_object(Table.SERVICE, event.object)) for event in events))
+    return list(dict.fromkeys(get_unique_name(decode_object(Table.SERVICE, event.object)) for event in events))

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.gateway.core.dns import Zone, respond
+from swarmbus.gateway.core.dns import Zone, build_dns_response
 from swarmbus.gateway.shell.dns import DnsServer
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -80,7 +80,7 @@ class Reply:
 
 
 def resolve(name: str, kind: int = A, **more: int) -> Reply:
-    reply = respond(query(name, kind, **more), ZONE, random.Random(1).shuffle)
+    reply = build_dns_response(query(name, kind, **more), ZONE, random.Random(1).shuffle)
     assert reply is not None
     return Reply(reply)
 
@@ -107,7 +107,7 @@ def test_slot_name_resolves_to_task_address() -> None:
 
 def test_dns_records_are_shuffled() -> None:
     rng = random.Random(3)
-    replies = {respond(query("web.swarm"), ZONE, rng.shuffle) for _ in range(20)}
+    replies = {build_dns_response(query("web.swarm"), ZONE, rng.shuffle) for _ in range(20)}
     assert len(replies) > 1
 
 
@@ -133,24 +133,26 @@ def test_unknown_name_returns_nxdomain_with_short_ttl(name: str) -> None:
 def test_other_zones_and_unsupported_queries_are_rejected() -> None:
     assert resolve("example.org").code == REFUSED
     assert resolve("web.swarm", flags=0x2800).code == NOTIMP
-    newer = respond(query("web.swarm", edns=1232, version=1), ZONE, random.shuffle)
+    newer = build_dns_response(query("web.swarm", edns=1232, version=1), ZONE, random.shuffle)
     assert newer is not None
     assert (newer[3] & 15, newer[-6]) == (0, 1), "expected BADVERS, whose upper bits are in the response's EDNS record"
-    reply = respond(query("web.swarm")[:-3], ZONE, random.shuffle)
+    reply = build_dns_response(query("web.swarm")[:-3], ZONE, random.shuffle)
     assert reply is not None
     assert reply[3] & 15 == FORMERR
-    assert respond(query("web.swarm", flags=0x8100), ZONE, random.shuffle) is None, "a DNS response must be ignored"
+    assert build_dns_response(query("web.swarm", flags=0x8100), ZONE, random.shuffle) is None, (
+        "a DNS response must be ignored"
+    )
 
 
 def test_large_response_is_truncated_over_udp_and_complete_over_tcp() -> None:
     for edns, bytes_max in ((0, 512), (700, 700), (4096, 1232)):
-        data = respond(query("many.swarm", edns=edns), ZONE, random.shuffle)
+        data = build_dns_response(query("many.swarm", edns=edns), ZONE, random.shuffle)
         assert data is not None
         cut = Reply(data)
         assert cut.is_truncated
         assert bytes_max - 16 < len(data) <= bytes_max, "a truncated response must include as many addresses as fit"
         assert len(cut.addresses()) == len(cut.records) > 25
-    whole = respond(query("many.swarm"), ZONE, random.shuffle, is_stream=True)
+    whole = build_dns_response(query("many.swarm"), ZONE, random.shuffle, is_stream=True)
     assert whole is not None
     assert len(Reply(whole).addresses()) == 400
     assert not resolve("web.swarm", edns=1232).is_truncated
@@ -158,7 +160,7 @@ def test_large_response_is_truncated_over_udp_and_complete_over_tcp() -> None:
 
 @given(st.binary(max_size=600))
 def test_arbitrary_bytes_get_response_or_are_ignored(data: bytes) -> None:
-    reply = respond(data, ZONE, random.Random(1).shuffle)
+    reply = build_dns_response(data, ZONE, random.Random(1).shuffle)
     assert reply is None or reply[:2] == data[:2]
 
 
@@ -188,7 +190,7 @@ def test_udp_and_tcp_serve_current_route_table() -> None:
             assert (await query_over_udp(running.port, query("web.swarm"))).addresses() == {"10.0.0.1", "10.0.0.2"}
             assert (await query_over_udp(running.port, query("many.swarm"))).code == NXDOMAIN
             routes.append(MANY)
-            running.refresh()
+            running.rebuild_zone()
             assert (await query_over_udp(running.port, query("many.swarm"))).is_truncated
             reader, writer = await asyncio.open_connection(HOST, running.port)
             packet = query("many.swarm")

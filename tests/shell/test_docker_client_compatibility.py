@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CREATE_SERVICE, UPDATE_SERVICE
 from swarmbus.kit.model.objects import UpdateStatus
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import AT, ControlServer
 from tests.support.docker_calls import make_sender
 from tests.support.waiting import scaled
@@ -54,7 +54,7 @@ def test_events_resume_after_last_event_on_leader_change(
 
     def lead(server: ControlServer) -> None:
         server.break_watches()
-        server.commit(update(replace(server.state.services[service.id], update_status=UpdateStatus())))
+        server.commit(build_update_op(replace(server.state.services[service.id], update_status=UpdateStatus())))
 
     try:
         assert since is None or next(received) == "create"
@@ -95,7 +95,7 @@ def test_events_include_changed_attributes(web: WebHarness, client: docker.Docke
         service.update(image="nginx:2")
         assert next(received) == {"name": "web", "image.old": "nginx:1", "image.new": "nginx:2"}
         found = web.server.state.services[service.id]
-        web.call(lambda server: server.commit(update(replace(found, update_status=UpdateStatus()))))
+        web.call(lambda server: server.commit(build_update_op(replace(found, update_status=UpdateStatus()))))
         assert next(received) == {"name": "web", "updatestate.new": "updating"}
         node.update({"Role": "worker", "Availability": "drain"})
         assert next(received) == {"name": "beta", "availability.old": "active", "availability.new": "drain"}
@@ -129,7 +129,7 @@ def test_service_is_stored_without_spelled_out_field_with_older_manager(
     older = FailedPrecondition("manager m2 runs an older version, which does not know 'spelled_out'")
 
     def spelled_out() -> tuple[str, ...]:
-        found = web.server.state.service_named("web")
+        found = web.server.state.find_service_by_name("web")
         assert found is not None
         return found.spec.spelled_out
 

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
-from swarmbus.cli.framework.docker_hints import VERBS, unsupported_reason
-from swarmbus.cli.framework.exit_codes import Outcome
-from swarmbus.cli.framework.groups import GROUPS, Command, parser_of
+from swarmbus.cli.framework.docker_hints import VERBS, explain_unsupported_flag
+from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.groups import GROUPS, Command, build_command_parser
 from swarmbus.cli.swarmctl import main
 
 NOUNS = ("service", "node", "stack", "secret", "config", "network", "volume", "swarm")
@@ -29,17 +29,17 @@ def _docker_subcommands(noun: str) -> list[str]:
 
 def _own(noun: str, verb: str) -> Command | None:
     group = next(group for group in GROUPS if group.name == OURS.get(noun, noun))
-    return next((each for each in group.commands() if verb in (each.name, *each.aliases)), None)
+    return next((each for each in group.load_commands() if verb in (each.name, *each.aliases)), None)
 
 
 def _differences(noun: str, verb: str, command: Command) -> list[str]:
     group = next(group for group in GROUPS if group.name == OURS.get(noun, noun))
-    known = parser_of(group, command)._option_string_actions
+    known = build_command_parser(group, command)._option_string_actions
     found = []
     for short, flag, value in _FLAG.findall(_help(noun, verb)):
         name = f"{noun} {verb} {flag}"
         if flag not in known:
-            found += [] if unsupported_reason(f"{noun} {verb}", flag) else [f"{name} is missing"]
+            found += [] if explain_unsupported_flag(f"{noun} {verb}", flag) else [f"{name} is missing"]
         elif short and known.get(short) is not known[flag]:
             found.append(f"{name} is not {short}")
         elif not value and known[flag].nargs is None:
@@ -75,5 +75,5 @@ def test_every_docker_subcommand_and_flag_is_supported_or_rejected(noun: str) ->
 def test_docker_only_feature_is_rejected_with_alternative(
     args: str, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(args.split()) == Outcome.USAGE
+    assert main(args.split()) == CommandExitCode.USAGE
     assert expected in capsys.readouterr().err

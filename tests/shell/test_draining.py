@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 
 from swarmbus.dispatcher.core.sessions.connection_draining import LEADER_DISCOVERY_S
-from swarmbus.dispatcher.shell.routing import Routing
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Network,
     NetworkAddresses,
@@ -33,7 +33,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import Agent, DispatcherHarness, Routes, house, wait_for_leader
@@ -186,9 +186,13 @@ def test_new_leader_waits_for_nodes_on_task_overlay_network() -> None:
         for number, node in enumerate(nodes, 10)
     ]
     driver = DriverConfig(name="overlay")
-    state, released, clock = State(), list[Task](), ManualClock()
+    state, released, clock = StoreState(), list[Task](), ManualClock()
     version = SpecVersion(
-        id=spec_version_id(service, 1), service_id=service, version=1, annotations=spec.annotations, task=spec.task
+        id=build_spec_version_id(service, 1),
+        service_id=service,
+        version=1,
+        annotations=spec.annotations,
+        task=spec.task,
     )
     objects = (
         Network(id=network, spec=NetworkSpec(annotations=Annotations(name="back"), driver=driver)),
@@ -200,10 +204,10 @@ def test_new_leader_waits_for_nodes_on_task_overlay_network() -> None:
     result, _ = state.apply(Transaction(client="t", sequence=1, at=1.0, ops=tuple(map(create, objects))))
     assert result.conflict is None
 
-    routing = Routing(state, clock, 0.0, wake=lambda: None, release=released.append)
+    routing = RoutingTablePublisher(state, clock, 0.0, wake=lambda: None, release=released.append)
     started_at = clock.wall()
-    routing.await_nodes(nodes, started_at)
-    routing.hold_back(tasks[0], _replace(tasks[0], desired_state=TaskState.SHUTDOWN))
+    routing.expect_acks_from_nodes(nodes, started_at)
+    routing.defer_task_shutdown(tasks[0], _replace(tasks[0], desired_state=TaskState.SHUTDOWN))
     routing.flush(started_at, 0.0)
     assert not released
     routing.flush(started_at + LEADER_DISCOVERY_S, LEADER_DISCOVERY_S)

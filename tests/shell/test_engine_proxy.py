@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.engine_stub import NETWORK, EngineStub, engine_stub
 from tests.support.owned import (
     as_unprivileged_user,
@@ -111,7 +111,7 @@ def test_container_is_created_with_cluster_network_attachment(
     client.networks.create("shop", driver="overlay", attachable=True)
     node = web.server.state.nodes[web.server.node]
     able = replace(node.description, engine=EngineDescription(plugins=(OVERLAY_PLUGIN,)))
-    web.server.commit(update(replace(node, description=able)))
+    web.server.commit(build_update_op(replace(node, description=able)))
 
     def create(image: str) -> None:
         config = client.api.create_host_config(network_mode="shop")

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.bus.api import Caller, Context
-from swarmbus.kit.bus.identity import CERTIFICATE_FILE, Identity, save_roots
+from swarmbus.kit.bus.identity import CERTIFICATE_FILE, Identity, save_root_certificates
 from swarmbus.kit.bus.join_endpoint import open_join_endpoint
-from swarmbus.kit.bus.ports import node_ports, parse_address
+from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages import identity as messages
@@ -19,13 +19,13 @@ from swarmbus.kit.messages.method import MANAGER, WORKER, Empty
 from swarmbus.kit.messages.supervise import NodeReport
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.model.security.tokens import make_token, root_digest
+from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest
 from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.supervisor.shell.certificate import CertificateRenewer
-from swarmbus.supervisor.shell.enrollment import Enrollment
+from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 from swarmbus.supervisor.shell.node_facts import NodeFacts
 from tests.sim.loop import run_virtual
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
@@ -87,10 +87,10 @@ def test_managers_are_tried_in_order_and_rejection_must_be_unanimous(
             table = Table()
             table.on_call(messages.INSTALLED, take)
             await buses[-1].listen_remote(*parse_address(peer.addr), table)
-        enrollment = Enrollment(tmp_path, buses[0], ids=SystemIds(), rng=random.Random(1), unlock_keys=tuple)
+        enrollment = NodeEnrollment(tmp_path, buses[0], ids=SystemIds(), rng=random.Random(1), unlock_keys=tuple)
         problem: SwarmError | None = None
         try:
-            await enrollment.report_installed(Authority().worker(), managers, remote_addr="w:4242")
+            await enrollment.report_installed_certificate(Authority().worker(), managers, remote_addr="w:4242")
         except SwarmError as error:
             problem = error
         for bus in buses:
@@ -118,16 +118,16 @@ def test_join_skips_unresponsive_addresses_and_managers(tmp_path: Path) -> None:
         table.on_call(messages.ISSUE, issue)
         await manager.listen_remote(*parse_address(PEERS[1].addr), table)
         join_reply = messages.JoinInfo(roots=authority.pem, managers=PEERS[:2])
-        await open_join_endpoint(manager, node_ports(PEERS[1].addr).join, join_reply)
-        enrollment = Enrollment(tmp_path, joiner, ids=SystemIds(), rng=random.Random(1), unlock_keys=tuple)
+        await open_join_endpoint(manager, derive_node_ports(PEERS[1].addr).join, join_reply)
+        enrollment = NodeEnrollment(tmp_path, joiner, ids=SystemIds(), rng=random.Random(1), unlock_keys=tuple)
         identity, managers = await enrollment.join(
-            token=make_token(root_digest(authority.pem), bytes(16)),
+            token=build_join_token(compute_root_ca_digest(authority.pem), bytes(16)),
             addresses=(PEERS[2].addr, PEERS[1].addr),
             availability=Availability.ACTIVE,
             remote_addr="joiner:4242",
         )
         assert (identity.node_id, managers) == ("new", PEERS[:2])
-        assert enrollment.load().certificate == identity.certificate
+        assert enrollment.load_stored_identity().certificate == identity.certificate
         for bus in (joiner, manager):
             await bus.close()
 
@@ -155,12 +155,12 @@ def test_renewal_is_retried_and_node_continues_when_disk_is_full(tmp_path: Path)
         table.on_call(messages.RENEW, renew)
         await manager.listen_remote(*parse_address(PEERS[0].addr), table)
         mine = authority.worker("w")
-        save_roots(tmp_path, authority.pem)
+        save_root_certificates(tmp_path, authority.pem)
         facts = NodeFacts(certificates=tmp_path, remote_addr="w:4242")
         facts.set_identity(mine)
         facts.set_managers(PEERS[:1])
         rng = random.Random(1)
-        enrollment = Enrollment(tmp_path, node, ids=SystemIds(), rng=rng, unlock_keys=tuple)
+        enrollment = NodeEnrollment(tmp_path, node, ids=SystemIds(), rng=rng, unlock_keys=tuple)
         keeper = CertificateRenewer(facts, enrollment, clock=SystemClock(), rng=rng, adopt=adopted.append)
         keeper.set_identity(mine)
         (blocker := tmp_path / f".tmp-.{CERTIFICATE_FILE}").mkdir()
@@ -171,7 +171,7 @@ def test_renewal_is_retried_and_node_continues_when_disk_is_full(tmp_path: Path)
             assert not adopted
             blocker.rmdir()
             await eventually(lambda: running.done() or adopted)
-        assert enrollment.load().role == adopted[0].role == MANAGER
+        assert enrollment.load_stored_identity().role == adopted[0].role == MANAGER
         for bus in (node, manager):
             await bus.close()
 

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from examples.external_ca.signer import Authority
-from swarmbus.ca.core.issuance import Root
-from swarmbus.ca.shell.crypto import Signer, cross_sign, make_root
-from swarmbus.ca.shell.external_ca import ExternalCas, make_signing_key
+from swarmbus.ca.core.issuance import RootCaMaterial
+from swarmbus.ca.shell.crypto import RootCaSigner, create_root_ca, cross_sign
+from swarmbus.ca.shell.external_ca import ExternalCaClient, make_signing_key
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -48,19 +48,25 @@ async def custom_server(authority: Authority, directory: Path, handler: Handler)
 
 
 async def certify(
-    directory: Path, anchor: bytes, *signers: ExternalCa, known_by: Root | None = None, timeout_s: float = 30.0
-) -> Root:
+    directory: Path,
+    anchor: bytes,
+    *signers: ExternalCa,
+    known_by: RootCaMaterial | None = None,
+    timeout_s: float = 30.0,
+) -> RootCaMaterial:
     """Request a certificate as the ca process does."""
-    external = ExternalCas(directory, request_timeout_s=scaled(timeout_s))
+    external = ExternalCaClient(directory, request_timeout_s=scaled(timeout_s))
     now = SystemClock().wall()
     key = make_signing_key()
-    return await external.certify(signers, anchor=anchor, key=key, cluster_id=CLUSTER, now=now, client_issuer=known_by)
+    return await external.request_signing_certificate(
+        signers, anchor=anchor, key=key, cluster_id=CLUSTER, now=now, client_issuer=known_by
+    )
 
 
-def accepts(root: Root, anchor: bytes) -> bool:
+def accepts(root: RootCaMaterial, anchor: bytes) -> bool:
     """Return whether a node that trusts the anchor accepts certificates that this root signs."""
-    key, now = new_key(), SystemClock().wall()
-    signed = Signer(root).sign(
+    key, now = generate_key(), SystemClock().wall()
+    signed = RootCaSigner(root).sign(
         public_key=key.public, node_id=NodeId("n"), cluster_id=CLUSTER, role=Role.WORKER, validity_s=7200, now=now
     )
     return Identity(key, signed.certificate, anchor).node_id == "n"
@@ -71,9 +77,9 @@ def test_certified_key_signs_for_nodes_trusting_only_external_root(tmp_path: Pat
         with signing(authority, tmp_path) as url:
             root = await certify(tmp_path, authority.pem, ExternalCa(url=url, ca_cert=authority.pem))
         assert accepts(root, authority.pem)
-        following = make_root(SystemClock().wall())
+        following = create_root_ca(SystemClock().wall())
         cross_signed = cross_sign(root, following, SystemClock().wall())
-        moved = Root(certificate=following.certificate, key=following.key, intermediates=cross_signed)
+        moved = RootCaMaterial(certificate=following.certificate, key=following.key, intermediates=cross_signed)
         assert accepts(moved, authority.pem), "the next rotation must not need the external signer"
 
     run_async(scenario())
@@ -86,7 +92,7 @@ def test_external_ca_can_require_auth_key_or_client_certificate(tmp_path: Path, 
             assert accepts(await certify(tmp_path, authority.pem, with_key), authority.pem)
             with pytest.raises(Unavailable, match="does not match the secret"):
                 await certify(tmp_path, authority.pem, ExternalCa(url=url, options={"auth_key": "00"}))
-        mine = make_root(SystemClock().wall())
+        mine = create_root_ca(SystemClock().wall())
         with signing(authority, tmp_path, clients=mine.certificate) as url:
             signer = ExternalCa(url=url)
             assert accepts(await certify(tmp_path, authority.pem, signer, known_by=mine), authority.pem)
@@ -178,7 +184,7 @@ def test_external_cas_are_tried_in_order_with_timeout(tmp_path: Path, authority:
 
 def test_external_ca_for_another_root_is_skipped_and_impostor_is_rejected(tmp_path: Path, authority: Authority) -> None:
     async def scenario() -> None:
-        wanted = make_root(SystemClock().wall()).certificate
+        wanted = create_root_ca(SystemClock().wall()).certificate
         with signing(authority, tmp_path) as url:
             with pytest.raises(FailedPrecondition, match="no external CA is configured"):
                 await certify(tmp_path, wanted, ExternalCa(url=url, ca_cert=authority.pem))

@@ -73,7 +73,7 @@ def test_stored_socket_is_not_reused_when_file_was_deleted(tmp_path: Path) -> No
             listening.bind(str(path))
             listening.listen()
             path.unlink()  # as systemd does with a unit's RuntimeDirectory
-            assert await asyncio.to_thread(fd_store_client.store, str(tmp_path / "keeper"), listening)
+            assert await asyncio.to_thread(fd_store_client.store_socket, str(tmp_path / "keeper"), listening)
         claimed = await asyncio.to_thread(ClaimedSocket, str(path), keeper=str(tmp_path / "keeper"))
         connect_to(path).close()
         claimed.close()

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.supervisor.shell.children import Children, Command, child_environment, python_module
-from swarmbus.supervisor.shell.orphans import ChildrenLock
+from swarmbus.supervisor.shell.children import ChildProcesses, Command, build_child_command, child_environment
+from swarmbus.supervisor.shell.orphans import ChildProcessFileLock
 from tests.support.running import run_async
 from tests.support.swarm import ROOT, clean_environment, command_of
 from tests.support.waiting import eventually, scaled, wait_until
@@ -65,11 +65,11 @@ class ProbeChildren:
         self.run_dir = directory / "run"
         self.run_dir.mkdir()
         self.gave_up: list[str] = []
-        self.lock = ChildrenLock(self.run_dir)
+        self.lock = ChildProcessFileLock(self.run_dir)
         environment = child_environment({"word": "said", "state_dir": str(directory)}) | {
             "PYTHONPATH": str(package.parent)
         }
-        self.children = Children(
+        self.children = ChildProcesses(
             clock=SystemClock(),
             rng=random.Random(1),
             run_dir=self.run_dir,
@@ -149,7 +149,7 @@ def template() -> int:
     return next(int(pid) for pid in children if b"supervisor.fork_server" in Path(f"/proc/{pid}/cmdline").read_bytes())
 
 
-@pytest.mark.parametrize("command", [None, python_module], ids=["fork", "no-fork"])
+@pytest.mark.parametrize("command", [None, build_child_command], ids=["fork", "no-fork"])
 def test_child_has_own_environment_and_no_fork_server_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command | None
 ) -> None:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.operator_permissions import check_creation, check_network, check_secret
+from swarmbus.gateway.core.operator_permissions import check_network, check_secret_write, check_service_creation
 from swarmbus.kit.bus.api import Limits
 from swarmbus.kit.messages import control, extensions, networks, secrets_configs, session, volumes
-from swarmbus.kit.messages.input_limits import TEXT_MAX, fitted
+from swarmbus.kit.messages.input_limits import TEXT_MAX, truncate_to_size_limit
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
@@ -71,11 +71,11 @@ def website(number: int) -> ServiceSpec:
 async def fill_as_operator(swarm: DispatcherHarness) -> None:
     for number in range(FULL // 200_000 + 1):
         spec = website(number)
-        check_creation(OPERATOR, spec, ())
+        check_service_creation(OPERATOR, spec, ())
         await swarm.create(spec)
     for number in range(FULL // LONG + 1):
         secret = SecretSpec(annotations=labeled(f"secret-{number}"), data=b"x" * 400_000)
-        check_secret(OPERATOR, secret)
+        check_secret_write(OPERATOR, secret)
         await swarm.call(secrets_configs.CREATE_SECRET, secrets_configs.CreateSecretRequest(spec=secret))
         config = ConfigSpec(annotations=Annotations(name=f"config-{number}"), data=b"x" * LONG)
         await swarm.call(secrets_configs.CREATE_CONFIG, secrets_configs.CreateConfigRequest(spec=config))
@@ -107,7 +107,7 @@ async def fill_as_worker(swarm: DispatcherHarness, agent: Agent) -> None:
     long_names = (f"{number}-{'𝕏' * NAME_MAX}"[:NAME_MAX] for number in range(VOLUMES_MAX))
     held = tuple(HeldVolume(name=name, made_at=1.0) for name in long_names)
     description = NodeDescription(hostname="lost", drivers=tuple(f"{n:03}{'x' * 100}" for n in range(150)))
-    assert fitted(description) is description
+    assert truncate_to_size_limit(description) is description
     names = [f"lost-{number}" for number in range(FULL // 15_000)]
     for at in range(0, len(names), 80):
         certificate, status = (

@@ -31,16 +31,16 @@ from swarmbus.kit.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import control, identity, logs, session
 from swarmbus.kit.messages.method import MANAGER, WORKER, Call, Empty
-from swarmbus.kit.messages.registry import methods_of
+from swarmbus.kit.messages.registry import list_declared_methods
 from swarmbus.kit.messages.supervise import Facts, NodeReport
 from swarmbus.kit.model.ids import ClusterId, NodeId, ServiceId, SessionId
 from swarmbus.kit.model.objects import ManagerPeer, NodeDescription
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.one_member_store import OneMemberStore
 from tests.support.replay import SeededIds
@@ -56,7 +56,7 @@ class FakeNode:
 
     def __init__(self, facts: Facts) -> None:
         self.facts = facts
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
 
     async def changes(self) -> AsyncIterator[Facts]:
         """Wait indefinitely, because the facts never change."""
@@ -181,14 +181,14 @@ class Manager:
         table.on_call(identity.ISSUE, self.backend.issue)
         await self.inner.listen_local(self.settings.socket("ca"), table)
         await self.start_dispatcher()
-        runtime = Runtime(
+        runtime = AppDependencies(
             process="gateway", clock=SystemClock(), ids=SeededIds(1), rng=random.Random(1), bus=self.bus,
             node=FakeNode(self.facts),
         )  # fmt: skip
         self.half = ManagerListeners(self.settings, runtime)
         for_nodes, for_users = Table(), Table(trusted=True)
-        self.half.admission(ListenerKind.REMOTE).register(for_nodes)
-        self.half.admission(ListenerKind.LOCAL).register(for_users)
+        self.half.create_request_authorizer(ListenerKind.REMOTE).register_forwarded_methods(for_nodes)
+        self.half.create_request_authorizer(ListenerKind.LOCAL).register_forwarded_methods(for_users)
         await self.half.open(for_nodes)
         await self.bus.listen_local(self.settings.control_socket, for_users)
 
@@ -335,7 +335,7 @@ def test_removed_node_is_disconnected_and_denied_through_other_managers(tmp_path
             gone = worker_caller("gone")
             agent = await leader.node(gone)
             await agent.call(session.HEARTBEAT, BEAT)
-            leader.half.revoke(frozenset({gone.public_key}))
+            leader.half.revoke_public_keys(frozenset({gone.public_key}))
             await agent.wait_lost()
             with pytest.raises(SwarmError):
                 await leader.node(gone)
@@ -530,7 +530,7 @@ def test_join_endpoint_serves_current_roots_and_managers(tmp_path: Path) -> None
             node = leader.half._runtime.node
             assert isinstance(node, FakeNode)
             node.facts = msgspec.structs.replace(leader.facts, managers=(leader.peer,))
-            leader.half.facts_changed()
+            leader.half.refresh_join_info()
             assert (await fetch_join_info(visitor, HostPort(leader.host, PORT + 1))).managers == (leader.peer,)
 
     run_async(scenario())
@@ -544,7 +544,7 @@ def test_worker_refers_user_to_managers(tmp_path: Path) -> None:
         reject_manager_methods(table, lambda: ("10.0.0.1:4242", "10.0.0.2:4242"))
         await bus.listen_local("control.sock", table)
         user = await bus.dial(LocalAddress(path="control.sock"))
-        for method in methods_of(control):
+        for method in list_declared_methods(control):
             with pytest.raises(FailedPrecondition, match=r"ask a manager \(10\.0\.0\.1:4242, 10\.0\.0\.2:4242\)"):
                 await _try(user, method.name, is_call=isinstance(method, Call))
         await bus.close()

@@ -18,19 +18,19 @@ import pytest
 import zmq
 
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.route_table import Change
-from swarmbus.gateway.plane.messages import Counts
+from swarmbus.gateway.core.route_table import RouteTableChange
+from swarmbus.gateway.plane.messages import WorkerCounters
 from swarmbus.gateway.shell.app import GatewayApp
 from swarmbus.kit.bus.api import Caller, Context, LocalAddress, Meta, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.identity import Identity, save_node, save_roots
-from swarmbus.kit.bus.node_key import NodeKey, new_key
+from swarmbus.kit.bus.identity import Identity, save_key_and_certificate, save_root_certificates
+from swarmbus.kit.bus.node_key import NodeKey, generate_key
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.bus.zmq_socket import new_context
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import routes
 from swarmbus.kit.messages.method import ANYONE, MANAGER, WORKER, Call, Cast, Feed, Owner
 from swarmbus.kit.messages.registry import METHODS
@@ -39,7 +39,7 @@ from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import encode, encode_frame
 from tests.support.pki import CLUSTER, Authority
@@ -64,14 +64,14 @@ class NoPlane:
     async def start(self) -> None:
         """Do nothing."""
 
-    async def failed(self) -> BaseException:
+    async def wait_for_failure(self) -> BaseException:
         await asyncio.Event().wait()
         raise AssertionError
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: RouteTableChange) -> None:
         """Ignore the change."""
 
-    async def counts(self) -> list[Counts]:
+    async def counts(self) -> list[WorkerCounters]:
         return []
 
     async def drain(self, within_s: float) -> None:
@@ -86,7 +86,7 @@ class IdleNode:
 
     def __init__(self, facts: Facts) -> None:
         self.facts = facts
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
 
     async def changes(self) -> AsyncIterator[Facts]:
         while True:
@@ -168,8 +168,8 @@ class GatewayHarness:
     async def open(self) -> None:
         self.settings.run_dir.mkdir()
         certificates = self.settings.state_dir / "certificates"
-        save_roots(certificates, self.me.roots)
-        save_node(certificates, self.me.key, self.me.certificate)
+        save_root_certificates(certificates, self.me.roots)
+        save_key_and_certificate(certificates, self.me.key, self.me.certificate)
         for owner in (Owner.CA, Owner.RAFT, Owner.DISPATCHER):
             bus = self.bus(None)
             await bus.listen_local(self.settings.socket(owner.value), self.backends.table(owner))
@@ -178,7 +178,7 @@ class GatewayHarness:
             node_id=NodeId("m1"), cluster_id=ClusterId(CLUSTER), role=Role.MANAGER,
             certificates_dir=str(certificates), identity_serial=1, remote_addr=self.remote_api, managers=(peer,),
         )  # fmt: skip
-        runtime = Runtime(
+        runtime = AppDependencies(
             process="gateway", clock=SystemClock(), ids=SeededIds(1), rng=random.Random(1), bus=self.bus(self.me),
             node=IdleNode(facts),
         )  # fmt: skip
@@ -320,12 +320,12 @@ def certificate_and_key(identity: Identity) -> tuple[bytes, NodeKey]:
 
 
 def issued_by_non_ca(authority: Authority) -> tuple[bytes, NodeKey]:
-    key = new_key()
+    key = generate_key()
     return Authority("a worker", issuer=authority, ca=False).issue("m5", MANAGER, public_key=key.public), key
 
 
 def not_yet_valid(authority: Authority) -> tuple[bytes, NodeKey]:
-    key = new_key()
+    key = generate_key()
     return authority.issue("m6", MANAGER, public_key=key.public, starts_in_days=1), key
 
 
@@ -395,16 +395,16 @@ def test_only_forwarding_manager_can_act_for_another_caller(tmp_path: Path) -> N
 def test_forwarded_caller_has_own_permissions_and_none_when_removed(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with gateway_harness(tmp_path) as on:
-            worker, unknown_key = new_key().public, new_key().public
+            worker, unknown_key = generate_key().public, generate_key().public
             forwarded_callers = {
                 WORKER: Caller(node_id="w4", role=WORKER, cluster_id=CLUSTER, public_key=worker),
-                MANAGER: Caller(node_id="m3", role=MANAGER, cluster_id=CLUSTER, public_key=new_key().public),
+                MANAGER: Caller(node_id="m3", role=MANAGER, cluster_id=CLUSTER, public_key=generate_key().public),
                 "": Caller(public_key=unknown_key),
             }
             wrong = (
                 Caller(node_id="w9", role=WORKER, cluster_id=CLUSTER, public_key=on.removed_worker.public_key),
                 Caller(public_key=on.removed_manager.public_key),
-                Caller(node_id="m8", role=MANAGER, cluster_id="another", public_key=new_key().public),
+                Caller(node_id="m8", role=MANAGER, cluster_id="another", public_key=generate_key().public),
             )
             connection = await on.dial(on.authority.manager("m2"))
             for method in METHODS:

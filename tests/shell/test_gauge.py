@@ -64,13 +64,13 @@ def test_viewers_share_one_measurement_until_last_disconnects() -> None:
     async def scenario() -> None:
         inside = FakeExec()
         gauge, _ = make_gauge(inside)
-        async with gauge.viewing():
-            async with gauge.viewing():
-                gauge.watch([running(1)])
-                gauge.watch([running(1)])
+        async with gauge.register_viewer():
+            async with gauge.register_viewer():
+                gauge.set_measured_tasks([running(1)])
+                gauge.set_measured_tasks([running(1)])
                 await settled()
             assert inside.started == {"n-1": 1}
-            gauge.note()
+            gauge.record_node_usage_history()
             assert gauge.use.to_json() == {"tasks": {"n-1": [0.5, 20]}, "nodes": {"n": [[0.5, 20]]}}
         assert inside.open == set()
         assert gauge.use.to_json() == {"tasks": {}, "nodes": {}}
@@ -82,12 +82,12 @@ def test_measurements_respect_per_node_and_total_limits() -> None:
     async def scenario() -> None:
         inside = FakeExec()
         gauge, _ = make_gauge(inside)
-        async with gauge.viewing():
-            gauge.watch([running(number) for number in range(2 * PER_NODE_MAX)])
+        async with gauge.register_viewer():
+            gauge.set_measured_tasks([running(number) for number in range(2 * PER_NODE_MAX)])
             await settled()
             assert inside.peak_concurrency == PER_NODE_MAX
-        async with gauge.viewing():
-            gauge.watch([running(number, f"n{number % 50}") for number in range(2 * TOTAL_MAX)])
+        async with gauge.register_viewer():
+            gauge.set_measured_tasks([running(number, f"n{number % 50}") for number in range(2 * TOTAL_MAX)])
             await settled()
             assert inside.peak_concurrency == TOTAL_MAX
 
@@ -99,12 +99,12 @@ def test_tasks_beyond_concurrency_limit_are_measured_in_turns() -> None:
         inside = FakeExec()
         gauge, clock = make_gauge(inside)
         tasks = [running(number) for number in range(3 * PER_NODE_MAX)]
-        async with gauge.viewing():
-            gauge.watch(tasks)
+        async with gauge.register_viewer():
+            gauge.set_measured_tasks(tasks)
             for _ in range(3):
                 await settled()
                 clock.advance(INTERVAL_S)
-                gauge.note()
+                gauge.record_node_usage_history()
             assert set(gauge.use.to_json()["tasks"]) == {task.id for task in tasks}
             assert gauge.use.to_json()["nodes"]["n"][-1] == [0.5 * len(tasks), 20 * len(tasks)]
 
@@ -115,13 +115,13 @@ def test_unmeasurable_task_is_retried_after_long_delay() -> None:
     async def scenario() -> None:
         inside = FakeExec(rejected=["n-1"])
         gauge, clock = make_gauge(inside)
-        async with gauge.viewing():
+        async with gauge.register_viewer():
             for _ in range(3):
-                gauge.watch([running(1)])
+                gauge.set_measured_tasks([running(1)])
                 await settled()
             assert inside.started["n-1"] == 1
             clock.advance(RETRY_S + 1)
-            gauge.watch([running(1)])
+            gauge.set_measured_tasks([running(1)])
             await settled()
             assert inside.started["n-1"] == 2
 

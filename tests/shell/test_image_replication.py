@@ -13,13 +13,13 @@ from random import Random
 
 import pytest
 
-from swarmbus.addons.images.archive import find_image, load_archive, omit_blobs
-from swarmbus.addons.images.store import Store
+from swarmbus.addons.images.archive import find_image, load_archive, stream_archive_without_blobs
+from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.shell.image_retention import retain_images
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack
+from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_application
 from tests.support.image_nodes import ImageNode, ImageNodes, chunk_boundary_names
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
@@ -42,7 +42,7 @@ def test_first_node_sends_little_more_than_one_copy(tmp_path: Path, size: int, *
             each.start()
         for each in getting:
             each.join()
-        assert all(node.store.find(digest) for node in others for digest in digests)
+        assert all(node.store.find_blob_path(digest) for node in others for digest in digests)
         assert swarm.sent(0) / (size * len(digests)) < 1.2
 
 
@@ -50,7 +50,10 @@ def get_all(node: ImageNode, digests: list[str]) -> None:
     """Fetch these digests on a node concurrently, as a node does when it starts an application."""
     with ThreadPoolExecutor(PARALLELISM) as pool:
         list(
-            pool.map(lambda each: node.store.find(each) or node.downloads.get_or_start(each).wait(whole=True), digests)
+            pool.map(
+                lambda each: node.store.find_blob_path(each) or node.downloads.get_or_start(each).wait(whole=True),
+                digests,
+            )
         )
 
 
@@ -60,7 +63,7 @@ def test_replicated_image_survives_loss_of_first_node(tmp_path: Path) -> None:
     (directory / "data").write_bytes(bytes(300_000))
     with ImageNodes(tmp_path / "nodes", 3, SystemClock()) as swarm:
         first, second, last = swarm.nodes
-        with pack(directory) as program, program.opened() as archive:
+        with pack_application(directory) as program, program.open_archive() as archive:
             digest = load_archive(first.store, archive, SystemClock().wall())
         second.downloads.download_image(digest)
         swarm.stop(0)
@@ -79,7 +82,7 @@ def test_corrupt_blob_is_repaired_from_another_node(tmp_path: Path, size: int) -
         first, second, last = swarm.nodes
         digest = first.store.put([content])
         second.downloads.get_or_start(digest).wait(whole=True)
-        damaged = first.store.find(digest)
+        damaged = first.store.find_blob_path(digest)
         assert damaged is not None
         with damaged.open("r+b") as file:
             file.write(bytes([content[0] ^ 1]))
@@ -90,31 +93,31 @@ def test_corrupt_blob_is_repaired_from_another_node(tmp_path: Path, size: int) -
 
 
 def test_interrupted_upload_resumes_without_resending(tmp_path: Path) -> None:
-    directory, store = tmp_path / "app", Store(tmp_path / "store", share=1.0)
+    directory, store = tmp_path / "app", BlobStore(tmp_path / "store", share=1.0)
     directory.mkdir()
     for name in chunk_boundary_names(8):
         (directory / name).write_bytes(Random(name).randbytes(CHUNK_BYTES_MIN))
-    with pack(directory) as program:
-        with program.opened() as archive:
-            sent = b"".join(omit_blobs(archive, ()))
+    with pack_application(directory) as program:
+        with program.open_archive() as archive:
+            sent = b"".join(stream_archive_without_blobs(archive, ()))
         with pytest.raises(InvalidArgument):
             load_archive(store, BytesIO(sent[: len(sent) // 2]), 0.0)
         assert not find_image(store, program.image_id), "an incomplete image must not be found"
-        with program.opened() as archive:
-            rest = b"".join(omit_blobs(archive, set(store.list_digests())))
+        with program.open_archive() as archive:
+            rest = b"".join(stream_archive_without_blobs(archive, set(store.list_digests())))
         assert len(rest) < 0.7 * len(sent)
         assert load_archive(store, BytesIO(rest), 0.0) == find_image(store, program.image_id)
 
 
 def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) -> None:
-    store, directories = Store(tmp_path / "store", share=1.0), [tmp_path / name for name in ("one", "two")]
+    store, directories = BlobStore(tmp_path / "store", share=1.0), [tmp_path / name for name in ("one", "two")]
     for directory in directories:
         directory.mkdir()
         (directory / "shared").write_bytes(bytes(3_000_000))
         (directory / "zzz").write_text(directory.name)
 
     def deploy(directory: Path) -> str:
-        with pack(directory) as program, program.opened() as archive:
+        with pack_application(directory) as program, program.open_archive() as archive:
             digest = load_archive(store, archive, SystemClock().wall())
             assert find_image(store, program.image_id) == digest
             return digest
@@ -124,7 +127,7 @@ def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) ->
     assert [one, two] == again
     assert one != two
     for digest in store.list_digests():
-        path = store.find(digest)
+        path = store.find_blob_path(digest)
         assert path is not None
         assert f"sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}" == digest
 
@@ -134,7 +137,7 @@ def test_image_in_use_on_node_stays_available_from_its_server(tmp_path: Path) ->
     (tmp_path / "app/run").write_text("one")
     with ImageNodes(tmp_path / "nodes", 1, SystemClock()) as swarm:
         node = swarm.nodes[0]
-        with pack(tmp_path / "app") as program, program.opened() as archive:
+        with pack_application(tmp_path / "app") as program, program.open_archive() as archive:
             digest = load_archive(node.store, archive, SystemClock().wall())
         unused = node.store.put([b"unused"])
         files = {path.name: path for path in node.store.directory.iterdir()}
@@ -150,4 +153,4 @@ def test_image_in_use_on_node_stays_available_from_its_server(tmp_path: Path) ->
                 )
 
         run_async(scenario())
-        assert node.downloads.find(f"sha256:{'0' * 64}") is None, "a missing blob must not be found"
+        assert node.downloads.find_active_download(f"sha256:{'0' * 64}") is None, "a missing blob must not be found"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.images import REPORT_RESULT, RESOLVE, ImageQuestion, ImageResult, RegistryImage, ResolveImage
@@ -191,7 +191,7 @@ def test_service_update_resolves_image_only_when_named_or_requested(served: Cont
     assert "the service keeps its current image" in capsys.readouterr().err
     assert main(["service", "update", "-d", "--image", "shop:1", "--resolve-image", "never", "web"]) == 0
     assert image_of(served) == "shop:1"
-    assert main(["service", "update", "--resolve-image", "sometimes", "web"]) == Outcome.USAGE
+    assert main(["service", "update", "--resolve-image", "sometimes", "web"]) == CommandExitCode.USAGE
 
 
 @pytest.mark.parametrize("when", ["always", "changed", "never"])

@@ -21,17 +21,17 @@ from typing import cast
 
 import pytest
 
-from swarmbus.addons.images.archive import find_image, load_archive, omit_blobs
+from swarmbus.addons.images.archive import find_image, load_archive, stream_archive_without_blobs
 from swarmbus.addons.images.peer_downloads import FAILED_ATTEMPTS_HEADER
 from swarmbus.addons.images.server import FAILED_ATTEMPTS_MAX
-from swarmbus.addons.images.store import Store
+from swarmbus.addons.images.store import BlobStore
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images import push
-from swarmbus.operations.images.docker_command import docker
+from swarmbus.operations.images.docker_command import run_docker
 from tests.support.image_nodes import ImageNode, served
 from tests.support.waiting import scaled
 
@@ -160,7 +160,7 @@ def test_partial_download_is_streamed_to_other_nodes(start: Callable[[int], Imag
         download.wait(whole=False)
         last = start(middle.for_nodes.server_port).downloads.get_or_start(DIGEST)
         last.wait(whole=False)
-        assert b"".join(last.chunks(0, 1_000_000)) == CONTENT[:1_000_000]
+        assert b"".join(last.stream_range(0, 1_000_000)) == CONTENT[:1_000_000]
         passed.set()
         assert last.wait(whole=True) == len(CONTENT)
     assert source.offsets == [0], "the source must send the blob only once"
@@ -199,7 +199,7 @@ def test_blob_with_wrong_digest_is_discarded(start: Callable[[int], ImageNode]) 
     with served(source := Source(forged, rest)):
         node = start(source.server_port)
         node.downloads.get_or_start(DIGEST).wait(whole=True)
-        found = node.store.find(DIGEST)
+        found = node.store.find_blob_path(DIGEST)
         assert found is not None
         assert found.read_bytes() == CONTENT
 
@@ -211,16 +211,16 @@ def test_pull_by_tag_is_rejected_with_push_hint(start: Callable[[int], ImageNode
 
 
 def test_store_evicts_least_recently_used_blob(tmp_path: Path) -> None:
-    store = Store(tmp_path, share=1.0)
+    store = BlobStore(tmp_path, share=1.0)
     old, new = store.put([b"old"]), store.put([b"new"])
     os.utime(tmp_path / old, (1, 1))
     disk = os.statvfs(tmp_path)
     store.share = 4.5 / (disk.f_bavail * disk.f_frsize)
-    store.free_space(1)
-    assert (store.find(old), store.find(new)) == (None, tmp_path / new)
+    store.evict_to_free_space(1)
+    assert (store.find_blob_path(old), store.find_blob_path(new)) == (None, tmp_path / new)
     with pytest.raises(ResourceExhausted, match="no room"):
-        store.free_space(1 << 60)
-    assert store.find(new), "a blob that can never fit must not cause evictions"
+        store.evict_to_free_space(1 << 60)
+    assert store.find_blob_path(new), "a blob that can never fit must not cause evictions"
 
 
 def test_tls_client_hello_gets_http_error_response(start: Callable[[int], ImageNode]) -> None:
@@ -239,19 +239,24 @@ def test_tls_client_hello_gets_http_error_response(start: Callable[[int], ImageN
 
 @pytest.mark.parametrize("saved", [OLDER, NEWER], ids=["before 25", "since 25"])
 def test_upload_sends_only_missing_layers(tmp_path: Path, saved: bytes) -> None:
-    far = Store(tmp_path, share=1.0)
+    far = BlobStore(tmp_path, share=1.0)
     digest = load_archive(far, io.BytesIO(saved), 0.0)
     names = {name: f"blobs/sha256/{hashlib.sha256(data).hexdigest()}" for name, data in zip("ab", LAYERS, strict=True)}
     for name, real in names.items():  # the names that engines use
         saved = repacked(saved, f"blobs/sha256/{name}", real)
-    sent = b"".join(omit_blobs(io.BytesIO(saved), set(far.list_digests())))
+    sent = b"".join(stream_archive_without_blobs(io.BytesIO(saved), set(far.list_digests())))
     assert len(sent) < 20_000 < len(saved)
     assert load_archive(far, io.BytesIO(sent), 0.0) == digest
     assert (
-        load_archive(Store(tmp_path / "whole"), io.BytesIO(b"".join(omit_blobs(io.BytesIO(saved), ()))), 0.0) == digest
+        load_archive(
+            BlobStore(tmp_path / "whole"),
+            io.BytesIO(b"".join(stream_archive_without_blobs(io.BytesIO(saved), ()))),
+            0.0,
+        )
+        == digest
     )
     with pytest.raises(InvalidArgument, match="a layer or the image configuration is missing"):
-        load_archive(Store(tmp_path / "other"), io.BytesIO(sent), 0.0)
+        load_archive(BlobStore(tmp_path / "other"), io.BytesIO(sent), 0.0)
 
 
 def repacked(saved: bytes, name: str, other: str) -> bytes:
@@ -266,7 +271,7 @@ def repacked(saved: bytes, name: str, other: str) -> bytes:
 
 
 def test_stored_image_is_found_by_engine_image_id(tmp_path: Path) -> None:
-    store = Store(tmp_path, share=1.0)
+    store = BlobStore(tmp_path, share=1.0)
     layers = [f"sha256:{hashlib.sha256(layer).hexdigest()}" for layer in LAYERS]
     config = json.dumps({"rootfs": {"diff_ids": layers}}).encode()
     image_id = f"sha256:{hashlib.sha256(config).hexdigest()}"
@@ -299,7 +304,7 @@ def test_upload_rejects_forged_digest_from_node() -> None:
         )
         task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1)
         named = archive({"manifest.json": contents(f"blobs/sha256/{own.removeprefix('sha256:')}")}).getvalue()
-        source = push.Source(image_id, lambda: nullcontext(io.BytesIO(named)))
+        source = push.ImageUploadSource(image_id, lambda: nullcontext(io.BytesIO(named)))
         return asyncio.run(push._upload_to_task(context, source, task, None, lambda _: None))
 
     own, other = digest_of(b"own"), digest_of(b"other")
@@ -323,7 +328,7 @@ def test_archive_with_multiple_images_is_rejected(tmp_path: Path) -> None:
     images = [*json.loads(contents("c.json")), *json.loads(contents("c.json"))]
     saved = archive({"c.json": b"{}", "manifest.json": json.dumps(images).encode()})
     with pytest.raises(InvalidArgument, match="the archive has 2 images; save a single image by its tag"):
-        load_archive(Store(tmp_path), saved, 0.0)
+        load_archive(BlobStore(tmp_path), saved, 0.0)
 
 
 def test_connection_stays_alive_during_slow_docker_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -336,7 +341,7 @@ def test_connection_stays_alive_during_slow_docker_command(tmp_path: Path, monke
     monkeypatch.chdir(tmp_path)
 
     async def main() -> str:
-        thinking = asyncio.create_task(docker("save"))
+        thinking = asyncio.create_task(run_docker("save"))
         assert await asyncio.to_thread((tmp_path / "asked").read_text) == "asked\n"
         assert not thinking.done()
         await asyncio.to_thread((tmp_path / "answer").write_text, "done")
@@ -348,19 +353,19 @@ def test_connection_stays_alive_during_slow_docker_command(tmp_path: Path, monke
 def test_invalid_image_archive_is_rejected(tmp_path: Path) -> None:
     for wrong in (b"", b"nonsense" * 1000, archive({"manifest.json": contents("there is none")}).getvalue()):
         with pytest.raises(InvalidArgument, match="docker save"):
-            load_archive(Store(tmp_path), io.BytesIO(wrong), 0.0)
+            load_archive(BlobStore(tmp_path), io.BytesIO(wrong), 0.0)
 
 
 def test_server_startup_preserves_upload_in_progress(tmp_path: Path) -> None:
-    store = Store(tmp_path)
+    store = BlobStore(tmp_path)
 
     def chunks() -> Iterator[bytes]:
         yield b"one"
-        store.remove_abandoned()
+        store.remove_stale_temp_files()
         yield b"two"
 
-    assert store.find(store.put(chunks())) is not None
+    assert store.find_blob_path(store.put(chunks())) is not None
     left = store.create_temp_file()
     os.utime(left, (1.0, 1.0))
-    store.remove_abandoned()
+    store.remove_stale_temp_files()
     assert not left.exists()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.scripted_engine import ScriptedEngine, scripted_engine
@@ -122,11 +122,11 @@ def test_import_of_named_services_includes_only_their_dependencies(served: Contr
     assert "web" not in output
     assert main(["import", "docker", "migrate"]) == 0
     assert "create service migrate" in capsys.readouterr().out
-    assert main(["import", "docker", "shop"]) == Outcome.NOT_FOUND
+    assert main(["import", "docker", "shop"]) == CommandExitCode.NOT_FOUND
     assert "has no service shop" in capsys.readouterr().err
 
 
 def test_import_rejects_unusable_docker_host(served: ControlServer, tmp_path: Path, capsys: Text) -> None:
-    assert main(["import", "docker", "-H", f"unix://{tmp_path}/none.sock"]) == Outcome.FAILED
+    assert main(["import", "docker", "-H", f"unix://{tmp_path}/none.sock"]) == CommandExitCode.FAILED
     assert "is not responding" in capsys.readouterr().err
-    assert main(["import", "docker", "-H", "tcp://127.0.0.1:1"]) == Outcome.USAGE
+    assert main(["import", "docker", "-H", "tcp://127.0.0.1:1"]) == CommandExitCode.USAGE

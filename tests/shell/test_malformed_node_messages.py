@@ -24,7 +24,7 @@ from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.specs import EndpointSpec, Global, PortConfig
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.tables import encode_object
-from swarmbus.web.core.times import rfc3339
+from swarmbus.web.core.times import format_rfc3339
 from tests.support.convergence import a_service_spec
 from tests.support.dispatching import Agent, DispatcherHarness, house, wait_for_leader
 from tests.support.odd_messages import NON_MANAGER_METHODS, MessageGenerator, summarize
@@ -78,7 +78,7 @@ async def check_health(swarm: DispatcherHarness, name: str) -> None:
     tasks = await swarm.call(control.LIST_TASKS, control.ListRequest())
     assert all(len(encode_object(node.description)) <= RECORD_BYTES_MAX for node in nodes.nodes)
     for task in tasks.tasks:
-        assert rfc3339(task.status.timestamp)
+        assert format_rfc3339(task.status.timestamp)
         assert len(encode_object(task.status)) <= RECORD_BYTES_MAX + 200
     for route in routes.routes.values():
         for backend in route.backends:

@@ -78,13 +78,13 @@ class Managers:
     async def call_until_success(self) -> Word:
         """Retry a call until it succeeds, as an agent does."""
         while True:
-            connection = await self.link.connection()
+            connection = await self.link.wait_for_connection()
             try:
                 reply = await connection.call(ECHO, Word(number=len(self.called)))
             except SwarmError as error:
                 await self.link.report(connection, error)
             else:
-                self.link.succeeded()
+                self.link.record_success()
                 return reply
 
     async def close(self) -> None:
@@ -155,7 +155,7 @@ def test_link_tries_all_other_managers_before_unresponsive_one() -> None:
         for seed in range(20):
             link = ManagerLink(managers.worker, managers.peers(), rng=random.Random(seed))
             started_at = now()
-            await link.connection()
+            await link.wait_for_connection()
             assert now() - started_at < 0.2 + 0.4 + 0.8 + 1.6 + 3.2, (
                 "each of the five unresponsive managers must be tried only once"
             )
@@ -181,7 +181,7 @@ def test_link_finds_new_leader_after_leader_failure() -> None:
 def test_link_backoff_grows_during_outage_and_resets_afterward() -> None:
     async def scenario(managers: Managers) -> None:
         with pytest.raises(Unavailable, match="no process is listening"):
-            await managers.link.connection(timeout_s=60)
+            await managers.link.wait_for_connection(timeout_s=60)
         await managers.start(0)
         await managers.start(1)
         started_at = now()
@@ -216,7 +216,7 @@ def test_link_follows_redirect_immediately_after_failures() -> None:
             await managers.start(number)
         for seed in range(20):
             managers.link = ManagerLink(managers.worker, managers.peers(0, 3, 4, 5, 6), rng=random.Random(seed))
-            searching = asyncio.create_task(managers.link.connection())
+            searching = asyncio.create_task(managers.link.wait_for_connection())
             await asyncio.sleep(30.0)
             managers.link.set_managers(managers.peers(1))
             connection = await searching
@@ -236,7 +236,7 @@ def test_link_backoff_counts_time_already_elapsed() -> None:
     async def scenario(managers: Managers) -> None:
         for _ in range(10):
             with pytest.raises(Unavailable):
-                await managers.link.connection(timeout_s=30.0)
+                await managers.link.wait_for_connection(timeout_s=30.0)
         await managers.start(0)
         managers.link.set_managers(managers.peers())
         await asyncio.sleep(BACK_OFF_MAX_S)
@@ -275,7 +275,7 @@ def test_new_manager_list_interrupts_backoff() -> None:
     async def scenario(managers: Managers) -> None:
         managers.link.set_managers([])
         await managers.start(0)
-        waiting = asyncio.get_running_loop().create_task(managers.link.connection())
+        waiting = asyncio.get_running_loop().create_task(managers.link.wait_for_connection())
         await asyncio.sleep(100)
         assert not waiting.done()
         managers.link.set_managers(managers.peers(0))
@@ -289,11 +289,11 @@ def test_new_manager_list_interrupts_backoff() -> None:
 def test_link_keeps_manager_after_application_error() -> None:
     async def scenario(managers: Managers) -> None:
         await managers.start(0)
-        connection = await managers.link.connection()
+        connection = await managers.link.wait_for_connection()
         with pytest.raises(NotFound) as caught:
             await connection.call(ECHO, Word(text="not-found"))
         await managers.link.report(connection, caught.value)
-        assert await managers.link.connection() is connection
+        assert await managers.link.wait_for_connection() is connection
 
     run_scenario(scenario, count=1)
 
@@ -301,12 +301,12 @@ def test_link_keeps_manager_after_application_error() -> None:
 def test_link_ignores_report_about_replaced_connection() -> None:
     async def scenario(managers: Managers) -> None:
         await managers.start(0)
-        old = await managers.link.connection()
+        old = await managers.link.wait_for_connection()
         await managers.link.report(old, Unavailable("first"))
-        new = await managers.link.connection()
+        new = await managers.link.wait_for_connection()
         assert new is not old
         await managers.link.report(old, Unavailable("late"))
-        assert await managers.link.connection() is new
+        assert await managers.link.wait_for_connection() is new
 
     run_scenario(scenario, count=1)
 
@@ -314,7 +314,7 @@ def test_link_ignores_report_about_replaced_connection() -> None:
 def test_concurrent_callers_share_one_dial() -> None:
     async def scenario(managers: Managers) -> None:
         await managers.start(0)
-        connections = await asyncio.gather(*(managers.link.connection() for _ in range(10)))
+        connections = await asyncio.gather(*(managers.link.wait_for_connection() for _ in range(10)))
         assert len(set(map(id, connections))) == 1
 
     run_scenario(scenario, count=1)

@@ -36,7 +36,7 @@ def test_mesh_certificate_is_requested_again_when_write_fails(tmp_path: Path) ->
         ca = Ca()
         mesh = MeshCertificate(run_dir, "cluster", SystemClock(), lambda identity: installed.set())
         async with TaskOwner("test") as owner:
-            renewal_task = owner.spawn("mesh", mesh.keep_renewed(ca))
+            renewal_task = owner.spawn("mesh", mesh.run_renewal_loop(ca))
             await ca.requested.wait()
             await asyncio.sleep(0)
             assert not renewal_task.done()
@@ -51,7 +51,7 @@ def test_mesh_certificate_renewal_is_rate_limited_when_clock_is_ahead(tmp_path: 
         ca = Ca(lasts_s=-3600.0)
         mesh = MeshCertificate(tmp_path, "cluster", SystemClock(), lambda identity: None)
         async with TaskOwner("test") as owner:
-            owner.spawn("mesh", mesh.keep_renewed(ca))
+            owner.spawn("mesh", mesh.run_renewal_loop(ca))
             for _ in range(100):
                 await asyncio.sleep(0)
             assert ca.request_count == 1

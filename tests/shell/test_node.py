@@ -18,7 +18,7 @@ import pytest
 
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.bus.join_endpoint import open_join_endpoint
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
@@ -31,8 +31,8 @@ from swarmbus.kit.runtime.clock import Clock, SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.core.plan import CHILDREN
-from swarmbus.supervisor.shell.children import python_module
-from swarmbus.supervisor.shell.node import Node, NodeEnded, NodeStage
+from swarmbus.supervisor.shell.children import build_child_command
+from swarmbus.supervisor.shell.node import FatalChildError, Node, NodeStage
 from tests.support.netns import unavailable_reason
 from tests.support.ports import free_remote_api
 from tests.support.replay import ManualClock
@@ -43,7 +43,7 @@ FAKE = str(Path(__file__).parents[1] / "support" / "fake_child.py")
 
 
 def command(name: str) -> list[str]:
-    return python_module(name) if name == "ca" else [sys.executable, FAKE, name]
+    return build_child_command(name) if name == "ca" else [sys.executable, FAKE, name]
 
 
 def new_node(state_dir: Path, *, clock: Clock | None = None, **more: str | tuple[str, ...]) -> Node:
@@ -90,7 +90,7 @@ def test_new_node_gets_identity_becomes_ready_and_stops_cleanly(tmp_path: Path) 
             left = pids(node)
         assert not any(alive(pid) for pid in left.values())
         assert node.stage is NodeStage.CLOSED
-        assert await node.err() is None
+        assert await node.wait_until_closed() is None
 
     run_async(scenario())
     assert {path.name for path in tmp_path.glob("stopped-*")} == {f"stopped-{c}" for c in CHILDREN if c != "ca"}
@@ -145,7 +145,7 @@ def test_node_starts_only_once_and_stop_is_idempotent(tmp_path: Path) -> None:
             node.start()
         with pytest.raises(Unavailable):
             await node.ready()
-        assert await node.err() is None
+        assert await node.wait_until_closed() is None
 
     run_async(scenario())
 
@@ -185,11 +185,11 @@ def test_fatal_child_exit_stops_node_with_reason(tmp_path: Path) -> None:
         behave(tmp_path, "raft", "locked")
         node = new_node(tmp_path)
         node.start()
-        error = await node.err()
-        assert isinstance(error, NodeEnded)
+        error = await node.wait_until_closed()
+        assert isinstance(error, FatalChildError)
         assert error.exit_code is ExitCode.LOCKED
         assert "raft" in str(error)
-        with pytest.raises(NodeEnded):
+        with pytest.raises(FatalChildError):
             await node.ready()
 
     run_async(scenario())
@@ -217,7 +217,7 @@ def test_second_node_on_same_state_directory_is_rejected(tmp_path: Path) -> None
         async with running(tmp_path) as node:
             other = new_node(tmp_path)
             other.start()
-            error = await other.err()
+            error = await other.wait_until_closed()
             assert isinstance(error, FailedPrecondition)
             assert str(os.getpid()) in str(error)
             assert node.stage is NodeStage.READY
@@ -235,7 +235,7 @@ def test_start_fails_cleanly_when_port_is_in_use(tmp_path: Path) -> None:
             taken.bind((node.ports.raft.host, node.ports.raft.port))
             taken.listen()
             node.start()
-            error = await node.err()
+            error = await node.wait_until_closed()
         assert isinstance(error, FailedPrecondition)
         assert str(node.ports.raft) in str(error)
         assert not state.exists()
@@ -309,7 +309,7 @@ def test_stop_request_over_socket_stops_node(tmp_path: Path) -> None:
         bus = ZmqBus(process="cli", clock=SystemClock())
         line = await bus.dial(LocalAddress(path=str(tmp_path / "run" / "supervisor.sock")))
         await line.call(supervise.STOP, Empty())
-        assert await node.err() is None
+        assert await node.wait_until_closed() is None
         await bus.close()
 
     run_async(scenario())
@@ -338,7 +338,9 @@ def test_node_retries_join_address_when_network_comes_up_late(tmp_path: Path) ->
         again.start()
         await eventually(lambda: "gateway" in again.ready_children)
         bus, peer = ZmqBus(process="manager", clock=SystemClock()), ManagerPeer(node_id=NodeId("m"), addr=address)
-        join_endpoint = await open_join_endpoint(bus, node_ports(address).join, JoinInfo(roots=b"", managers=(peer,)))
+        join_endpoint = await open_join_endpoint(
+            bus, derive_node_ports(address).join, JoinInfo(roots=b"", managers=(peer,))
+        )
         await eventually(lambda: peer in again.known_managers)
         await join_endpoint.close()
         await bus.close()
@@ -354,7 +356,7 @@ def test_rejected_second_node_preserves_first_node_files(tmp_path: Path) -> None
         await eventually((tmp_path / "run" / "supervisor.sock").exists)
         other = new_node(tmp_path)
         other.start()
-        assert await other.err() is not None
+        assert await other.wait_until_closed() is not None
         await node.ready()
         await node.stop()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.node.progress import node_progress
+from swarmbus.cli.node.progress import show_node_progress
 from swarmbus.kit.messages.supervise import ProcessStatus, StatusReply
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.states import Role
@@ -32,7 +32,7 @@ def status(**states: str) -> StatusReply:
 
 def show_startup() -> None:
     """Show startup progress, as ``supervisor up --detach`` does."""
-    with node_progress("starting the node") as progress:
+    with show_node_progress("starting the node") as progress:
         progress.update(None, frozenset({"ready"}))
         progress.update(status(raft="starting", agent="starting"), frozenset({"ready"}))
         progress.update(status(raft="ready", agent="starting"), frozenset({"ready"}))

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.supervisor.shell.orphans import ChildrenLock
+from swarmbus.supervisor.shell.orphans import ChildProcessFileLock
 from tests.support.running import run_async
 
 LOCK_HOLDER_SCRIPT = "import sys; print('there', flush=True); sys.stdin.read()"
 
 
-def orphan(earlier: ChildrenLock) -> subprocess.Popen[bytes]:
+def orphan(earlier: ChildProcessFileLock) -> subprocess.Popen[bytes]:
     """Start a process from an earlier run that can only be detected through the lock."""
     process = subprocess.Popen(
         [sys.executable, "-S", "-c", LOCK_HOLDER_SCRIPT],
@@ -32,10 +32,10 @@ def orphan(earlier: ChildrenLock) -> subprocess.Popen[bytes]:
 @pytest.mark.parametrize("hangs", [False, True])
 def test_unknown_orphan_is_awaited_and_killed_when_hung(tmp_path: Path, hangs: bool) -> None:
     async def scenario() -> None:
-        earlier = ChildrenLock(tmp_path)
+        earlier = ChildProcessFileLock(tmp_path)
         await earlier.acquire()
         with orphan(earlier) as process:
-            lock = ChildrenLock(tmp_path, **({"orphans_end_s": 0.0} if hangs else {}))
+            lock = ChildProcessFileLock(tmp_path, **({"orphans_end_s": 0.0} if hangs else {}))
             taken = asyncio.create_task(lock.acquire())
             if not hangs:
                 await asyncio.sleep(0)

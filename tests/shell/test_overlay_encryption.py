@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.kit.messages.overlay import OverlayTable, WatchOverlays
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
     Network,
@@ -24,7 +24,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, TaskSpec
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.kit.state.transaction import Action, create
 from tests.support.control_server import ControlServer, ServedSocket
@@ -51,7 +51,7 @@ def test_overlay_encryption_is_updated_with_other_settings_and_displayed(
     assert (networking.overlay_encrypted, networking.default_address_pools) == (False, ("10.0.0.0/9",))
     assert main(["cluster", "inspect"]) == 0
     assert "Overlay encryption:    off" in capsys.readouterr().out
-    assert main(["cluster", "update", "--overlay-encryption", "maybe"]) == Outcome.USAGE
+    assert main(["cluster", "update", "--overlay-encryption", "maybe"]) == CommandExitCode.USAGE
     assert main(["cluster", "update", "--overlay-encryption", "on"]) == 0
     assert served.state.cluster.spec.networking.overlay_encrypted
 
@@ -59,7 +59,11 @@ def test_overlay_encryption_is_updated_with_other_settings_and_displayed(
 def test_overlay_table_lists_nodes_that_accept_unencrypted_packets(served: ControlServer) -> None:
     spec = NetworkSpec(annotations=Annotations(name="back"), driver=DriverConfig(name="overlay"))
     template = SpecVersion(
-        id=spec_version_id(SERVICE, 1), service_id=SERVICE, version=1, annotations=spec.annotations, task=TaskSpec()
+        id=build_spec_version_id(SERVICE, 1),
+        service_id=SERVICE,
+        version=1,
+        annotations=spec.annotations,
+        task=TaskSpec(),
     )
     served.commit(create(Network(id=NETWORK, spec=spec)), create(template))
     for number, node in enumerate((NEW, OLD)):
@@ -86,10 +90,12 @@ def test_overlay_table_lists_nodes_that_accept_unencrypted_packets(served: Contr
         assert table is not None
         return [each.encrypted for each in table.networks], {each.id: each.plain_port for each in table.nodes}
 
-    assert summarize(book.full(frozenset({NETWORK}))) == ([True], {NEW: 0, OLD: 0})
+    assert summarize(book.build_full_table(frozenset({NETWORK}))) == ([True], {NEW: 0, OLD: 0})
     for setting, after in (("off", ([False], {NEW: 4246})), ("on", ([True], {NEW: 0}))):
         before = served.state.cluster
         assert main(["cluster", "update", "--overlay-encryption", setting]) == 0
-        book.notice(Event(action=Action.UPDATE, table=TABLE_OF[Cluster], old=before, new=served.state.cluster))
+        book.on_store_event(
+            ObjectChangeEvent(action=Action.UPDATE, table=TABLE_OF[Cluster], old=before, new=served.state.cluster)
+        )
         assert book.refresh(served.state)
-        assert summarize(book.change(frozenset({NETWORK}))) == after, "only changes may be sent"
+        assert summarize(book.build_incremental_update(frozenset({NETWORK}))) == after, "only changes may be sent"

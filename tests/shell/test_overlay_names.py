@@ -14,7 +14,7 @@ import pytest
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinedNetwork, JoinNetworks, OverlayNetwork
 from swarmbus.kit.model.ids import NetworkId, TaskId
-from swarmbus.overlay.core.dns_records import Names
+from swarmbus.overlay.core.dns_records import ClusterDnsRecords
 from swarmbus.overlay.shell.dns_server import PORT, NameServer
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.own_network import in_network
@@ -33,7 +33,7 @@ class _FixedRcodeServer(asyncio.DatagramProtocol):
         self._out = transport
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self._out.sendto(dns.error_response(data, self._code), addr)
+        self._out.sendto(dns.encode_error_response(data, self._code), addr)
 
 
 @pytest.mark.system
@@ -56,9 +56,9 @@ def test_dns_skips_failing_upstream_unless_it_is_last(codes: tuple[int, ...], tm
             for address, code in servers.items()
         ]
         server = NameServer(lambda _: CLIENT_TASK, random.Random(1), resolv_conf=file)
-        server.apply(Names({OPEN.id: OPEN}, {}, (), {}))
+        server.apply(ClusterDnsRecords({OPEN.id: OPEN}, {}, (), {}))
         response: asyncio.Future[bytes] = loop.create_future()
-        server.receive(QUERY, "10.0.0.10", response.set_result)
+        server.handle_udp_query(QUERY, "10.0.0.10", response.set_result)
         assert (await response)[3] & 15 == codes[-1]
         await server.close()
         for each in others:
@@ -84,9 +84,9 @@ def test_dns_queries_link_local_upstream_on_its_interface(tmp_path: Path) -> Non
             line.bind(address[0][4])
             other, _ = await loop.create_datagram_endpoint(lambda: _FixedRcodeServer(dns.NXDOMAIN), sock=line)
             server = NameServer(lambda _: CLIENT_TASK, random.Random(1), resolv_conf=file)
-            server.apply(Names({OPEN.id: OPEN}, {}, (), {}))
+            server.apply(ClusterDnsRecords({OPEN.id: OPEN}, {}, (), {}))
             response: asyncio.Future[bytes] = loop.create_future()
-            server.receive(QUERY, "10.0.0.10", response.set_result)
+            server.handle_udp_query(QUERY, "10.0.0.10", response.set_result)
             assert (await response)[3] & 15 == dns.NXDOMAIN
             await server.close()
             other.close()

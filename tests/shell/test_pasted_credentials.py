@@ -14,21 +14,21 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import Client, InvalidArgument
-from swarmbus.cli.formatting.output import Output
-from swarmbus.cli.framework.groups import GROUPS, parser_of
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.framework.groups import GROUPS, build_command_parser
 from swarmbus.cli.framework.parser import UsageError
-from swarmbus.cli.swarmctl import _execute, main
+from swarmbus.cli.swarmctl import _parse_and_run_command, main
 from swarmbus.client.credential import Credential, encode_credential
 from swarmbus.kit.model.security import tokens, users
-from swarmbus.kit.model.security.credential_text import credential_kind, redact_credentials
-from swarmbus.supervisor.settings_reader import settings_from, with_secrets
+from swarmbus.kit.model.security.credential_text import detect_credential_kind, redact_credentials
+from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files
 from tests.support.control_server import ServedSocket
 
 Capture = pytest.CaptureFixture[str]
 KEY = bytes(range(200, 232))
 KEY_TEXT = base64.b64encode(KEY).decode().rstrip("=")
-USER_TOKEN = users.make_token(KEY)
-JOIN_TOKEN = tokens.make_token("a" * tokens.DIGEST_DIGITS, KEY[: tokens.SECRET_BYTES])
+USER_TOKEN = users.build_user_token(KEY)
+JOIN_TOKEN = tokens.build_join_token("a" * tokens.DIGEST_DIGITS, KEY[: tokens.SECRET_BYTES])
 CREDENTIAL = encode_credential(
     Credential(
         user="ci", role=users.UserRole.VIEWER, cluster_id="c", ends_at=1.0, secret=KEY, roots=b"", managers=(),
@@ -97,19 +97,24 @@ def test_every_flag_rejects_pasted_credential(capsys: Capture) -> None:
         raise AssertionError(flags)
 
     for group in GROUPS:
-        for command in group.commands():
-            parser, harmless = parser_of(group, command), replace(command, run=must_not_run, needs_node=False)
+        for command in group.load_commands():
+            parser, harmless = (
+                build_command_parser(group, command),
+                replace(command, run=must_not_run, needs_node=False),
+            )
             for action in parser._actions:
                 if action.option_strings and action.nargs != 0:
                     with pytest.raises(UsageError) as error:
-                        _execute(parser, harmless, [f"{action.option_strings[-1]}={USER_TOKEN}"], Output())
-                    Output().error(error.value.message, [error.value.hint])
+                        _parse_and_run_command(
+                            parser, harmless, [f"{action.option_strings[-1]}={USER_TOKEN}"], CommandOutput()
+                        )
+                    CommandOutput().print_error(error.value.message, [error.value.hint])
                     assert_no_secret(capsys.readouterr().err)
 
 
 def test_ordinary_text_is_not_mistaken_for_credential() -> None:
     for text in ("key=value-of-some-length", f"TOKEN={JOIN_TOKEN}", "keycloak_database_1", '{"type": "something"}'):
-        assert not credential_kind(text)
+        assert not detect_credential_kind(text)
     for text in ("it must start with SWMKEY-1-", "ssh://root@m1:2222/run/control.sock", f"image@sha256:{'ab' * 32}"):
         assert redact_credentials(text) == text
     assert redact_credentials("got smtps://ops:hunter2@mail") == "got smtps://ops:[redacted]@mail"
@@ -126,7 +131,7 @@ def test_secret_passed_as_file_name_is_not_printed(served: None, capsys: Capture
 @pytest.mark.parametrize("setting", ["join_token_file", "unlock_key_file", "hostname", "log_file", "state_dir"])
 def test_supervisor_setting_rejects_pasted_credential(setting: str) -> None:
     with pytest.raises(InvalidArgument, match="but is an unlock key") as error:
-        settings_from({setting: f"SWMKEY-1-{'A' * 43}"}, None)
+        load_node_settings({setting: f"SWMKEY-1-{'A' * 43}"}, None)
     assert "A" * 12 not in str(error.value)
 
 
@@ -192,4 +197,4 @@ def test_backup_header_is_checked_before_reading(served: None, capsys: Capture) 
 def test_supervisor_rejects_endless_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(EndlessInput())))
     with pytest.raises(InvalidArgument, match="is longer than"):
-        with_secrets(settings_from({"unlock_key_file": "-"}, None), ("unlock_key_file",))
+        load_secret_files(load_node_settings({"unlock_key_file": "-"}, None), ("unlock_key_file",))

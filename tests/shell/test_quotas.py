@@ -37,7 +37,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, NodeState, Overlap
-from swarmbus.raft.core.schema_compatibility import required_terms
+from swarmbus.raft.core.schema_compatibility import required_schema_names
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.dispatching import house, wait_for_leader
 from tests.support.one_member_store import OneMemberStore
@@ -144,7 +144,7 @@ async def test_quota_counts_old_tasks_until_update_replaces_them(swarm: Swarm, c
     assert (await usage(client)).nano_cpus == 3 * CPU
     with exceeded():
         await client.services.create(spec("site_db", cpus=2))
-    swarm.pass_time(10_000.0)
+    swarm.advance_time(10_000.0)
     await client.services.create(spec("site_db", cpus=4))
 
 
@@ -155,7 +155,7 @@ async def test_quota_counts_automatic_rollback_until_update_completes(swarm: Swa
     watched = UpdateConfig(failure_action=FailureAction.ROLLBACK, monitor_s=1000.0)
     await client.services.update("site_web", lambda _: spec(update=watched))
     assert (await usage(client)).nano_cpus == 4 * CPU
-    swarm.pass_time(10_000.0)
+    swarm.advance_time(10_000.0)
     assert (await usage(client)).nano_cpus == 0
 
 
@@ -229,15 +229,15 @@ async def test_quota_survives_cluster_update_and_restore(swarm: Swarm, client: C
     await client.quotas.set("site", QuotaLimits(tasks=0))
     await client.clusters.update("default", lambda old: replace(old, annotations=Annotations(name="default")))
     restored = Swarm(seed=2)
-    for part in backup.split_into_batches(backup.objects_to_back_up(swarm.state, swarm.state.freeze())):
-        restored.write(*backup.restore(restored.state, part)[0].ops)
+    for part in backup.split_into_batches(backup.objects_to_back_up(swarm.state, swarm.state.take_snapshot())):
+        restored.write(*backup.plan_backup_restore(restored.state, part)[0].ops)
     assert restored.state.cluster.quotas == (Quota(stack="site", limits=QuotaLimits(tasks=0)),)
 
 
 def test_quota_needs_stored_field_that_older_managers_lack() -> None:
     """The store rejects a field that any member doesn't know, so an older leader can't ignore a quota."""
     (op,) = set_quota(Swarm().state, Quota(stack="site", limits=QuotaLimits(tasks=1))).ops
-    assert "Cluster.quotas" in set(required_terms(op))
+    assert "Cluster.quotas" in set(required_schema_names(op))
 
 
 def test_quota_holds_for_concurrent_requests(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.cluster_specs import ClusterSpec, RaftConfig
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, Node
-from swarmbus.kit.runtime.files import Disk
+from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.kit.state.transaction import Op, create
 from tests.support.raft_managers import RaftManager, RaftManagers, run_with_managers
 from tests.support.waiting import scaled
@@ -25,7 +25,7 @@ KINDS = (".key", ".new", ".segment", ".writing")
 CONFIG = RaftConfig(snapshot_interval=5, log_entries_for_slow_followers=2)
 
 
-class FillingDisk(Disk):
+class FillingDisk(DurableFileSystem):
     """Allows a fixed number of writes and file creations, and then completes only half of the next write."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ import pytest
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.runtime.files import REAL_DISK, Disk
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
 from swarmbus.kit.state.transaction import Op, create
 from tests.support.raft_managers import RaftManager, RaftManagers, run_with_managers
 
@@ -59,7 +59,7 @@ def test_single_manager_with_only_snapshot_fails_until_forced(tmp_path: Path) ->
             await raft_node.stop_failed()
         await raft_node.start(force_new_cluster=True)
         await raft_cluster.until(raft_node, lambda status: status.ready)
-        assert await raft_node.client().barrier() > 0
+        assert await raft_node.client().read_barrier() > 0
         await raft_node.client().propose([node("after")])
 
     run_with_managers(tmp_path, scenario, snapshot_log_bytes=20_000)
@@ -99,7 +99,7 @@ class SimulatedCrash(Exception):
     """Simulates a crash of the process."""
 
 
-class CrashBeforeIncarnation(Disk):
+class CrashBeforeIncarnation(DurableFileSystem):
     """Crashes before the member's incarnation is written."""
 
     def write_atomic(self, path: Path, data: bytes, *, mode: int = 0o600) -> None:

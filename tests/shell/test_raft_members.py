@@ -45,7 +45,7 @@ async def versions_equal(raft_cluster: RaftManagers, *names: str) -> None:
             async for _ in replica.watch():
                 if replica.version >= wanted:
                     break
-        states.append(list(replica.state.full()))
+        states.append(list(replica.state.iter_objects_as_creates()))
     assert all(state == states[0] for state in states)
 
 
@@ -55,7 +55,7 @@ def test_single_member_leads_and_accepts_writes(tmp_path: Path) -> None:
         leader = await raft_cluster.leader()
         client = leader.client()
         assert (await client.propose([node("x")])).version == 1
-        assert await client.barrier() == 1
+        assert await client.read_barrier() == 1
 
     run_with_managers(tmp_path, scenario)
 
@@ -76,7 +76,7 @@ def test_three_members_survive_leader_loss_and_restart_with_equal_state(tmp_path
         for raft_node in raft_cluster.all.values():
             await raft_node.start()
         third = await raft_cluster.leader()
-        assert await third.client().barrier() == 51
+        assert await third.client().read_barrier() == 51
         await versions_equal(raft_cluster, "a", "b", "c")
 
     run_with_managers(tmp_path, scenario)
@@ -134,8 +134,8 @@ def test_joiner_fetches_snapshot_when_far_behind(tmp_path: Path) -> None:
             await asyncio.gather(*(client.propose([big_node(f"n{batch}-{n}")]) for n in range(5)))
         log = raft_cluster.all["a"].app.member.log  # type: ignore[union-attr]
         async with asyncio.timeout(scaled(10)):
-            while log.entries.first == 1:
-                await client.propose([big_node(f"more-{log.entries.last}")])
+            while log.entries.first_index == 1:
+                await client.propose([big_node(f"more-{log.entries.last_index}")])
         await raft_cluster.grow("b")
         await versions_equal(raft_cluster, "a", "b")
 
@@ -206,7 +206,7 @@ def test_joiner_finds_leader_whose_address_changed(tmp_path: Path) -> None:
         await raft_cluster.grow("a")
         leader, joiner = raft_cluster.all["a"], raft_cluster.add("b")
         assert leader.app is not None
-        leader.app.roster._can_vote = lambda joiner: not joiner  # type: ignore[method-assign]
+        leader.app.roster._is_ready_to_vote = lambda joiner: not joiner  # type: ignore[method-assign]
         await joiner.start()
         assert joiner.app is not None
         while not joiner.app.member.log.membership.latest.ids:
@@ -235,11 +235,11 @@ def test_queued_membership_change_does_not_busy_loop(tmp_path: Path) -> None:
         other = next(raft_node for raft_node in raft_cluster.all.values() if raft_node is not leader)
         await other.kill()
         record = app.member.log.membership.latest.members[NodeId(other.name)]
-        first = asyncio.ensure_future(app.roster.join(replace(record, remote_addr="elsewhere:1")))
+        first = asyncio.ensure_future(app.roster.add_or_update_member(replace(record, remote_addr="elsewhere:1")))
         while app.member.log.membership.last_index <= app.member.commit_index:
             await app.driver.turned.wait()
         first.cancel()
-        second = asyncio.ensure_future(app.roster.join(replace(record, remote_addr="elsewhere:2")))
+        second = asyncio.ensure_future(app.roster.add_or_update_member(replace(record, remote_addr="elsewhere:2")))
         turns = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(0.3):
@@ -273,7 +273,7 @@ def test_leadership_transfer_causes_no_failed_writes(tmp_path: Path) -> None:
         leader = await raft_cluster.leader()
         client = leader.client()
         writes = [asyncio.ensure_future(client.propose([node(f"n{n}")])) for n in range(100)]
-        await leader.app.roster.transfer(None)  # type: ignore[union-attr]
+        await leader.app.roster.transfer_leadership_and_wait(None)  # type: ignore[union-attr]
         outcomes = await asyncio.gather(*writes, return_exceptions=True)
         assert not [e for e in outcomes if isinstance(e, SwarmError) and e.details.maybe_executed]
         assert await raft_cluster.leader() is not leader
@@ -335,7 +335,7 @@ def test_removed_member_cannot_rejoin_with_old_state(tmp_path: Path) -> None:
         await call(leader, store.LEAVE, store.LeaveRequest(node_id=NodeId(leaving.name)))
         assert leader.app is not None
         with pytest.raises(FailedPrecondition, match="was removed"):
-            await leader.app.roster.join(remembered)
+            await leader.app.roster.add_or_update_member(remembered)
 
     run_with_managers(tmp_path, scenario)
 
@@ -449,7 +449,7 @@ def test_force_new_cluster_keeps_state_and_applies_only_once(tmp_path: Path) -> 
             await raft_node.kill()
         await survivor.start(force_new_cluster=True)
         await raft_cluster.until(survivor, lambda status: status.ready and member_ids(status) == {survivor.name})
-        assert await survivor.client().barrier() == 1
+        assert await survivor.client().read_barrier() == 1
         shutil.rmtree(other.directory / "raft")
         other.known = (survivor.peer,)
         await other.start()
@@ -524,13 +524,13 @@ def test_replica_follows_across_raft_process_restart(tmp_path: Path) -> None:
         raft_node.clients.clear()
         following = asyncio.ensure_future(replica.run())
         async with asyncio.timeout(scaled(10)):
-            await replica.wait_version(1)
+            await replica.wait_for_version(1)
         await raft_node.kill()
         await raft_node.start()
         await raft_cluster.leader()
         await raft_node.client().propose([node("two")])
         async with asyncio.timeout(scaled(10)):
-            await replica.wait_version(2)
+            await replica.wait_for_version(2)
         assert set(replica.state.nodes) == {"one", "two"}
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)

@@ -12,7 +12,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.transaction import ANY_VERSION, create, update
+from swarmbus.kit.state.transaction import ANY_VERSION, build_update_op, create
 from tests.support.raft_managers import RaftManagers, run_with_managers
 
 
@@ -95,7 +95,7 @@ def test_manager_rejoins_when_demoted_and_promoted_before_it_notices(tmp_path: P
         if is_off:
             await moved.kill()
         assert leader.app is not None
-        await leader.app.roster.leave(NodeId(moved.name))
+        await leader.app.roster.remove_member(NodeId(moved.name))
         if is_off:
             await moved.start()
         await raft_cluster.until(moved, lambda status: status.state == "removed")
@@ -103,9 +103,9 @@ def test_manager_rejoins_when_demoted_and_promoted_before_it_notices(tmp_path: P
         await raft_cluster.until(away, lambda status: len(status.members) == 3)
         await away.kill()
 
-        await client.propose([update(manager_with_desired_role(moved.name, Role.MANAGER), base=ANY_VERSION)])
+        await client.propose([build_update_op(manager_with_desired_role(moved.name, Role.MANAGER), base=ANY_VERSION)])
         await raft_cluster.until(moved, lambda status: status.state == "follower" and len(status.members) == 4)
-        await leader.app.roster.transfer(NodeId(moved.name))
+        await leader.app.roster.transfer_leadership_and_wait(NodeId(moved.name))
         await raft_cluster.until(moved, lambda status: status.ready)
         await moved.client().propose([create(Node(id=NodeId("x")))])
 
@@ -137,6 +137,6 @@ def test_member_dropped_by_forced_new_cluster_keeps_state_and_waits(tmp_path: Pa
         record = dropped.app.member.record
         assert survivor.app is not None
         with pytest.raises(FailedPrecondition, match="was removed"):
-            await survivor.app.roster.join(record)
+            await survivor.app.roster.add_or_update_member(record)
 
     run_with_managers(tmp_path, scenario)

@@ -22,13 +22,13 @@ from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.runtime.files import Disk
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, create, update
-from swarmbus.raft.core.members import Configuration
-from swarmbus.raft.core.snapshot import PART_BYTES, Assembly, Head
+from swarmbus.kit.runtime.files import DurableFileSystem
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, build_update_op, create
+from swarmbus.raft.core.members import MembershipConfiguration
+from swarmbus.raft.core.snapshot import PART_BYTES, Head, SnapshotAssembler
 from swarmbus.raft.shell.compaction import RETENTION_BYTES_MIN
-from swarmbus.raft.shell.snapshots import SUFFIX, Snapshots
+from swarmbus.raft.shell.snapshots import SUFFIX, RaftSnapshotStore
 from swarmbus.raft.shell.transfer import SnapshotTransfer
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.raft_group import KEY
@@ -61,8 +61,8 @@ def test_snapshot_interval_and_retention_come_from_cluster_settings(tmp_path: Pa
         retained = indexes(raft_node)
         assert len(retained) == 3
         assert all(after - before >= 20 for before, after in itertools.pairwise(retained))
-        await raft_node.app.driver.until(lambda: member.log.entries.first > retained[-1] - 6)
-        assert member.log.entries.first <= retained[-1] - 4
+        await raft_node.app.driver.until(lambda: member.log.entries.first_index > retained[-1] - 6)
+        assert member.log.entries.first_index <= retained[-1] - 4
 
     run_with_managers(tmp_path, scenario)
 
@@ -77,15 +77,15 @@ def test_watch_history_is_short_after_snapshot_of_small_state(tmp_path: Path) ->
         await client.propose([create(node("n"))])
         async with asyncio.timeout(scaled(20)):
             while not indexes(raft_node):
-                await client.propose([update(node("n", 300_000), base=ANY_VERSION)])
+                await client.propose([build_update_op(node("n", 300_000), base=ANY_VERSION)])
             while machine.ring._bytes > RETENTION_BYTES_MIN:
-                await client.propose([update(node("n"), base=ANY_VERSION)])
+                await client.propose([build_update_op(node("n"), base=ANY_VERSION)])
         assert machine.state.version > 20
 
     run_with_managers(tmp_path, scenario, snapshot_log_bytes=8 << 20)
 
 
-class SlowDisk(Disk):
+class SlowDisk(DurableFileSystem):
     """Delays the rename of the first snapshot until it is released."""
 
     def __init__(self) -> None:
@@ -113,8 +113,8 @@ def test_member_continues_when_newer_snapshot_arrives_during_its_own(tmp_path: P
             written += 1
         assert raft_node.app is not None
         member = raft_node.app.member
-        newer = member.head()
-        raft_node.app.snapshots.write(newer, member.machine.state.freeze())
+        newer = member.build_snapshot_header()
+        raft_node.app.snapshots.write(newer, member.machine.state.take_snapshot())
         disk.released.set()
         async with asyncio.timeout(scaled(20)):
             while indexes(raft_node)[-1] == newer.index:
@@ -147,7 +147,7 @@ def test_follower_resumes_from_log_despite_newer_snapshots_during_transfer(tmp_p
 
         assert raft_node.app is not None
         log = raft_node.app.member.log
-        await write_until(lambda: log.entries.first > 1)
+        await write_until(lambda: log.entries.first_index > 1)
         joiner = raft_cluster.add("b")
         joiner.disk = disk = SlowDisk()
         await joiner.start()
@@ -158,7 +158,7 @@ def test_follower_resumes_from_log_despite_newer_snapshots_during_transfer(tmp_p
         await raft_cluster.until(raft_node, lambda status: len(status.members) == 2)
         assert joiner.app is not None
         assert joiner.app.member.machine.resets == 1
-        await write_until(lambda: log.entries.first > taken)
+        await write_until(lambda: log.entries.first_index > taken)
 
     run_with_managers(tmp_path, scenario)
 
@@ -171,7 +171,9 @@ class Owner:
     member_ids: frozenset[NodeId] = frozenset({NodeId("b")})
     observers: dict[NodeId, object] = field(default_factory=dict)
     commit_index: int = 0
-    installed: asyncio.Future[Assembly] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    installed: asyncio.Future[SnapshotAssembler] = field(
+        default_factory=lambda: asyncio.get_running_loop().create_future()
+    )
 
     @property
     def member(self) -> Owner:
@@ -180,7 +182,7 @@ class Owner:
     def connection(self, _node_id: NodeId) -> Connection:
         return self.connection_to
 
-    def install(self, assembly: Assembly) -> bool:
+    def install(self, assembly: SnapshotAssembler) -> bool:
         assert assembly.head is not None
         self.commit_index = assembly.head.index
         self.installed.set_result(assembly)
@@ -194,13 +196,13 @@ def manager(name: str) -> Caller:
     return Caller(node_id=name, role=MANAGER, cluster_id="cluster", public_key=name.encode())
 
 
-def snapshot_store(directory: Path) -> Snapshots:
+def snapshot_store(directory: Path) -> RaftSnapshotStore:
     directory.mkdir()
-    return Snapshots(directory, KEY, entropy=bytes)
+    return RaftSnapshotStore(directory, KEY, entropy=bytes)
 
 
-def filled() -> State:
-    state = State()
+def filled() -> StoreState:
+    state = StoreState()
     for number in range(6):
         ops = (create(node(f"n{number}", PART_BYTES)),)
         state.apply(Transaction(client="c", sequence=number, at=1.0, ops=ops))
@@ -216,14 +218,14 @@ def test_snapshot_transfer_resumes_unless_snapshot_or_leader_changed(
     """Another manager's snapshot at the same index has different chunks."""
     requested: list[int] = []
 
-    def breaking(snapshots: Snapshots) -> Callable[..., AsyncIterator[consensus.SnapshotChunk]]:
+    def breaking(snapshots: RaftSnapshotStore) -> Callable[..., AsyncIterator[consensus.SnapshotChunk]]:
         async def serve(
             _context: Context, request: consensus.SnapshotRequest
         ) -> AsyncIterator[consensus.SnapshotChunk]:
             requested.append(request.sequence)
             index = newest if request.index else 9
             sequence = request.sequence if request.index == index else 0
-            for sent, (number, payload, last) in enumerate(snapshots.payloads(index, sequence)):
+            for sent, (number, payload, last) in enumerate(snapshots.read_chunks(index, sequence)):
                 if sent == 3:
                     raise Unavailable("the link broke")
                 yield consensus.SnapshotChunk(index=index, sequence=number, payload=payload, last=last)
@@ -235,7 +237,7 @@ def test_snapshot_transfer_resumes_unless_snapshot_or_leader_changed(
         source, target = snapshot_store(tmp_path / "source"), snapshot_store(tmp_path / "target")
         source.keep_old = 1
         for index in (9, newest):
-            source.write(Head(index, 1, state.version, Configuration()), state.freeze())
+            source.write(Head(index, 1, state.version, MembershipConfiguration()), state.take_snapshot())
         network = MemoryNetwork()
         server, client = (MemoryBus(network, manager(name), host=name) for name in ("a", "b"))
         table = Table()
@@ -251,7 +253,7 @@ def test_snapshot_transfer_resumes_unless_snapshot_or_leader_changed(
                 if requested:
                     transfer.request_fetch(NodeId(successor), 9)
                 await asyncio.sleep(0)
-        assert list(owner.installed.result().state.full()) == list(state.full())
+        assert list(owner.installed.result().state.iter_objects_as_creates()) == list(state.iter_objects_as_creates())
         for _ in range(1000):
             await asyncio.sleep(0)
         assert requested == wanted, "an existing snapshot was fetched again"

@@ -35,7 +35,7 @@ async def grow_and_copy_follower(raft_cluster: RaftManagers, copy: Path) -> tupl
     await raft_cluster.until(restored, lambda status: status.leader is not None)
     assert restored.app is not None
     member = restored.app.member
-    await restored.app.driver.until(lambda: all(m.written > 1 for m in member.memory.meetings.values()))
+    await restored.app.driver.until(lambda: all(m.written > 1 for m in member.reported_state.meetings.values()))
     return leader, restored
 
 
@@ -100,10 +100,10 @@ def test_restored_manager_finds_cluster_when_all_known_peers_were_replaced(tmp_p
         leader = await raft_cluster.leader()
         if leader is gone:
             assert gone.app is not None
-            await gone.app.roster.transfer(NodeId("c"))
+            await gone.app.roster.transfer_leadership_and_wait(NodeId("c"))
             leader = await raft_cluster.leader()
         assert leader.app is not None
-        await leader.app.roster.leave(NodeId(gone.name))
+        await leader.app.roster.remove_member(NodeId(gone.name))
         await gone.stop()
         await restored.stop()
         shutil.rmtree(restored.directory)
@@ -127,7 +127,7 @@ def test_manager_restored_to_single_member_state_exits_with_remedy(tmp_path: Pat
         await first.start()
         await raft_cluster.grow("b")
         assert first.app is not None
-        await first.app.driver.until(lambda: len(first.app.member.memory.meetings) == 1)
+        await first.app.driver.until(lambda: len(first.app.member.reported_state.meetings) == 1)
         await first.stop()
         shutil.rmtree(first.directory)
         (tmp_path / "copy").rename(first.directory)
@@ -153,18 +153,18 @@ def test_restored_single_manager_continues_and_rejects_joiner_with_newer_log(tmp
         shutil.copytree(first.directory, tmp_path / "copy")
         await first.start()
         assert first.app is not None
-        first.app.roster._can_vote = lambda joiner: not joiner  # type: ignore[method-assign]
+        first.app.roster._is_ready_to_vote = lambda joiner: not joiner  # type: ignore[method-assign]
         joiner = raft_cluster.add("b")
         await joiner.start()
         assert joiner.app is not None
-        await joiner.app.driver.until(lambda: any(m.seen for m in joiner.app.member.memory.meetings.values()))
+        await joiner.app.driver.until(lambda: any(m.seen for m in joiner.app.member.reported_state.meetings.values()))
         await first.stop()
         shutil.rmtree(first.directory)
         (tmp_path / "copy").rename(first.directory)
         await first.start()
         await first.app.driver.until(lambda: first.app.member.stale_recovery.ahead == {"b"})
         with pytest.raises(FailedPrecondition, match="stop this node, remove its raft directory"):
-            await first.app.roster.join(joiner.app.member.record)
+            await first.app.roster.add_or_update_member(joiner.app.member.record)
         await joiner.stop()
         shutil.rmtree(joiner.directory / "raft")
         await joiner.start()
@@ -184,6 +184,6 @@ def test_forced_new_cluster_is_not_treated_as_stale(tmp_path: Path) -> None:
         book.write_text(json.dumps(json.loads(book.read_bytes()) | {"is_older": True}))
         await restored.start(force_new_cluster=True)
         await raft_cluster.until(restored, lambda status: status.ready)
-        assert not restored.app.member.is_older
+        assert not restored.app.member.is_stale
 
     run_with_managers(tmp_path / "homes", scenario)

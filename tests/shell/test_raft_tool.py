@@ -22,8 +22,8 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.state.transaction import create
-from swarmbus.raft.shell.inspection import Inspection, MemberPosition
-from swarmbus.raft.tool import command_line, main
+from swarmbus.raft.shell.inspection import MemberLogPosition, RaftFileInspector
+from swarmbus.raft.tool import build_parser, main
 from swarmbus.supervisor.config import OPTIONS
 from tests.support.raft_managers import RaftManager, RaftManagers, run_with_managers
 from tests.support.waiting import scaled
@@ -86,11 +86,11 @@ def test_raft_tool_subcommands_are_read_only(tmp_path: Path, capsys: pytest.Capt
 
 def test_raft_status_counts_snapshot_and_subsequent_log(tmp_path: Path) -> None:
     directory = create_stores(tmp_path, "a", writes=60, size=5000, snapshot_log_bytes=50_000)["a"]
-    inspection = Inspection(directory)
-    log_position = inspection.position()
+    inspection = RaftFileInspector(directory)
+    log_position = inspection.compute_log_position()
     assert log_position.snapshot_index > 1
-    assert len(inspection.replay(log_position.last_index).state) == 60
-    newest = inspection.snapshots()[-1]
+    assert len(inspection.replay_log(log_position.last_index).state) == 60
+    newest = inspection.summarize_snapshots()[-1]
     assert newest.index == log_position.snapshot_index
     assert 0 < newest.objects["node"] <= 60
 
@@ -199,13 +199,13 @@ def test_raft_tool_names_unreadable_file(tmp_path: Path, capsys: pytest.CaptureF
 
 def test_raft_tool_uses_default_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SWARMBUS_STATE_DIR", raising=False)
-    assert command_line().parse_args(("status",)).state_dir == OPTIONS["state_dir"].default
+    assert build_parser().parse_args(("status",)).state_dir == OPTIONS["state_dir"].default
 
 
 def export_status(capsys: pytest.CaptureFixture[str], directory: Path, to: Path, **changes: object) -> str:
     """Save a manager's `status --json` output with the standard state directory path, and return the file's path."""
     printed = msgspec.json.decode(
-        run_tool(capsys, "status", "--json", "--state-dir", str(directory)), type=MemberPosition
+        run_tool(capsys, "status", "--json", "--state-dir", str(directory)), type=MemberLogPosition
     )
     to.write_bytes(msgspec.json.encode(msgspec.structs.replace(printed, directory="/var/lib/swarmbus", **changes)))
     return str(to)
@@ -270,7 +270,7 @@ def test_recover_rejects_invalid_status_file_by_name(tmp_path: Path, capsys: pyt
 def test_status_json_round_trips_as_recover_input(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = create_stores(tmp_path, "a")["a"]
     printed = run_tool(capsys, "status", "--json", "--state-dir", str(directory))
-    assert msgspec.json.decode(printed, type=MemberPosition) == Inspection(directory).position()
+    assert msgspec.json.decode(printed, type=MemberLogPosition) == RaftFileInspector(directory).compute_log_position()
 
 
 def test_raft_tool_reports_node_that_was_never_manager(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -15,13 +15,19 @@ from swarmbus.kit.model.objects import Config, Node, Secret
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table as StoreTable
-from swarmbus.kit.state.transaction import ANY_VERSION, Op, Transaction, create, remove
-from swarmbus.kit.store.replica import Batch, Replica
+from swarmbus.kit.state.transaction import ANY_VERSION, Op, Transaction, build_remove_op, create
+from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
 from swarmbus.kit.wire.codec import encode
-from swarmbus.raft.core.watch_buffer import WatchRing
-from swarmbus.raft.shell.service import ITEM_BYTES, SKIPPED_MAX, StoreService, full_state, next_step
+from swarmbus.raft.core.watch_buffer import WatchRingBuffer
+from swarmbus.raft.shell.service import (
+    ITEM_BYTES,
+    SKIPPED_MAX,
+    StoreService,
+    find_next_watch_item,
+    iter_full_state_watch_items,
+)
 from tests.support.raft_managers import RaftManager, RaftManagers, run_with_managers
 from tests.support.waiting import scaled
 
@@ -36,8 +42,8 @@ def secret(name: str) -> Op:
     return create(Secret(id=SecretId(name), spec=SecretSpec(annotations=Annotations(name=name), data=b"x")))
 
 
-def filled(*steps: tuple[Op, ...]) -> tuple[State, WatchRing]:
-    state, ring = State(), WatchRing()
+def filled(*steps: tuple[Op, ...]) -> tuple[StoreState, WatchRingBuffer]:
+    state, ring = StoreState(), WatchRingBuffer()
     for sequence, ops in enumerate(steps):
         result, changes = state.apply(Transaction(client="c", sequence=sequence, at=1.0, ops=ops))
         assert result.conflict is None
@@ -47,21 +53,21 @@ def filled(*steps: tuple[Op, ...]) -> tuple[State, WatchRing]:
 
 def test_filtered_watch_skips_changes_to_other_tables() -> None:
     _, ring = filled((secret("a"),), (secret("b"), node("n")), (secret("c"),))
-    step = next_step(ring, 0, NODES)
+    step = find_next_watch_item(ring, 0, NODES)
     assert (step.version, [change.id for change in step.changes]) == (2, ["n"])
-    rest = next_step(ring, step.version, NODES)
+    rest = find_next_watch_item(ring, step.version, NODES)
     assert (rest.version, rest.changes) == (3, ())
 
 
 def test_filtered_watch_reports_progress_after_many_skipped_changes() -> None:
     _, ring = filled(*((secret(f"s{number}"),) for number in range(SKIPPED_MAX + 10)))
-    assert next_step(ring, 0, NODES) == store.WatchItem(version=SKIPPED_MAX)
+    assert find_next_watch_item(ring, 0, NODES) == store.WatchItem(version=SKIPPED_MAX)
 
 
 def test_full_state_is_built_lazily_with_only_requested_tables() -> None:
     state, _ = filled((secret("a"),), *((node(f"n{number}", ITEM_BYTES),) for number in range(5)))
-    frozen = state.freeze()
-    items = full_state(frozen, NODES)
+    frozen = state.take_snapshot()
+    items = iter_full_state_watch_items(frozen, NODES)
     first = next(items)
     assert (first.reset, first.synced, len(first.changes)) == (True, False, 1)
     rest = list(items)
@@ -71,20 +77,22 @@ def test_full_state_is_built_lazily_with_only_requested_tables() -> None:
 
 
 def test_empty_state_is_one_item() -> None:
-    assert list(full_state(State().freeze(), NODES)) == [store.WatchItem(version=0, reset=True, synced=True)]
+    assert list(iter_full_state_watch_items(StoreState().take_snapshot(), NODES)) == [
+        store.WatchItem(version=0, reset=True, synced=True)
+    ]
 
 
-async def follow_to(replica: Replica, version: int) -> None:
+async def follow_to(replica: StoreReplica, version: int) -> None:
     """Run a replica until it reaches a version, and then cancel it."""
     following = asyncio.ensure_future(replica.run())
     async with asyncio.timeout(scaled(10)):
-        await replica.wait_version(version)
+        await replica.wait_for_version(version)
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
 
 
-def replica_of(raft_node: RaftManager, *tables: StoreTable) -> Replica:
-    replica = Replica(raft_node.dial, tables=tables)
+def replica_of(raft_node: RaftManager, *tables: StoreTable) -> StoreReplica:
+    replica = StoreReplica(raft_node.dial, tables=tables)
     raft_node.clients.append(replica)
     return replica
 
@@ -122,7 +130,7 @@ def test_watcher_is_reset_when_too_far_behind(tmp_path: Path) -> None:
         assert raft_node.app is not None
         known = await first_item(1)
         assert (known.version, known.reset, len(known.changes)) == (2, False, 1)
-        raft_node.app.member.machine.ring.reset_to(3)
+        raft_node.app.member.machine.ring.reset_to_version(3)
         expired_item = await first_item(1)
         assert (expired_item.version, expired_item.reset, len(expired_item.changes)) == (3, True, 3)
         await connection.close()
@@ -177,7 +185,7 @@ def test_state_is_frozen_while_read_in_chunks(tmp_path: Path) -> None:
             await doorbell.contended.wait()
             assert set(replica.state.nodes) == {"before"}
         async with asyncio.timeout(scaled(10)):
-            await replica.wait_version(2)
+            await replica.wait_for_version(2)
         following.cancel()
         assert set(replica.state.nodes) == {"before", "after"}
 
@@ -192,11 +200,11 @@ def test_watcher_version_never_regresses_during_log_replay(tmp_path: Path) -> No
         raft_node = next(raft_node for raft_node in raft_cluster.all.values() if raft_node is not leader)
         replica = raft_node.replica()
         raft_node.clients.clear()
-        batches: list[Batch] = []
-        replica.listen(batches.append)
+        batches: list[ChangeBatch] = []
+        replica.add_listener(batches.append)
         following = asyncio.ensure_future(replica.run())
         async with asyncio.timeout(scaled(20)):
-            await replica.wait_version(1)
+            await replica.wait_for_version(1)
             await raft_node.kill()
             await leader.kill()
             dial_count = raft_node.connection_count
@@ -206,7 +214,7 @@ def test_watcher_version_never_regresses_during_log_replay(tmp_path: Path) -> No
                 await raft_node.app.driver.turned.wait()
             await leader.start()
             await (await raft_cluster.leader()).client().propose([node("two")])
-            await replica.wait_version(2)
+            await replica.wait_for_version(2)
         versions = [batch.version for batch in batches]
         assert versions == sorted(set(versions))
         assert not any(batch.reset for batch in batches[1:])
@@ -232,7 +240,7 @@ def test_removal_in_one_transaction_may_exceed_frame_size(tmp_path: Path) -> Non
             await client.propose([create(config)])
         replica = replica_of(raft_node)
         await follow_to(replica, len(configs))
-        await client.propose([remove(config, base=ANY_VERSION) for config in configs])
+        await client.propose([build_remove_op(config, base=ANY_VERSION) for config in configs])
         await follow_to(replica, len(configs) + 1)
         assert not replica.state.configs
 
@@ -250,15 +258,15 @@ def test_new_watcher_gets_no_old_state_during_log_replay(tmp_path: Path) -> None
         await leader.kill()
         await raft_node.start()
         replica = raft_node.replica()
-        batches: list[Batch] = []
-        replica.listen(batches.append)
+        batches: list[ChangeBatch] = []
+        replica.add_listener(batches.append)
         following = asyncio.ensure_future(replica.run())
         assert raft_node.app is not None
         while replica._shared._connection is None:
             await raft_node.app.driver.turned.wait()
         await leader.start()
         async with asyncio.timeout(scaled(20)):
-            await replica.wait_version(written.version)
+            await replica.wait_for_version(written.version)
         assert [batch.version for batch in batches] == [written.version]
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)

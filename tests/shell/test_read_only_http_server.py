@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from swarmbus.kit.runtime.telemetry.http_server import HttpListener, Page
+from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
 from tests.support.running import run_async
 
 
@@ -20,8 +20,8 @@ from tests.support.running import run_async
     ],
 )
 def test_cross_origin_requests_are_rejected(header: str, status: bytes) -> None:
-    async def show(path: str) -> Page:
-        return Page(f"figures at {path}")
+    async def show(path: str) -> PageResponse:
+        return PageResponse(f"figures at {path}")
 
     async def scenario() -> None:
         server = HttpListener("metrics", show)

@@ -15,7 +15,7 @@ from swarmbus.kit.model.objects import Cluster, Node, NodeCertificate, NodeDescr
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NodeSpec
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.runtime.telemetry.metrics import STORE_DROPPED
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import encode_object
 from swarmbus.kit.state.transaction import BYTES_MAX, Transaction, create
 from tests.support.convergence import a_service_spec
@@ -30,7 +30,7 @@ READY = NodeStatus(state=NodeState.READY)
 
 def store_with(node: Node) -> OneMemberStore:
     """Return a store with a node that is almost as large as a transaction allows."""
-    state = State()
+    state = StoreState()
     ops = create(Cluster(id=ClusterId("c"))), create(node)
     result, _ = state.apply(Transaction(client="before", sequence=1, at=1.0, ops=ops))
     assert result.conflict is None
@@ -54,7 +54,7 @@ def test_next_leader_shrinks_oversized_stored_description(tmp_path: Path) -> Non
 
 
 def test_permanently_rejected_write_is_dropped_and_term_continues(tmp_path: Path) -> None:
-    before = sum(sample.value for sample in STORE_DROPPED.family().samples)
+    before = sum(sample.value for sample in STORE_DROPPED.to_metric_family().samples)
 
     async def scenario(store: OneMemberStore) -> None:
         async with house(tmp_path, store=store) as swarm:
@@ -65,7 +65,7 @@ def test_permanently_rejected_write_is_dropped_and_term_continues(tmp_path: Path
             assert swarm.node_state("large") is NodeState.READY, (
                 "the node must stay READY, because the write was rejected"
             )
-            assert sum(sample.value for sample in STORE_DROPPED.family().samples) > before
+            assert sum(sample.value for sample in STORE_DROPPED.to_metric_family().samples) > before
             found = (await swarm.call(diagnosis.WHY, diagnosis.WhyRequest(ref="large"))).findings[0]
             assert (found.about, found.state) == ("node large", "cannot be written")
             assert "node large is too large to be written: 1,572," in found.waits_for

@@ -13,13 +13,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.agent.drivers.process_task import Prepared
-from swarmbus.agent.taskd.records import exit_from_json, read_object, spec_from_json
-from swarmbus.cli.backup.content import content_of
+from swarmbus.agent.drivers.process_task import PreparedTaskRecord
+from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
+from swarmbus.cli.backup.content import assemble_backup_content
 from swarmbus.cli.backup.file import decrypt_backup
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.state.tables import TABLE_OF
-from swarmbus.raft.shell.inspection import Inspection
+from swarmbus.raft.shell.inspection import RaftFileInspector
 from swarmbus.supervisor.shell.known_managers import load_managers
 
 SAMPLES = sorted((Path(__file__).parents[1] / "samples").iterdir())
@@ -41,17 +41,17 @@ def test_released_state_directory_and_backup_load_with_same_objects(sample: Path
         tar.extractall(tmp_path)
     (directory,) = tmp_path.iterdir()
     objects, address, task_count = CONTENTS[sample.name]
-    inspection = Inspection(directory)
-    store = inspection.replay(inspection.log.entries.last).state
+    inspection = RaftFileInspector(directory)
+    store = inspection.replay_log(inspection.log.entries.last_index).state
     assert inspection.torn_bytes == 0
-    content = content_of(decrypt_backup((sample / "swarm.backup").read_bytes(), PASSPHRASE))
+    content = assemble_backup_content(decrypt_backup((sample / "swarm.backup").read_bytes(), PASSPHRASE))
     saved = {obj.id: obj for obj in content.objects if isinstance(obj, USER_OBJECT_TYPES)}
     assert Counter(map(type, saved.values())) == objects
     assert {key: store.get(TABLE_OF[type(obj)], key) for key, obj in saved.items()} == saved
     assert [manager.addr for manager in load_managers(directory / "state.json")] == [address]
     tasks = list((directory / "worker" / "tasks").glob("*/spec.json"))
-    assert len(tasks) == len([spec_from_json(read_object(task.read_text())) for task in tasks]) == task_count
-    ends = [exit_from_json(read_object(end.read_text())) for end in directory.glob("worker/tasks/*/exit.json")]
+    assert len(tasks) == len([spec_from_json(parse_json_object(task.read_text())) for task in tasks]) == task_count
+    ends = [exit_from_json(parse_json_object(end.read_text())) for end in directory.glob("worker/tasks/*/exit.json")]
     assert bool(ends) == bool(task_count)
     for prepared in directory.glob("worker/process/*/prepared.json"):
-        msgspec.json.decode(prepared.read_bytes(), type=Prepared)
+        msgspec.json.decode(prepared.read_bytes(), type=PreparedTaskRecord)

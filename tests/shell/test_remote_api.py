@@ -13,14 +13,14 @@ from stat import S_IMODE
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
 from swarmbus.client.credential import Credential, read_credential, save_credential
 from swarmbus.gateway.shell.api_listeners import open_to_users
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unauthenticated, Unavailable
@@ -31,7 +31,7 @@ from swarmbus.kit.model.objects import Cluster, ManagerPeer, Node, NodeCertifica
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ServedSocket
 from tests.support.pki import CLUSTER, Authority
 from tests.support.ports import free_remote_api
@@ -45,7 +45,7 @@ class Managers:
 
     def __init__(self, directory: Path) -> None:
         self.authority = Authority()
-        self.key = new_key()
+        self.key = generate_key()
         self.file = directory / "prod.credential"
         self.peers: list[ManagerPeer] = []
         self.nodes: tuple[Node, ...] = ()
@@ -223,22 +223,22 @@ def test_credential_creates_context_that_shows_its_user(
             await managers.listen("m1")
             await managers.version(lasts_s=86400.0, ends_at=CLOCK.wall() + 7200)
             given = str(managers.file)
-            assert (await run("context", "add", "prod"))[0] == Outcome.USAGE
-            assert (await run("context", "add", "prod", "ssh://m1", "--credential", given))[0] == Outcome.USAGE
-            assert (await run("context", "add", "prod", "--credential", "/dev/null"))[0] == Outcome.USAGE
-            assert (await run("context", "add", "prod", "--credential", given))[0] == Outcome.OK
+            assert (await run("context", "add", "prod"))[0] == CommandExitCode.USAGE
+            assert (await run("context", "add", "prod", "ssh://m1", "--credential", given))[0] == CommandExitCode.USAGE
+            assert (await run("context", "add", "prod", "--credential", "/dev/null"))[0] == CommandExitCode.USAGE
+            assert (await run("context", "add", "prod", "--credential", given))[0] == CommandExitCode.OK
             assert S_IMODE(saved.stat().st_mode) == 0o600
             addr = managers.peers[0].addr
             assert f"prod *   ana (viewer) at {addr}, until" in (await run("context", "ls"))[1]
             code, _, stderr = await run("node", "ls")
-            assert (code, stderr.splitlines()[0]) == (Outcome.OK, f"prod, as ana (viewer), through {addr}")
+            assert (code, stderr.splitlines()[0]) == (CommandExitCode.OK, f"prod, as ana (viewer), through {addr}")
             assert "the credential for ana expires in 1 hour; ask an admin" in stderr
             code, stderr, _ = await run("version")
-            assert (code, "ID:                  m1" in stderr) == (Outcome.OK, True)
+            assert (code, "ID:                  m1" in stderr) == (CommandExitCode.OK, True)
             monkeypatch.setenv("SWARM_SOCKET", given)
             assert "as ana (viewer)" in (await run("node", "ls"))[2]
             monkeypatch.delenv("SWARM_SOCKET")
-            assert (await run("context", "rm", "prod"))[0] == Outcome.OK
+            assert (await run("context", "rm", "prod"))[0] == CommandExitCode.OK
             assert not saved.exists()
 
     run_async(scenario())
@@ -250,16 +250,16 @@ def test_admin_creates_lists_and_removes_users(
     served = ServedSocket(tmp_path / "control.sock")
     monkeypatch.setenv("SWARM_SOCKET", served.path)
     try:
-        assert main(["user", "create", "ana", "--role", "viewer"]) == Outcome.FAILED
+        assert main(["user", "create", "ana", "--role", "viewer"]) == CommandExitCode.FAILED
         assert "no manager has an address" in capsys.readouterr().err
         reached = NodeCertificate(certificate=b"PEM")
         boss = replace(served.server.state.nodes[served.server.node], remote_addr="m1:4242", certificate=reached)
-        served.call(lambda server: server.commit(update(boss)))
-        assert main(["user", "create", "Ana", "--role", "viewer"]) == Outcome.USAGE
-        assert main(["user", "create", "ana", "--role", "king"]) == Outcome.USAGE
-        assert main(["user", "create", "ana", "--role", "viewer", "--expires", "0s"]) == Outcome.USAGE
+        served.call(lambda server: server.commit(build_update_op(boss)))
+        assert main(["user", "create", "Ana", "--role", "viewer"]) == CommandExitCode.USAGE
+        assert main(["user", "create", "ana", "--role", "king"]) == CommandExitCode.USAGE
+        assert main(["user", "create", "ana", "--role", "viewer", "--expires", "0s"]) == CommandExitCode.USAGE
         capsys.readouterr()
-        assert main(["user", "create", "ana", "--role", "viewer", "--expires", "2d"]) == Outcome.OK
+        assert main(["user", "create", "ana", "--role", "viewer", "--expires", "2d"]) == CommandExitCode.OK
         captured = capsys.readouterr()
         credential = read_credential(captured.out.encode(), "output")
         assert (credential.user, credential.role, credential.lasts_s) == ("ana", UserRole.VIEWER, 172800.0)
@@ -267,18 +267,18 @@ def test_admin_creates_lists_and_removes_users(
         assert "Anyone with this credential can act as ana" in captured.err
         file = tmp_path / "bob.credential"
         create = ["user", "create", "bob", "--role", "viewer", "--output"]
-        assert main([*create, str(tmp_path / "nowhere" / "file")]) == Outcome.USAGE
+        assert main([*create, str(tmp_path / "nowhere" / "file")]) == CommandExitCode.USAGE
         assert "bob" not in {each.name for each in served.server.state.resources.values()}, (
             "a user whose credential can't be saved must not be created"
         )
         file.touch(0o644)
-        assert main([*create, str(file)]) == Outcome.OK
+        assert main([*create, str(file)]) == CommandExitCode.OK
         assert capsys.readouterr().out == ""
         assert (read_credential(file.read_bytes(), "file").user, file.stat().st_mode & 0o777) == ("bob", 0o600)
-        assert main(["user", "rm", "bob"]) == Outcome.OK
-        assert main(["user", "ls"]) == Outcome.OK
+        assert main(["user", "rm", "bob"]) == CommandExitCode.OK
+        assert main(["user", "ls"]) == CommandExitCode.OK
         assert re.search(r"ana +viewer +all +never +20\d\d-.* UTC", capsys.readouterr().out)
-        assert main(["user", "rm", "ana", "bob"]) == Outcome.NOT_FOUND
+        assert main(["user", "rm", "ana", "bob"]) == CommandExitCode.NOT_FOUND
         assert "there is no user 'bob'" in capsys.readouterr().err
         assert not served.server.state.resources
     finally:

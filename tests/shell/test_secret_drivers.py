@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.core.bundle import NodeFacts
-from swarmbus.agent.core.worker import Worker
+from swarmbus.agent.core.worker import AssignmentTracker
 from swarmbus.agent.drivers.api import Temporary
-from swarmbus.agent.shell.secrets import SecretDrivers
+from swarmbus.agent.shell.secrets import SecretDriverClient
 from swarmbus.kit.errors import DeadlineExceeded, NotFound
 from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import SecretId
@@ -25,7 +25,7 @@ from swarmbus.kit.model.specs import (
     SecretSpec,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.runtime.drivers.driver_program import run_program
+from swarmbus.kit.runtime.drivers.driver_program import run_driver_step
 from tests.support.agents import NODE, make_spec, make_task, one_agent, task_id
 from tests.support.running import run_async
 from tests.support.waiting import eventually, wait_until
@@ -46,7 +46,7 @@ def write_driver(directory: Path, script: str) -> None:
 
 
 async def fetch_secret(directory: Path) -> bytes:
-    drivers = SecretDrivers(directory, NODE_FACTS)
+    drivers = SecretDriverClient(directory, NODE_FACTS)
     return (await drivers.values(make_task(), make_spec(labels={"tier": "front"}), (TOKEN,)))[TOKEN.id]
 
 
@@ -89,7 +89,7 @@ def test_secret_driver_failure_is_temporary(tmp_path: Path, script: str, message
 def test_secret_driver_child_process_is_killed_on_timeout(tmp_path: Path) -> None:
     write_driver(tmp_path, f"sleep 1000 & echo $! > {tmp_path}/left")
     with pytest.raises(DeadlineExceeded, match="timed out after"):
-        run_async(run_program(tmp_path / "vault", "get", b"", step_s=0.5))
+        run_async(run_driver_step(tmp_path / "vault", "get", b"", step_s=0.5))
     left = Path("/proc", (tmp_path / "left").read_text().strip(), "cmdline")
     wait_until(lambda: not left.exists() or b"sleep" not in left.read_bytes(), "the task is removed")
 
@@ -101,7 +101,7 @@ def test_missing_secret_driver_is_reported(tmp_path: Path) -> None:
 
 def test_task_gets_secret_from_driver(tmp_path: Path) -> None:
     spec = make_spec(container=ContainerSpec(secrets=(REFERENCE,)))
-    worker = Worker()
+    worker = AssignmentTracker()
     worker.apply(
         Assignments(
             full=True,
@@ -112,8 +112,8 @@ def test_task_gets_secret_from_driver(tmp_path: Path) -> None:
             secrets=(TOKEN,),
         )
     )
-    assert worker.driver_secrets(spec) == (TOKEN,)
-    bundle = worker.bundle(make_task(), spec, NODE_FACTS, provided={TOKEN.id: b"hush"})
+    assert worker.get_driver_backed_secrets(spec) == (TOKEN,)
+    bundle = worker.build_task_bundle(make_task(), spec, NODE_FACTS, provided={TOKEN.id: b"hush"})
     assert [(payload.data, payload.sensitive) for payload in bundle.payloads] == [(b"hush", True)]
 
 

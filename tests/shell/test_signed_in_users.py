@@ -16,18 +16,25 @@ import pytest
 from swarmbus.kit.messages.control import WHOAMI
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
-from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, digest_of, make_token, resource_of
-from swarmbus.kit.state.transaction import create, remove
+from swarmbus.kit.model.security.users import (
+    KIND_SPEC,
+    User,
+    UserRole,
+    build_user_token,
+    encode_user_resource,
+    hash_token,
+)
+from swarmbus.kit.state.transaction import build_remove_op, create
 from tests.shell.test_web_access_control import _certificates
 from tests.support.ports import free_remote_api
 from tests.support.waiting import scaled
 from tests.support.web_harness import WebHarness
 
-TOKEN = make_token(b"a" * 32)
-UNKNOWN_TOKEN = make_token(b"s" * 32)
-ANA = User(name="ana", role=UserRole.OPERATOR, public_key=b"a" * 32, ends_at=2e9, token_digest=digest_of(TOKEN))
+TOKEN = build_user_token(b"a" * 32)
+UNKNOWN_TOKEN = build_user_token(b"s" * 32)
+ANA = User(name="ana", role=UserRole.OPERATOR, public_key=b"a" * 32, ends_at=2e9, token_digest=hash_token(TOKEN))
 USER_EXTENSION = Extension(id=ExtensionId("e1"), spec=KIND_SPEC)
-RECORD = Resource(id=ResourceId("r1"), spec=resource_of(ANA))
+RECORD = Resource(id=ResourceId("r1"), spec=encode_user_resource(ANA))
 
 
 def fetch(url: str, token: str = "", tls: ssl.SSLContext | None = None) -> tuple[int, str]:
@@ -61,7 +68,7 @@ def test_dashboard_reports_signed_in_user(dashboard: tuple[WebHarness, str]) -> 
     assert json.loads(fetch(me, "of another day")[1])["role"] == ""
     status, text = fetch(me, UNKNOWN_TOKEN)
     assert (status, "no user in this cluster has your key" in text) == (401, True)
-    web.call(lambda server: server.commit(remove(server.state.resources[RECORD.id])))
+    web.call(lambda server: server.commit(build_remove_op(server.state.resources[RECORD.id])))
     assert fetch(me, TOKEN)[0] == 401
     assert fetch(f"{address}/_ping", TOKEN)[0] == 401, (
         "endpoints that don't query the cluster must also be authenticated"
@@ -70,7 +77,7 @@ def test_dashboard_reports_signed_in_user(dashboard: tuple[WebHarness, str]) -> 
 
 def test_requests_are_made_with_only_signed_in_users_identity(dashboard: tuple[WebHarness, str]) -> None:
     web, address = dashboard
-    for token, stamp in ((TOKEN, digest_of(TOKEN)), ("", b""), ("open sesame", b"")):
+    for token, stamp in ((TOKEN, hash_token(TOKEN)), ("", b""), ("open sesame", b"")):
         web.server.stamps.clear()
         assert fetch(f"{address}/services", token)[0] == 200
         assert set(web.server.stamps) == {stamp}

@@ -8,11 +8,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmbus.gateway.core.load_balancer import RandomSource, Target
+from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
 from swarmbus.gateway.plane.connections import SILENT_S
-from swarmbus.gateway.plane.loop import Loop
+from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.gateway.plane.messages import PortSettings
-from swarmbus.gateway.plane.ports import Ports
+from swarmbus.gateway.plane.ports import PublishedPortTable
 from tests.support.plane_home import HOST
 
 CONNECTIONS_MAX = 8
@@ -40,15 +40,15 @@ class Crowd:
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
         self._clock = StoppedClock()
-        self.loop = Loop(self._clock)
-        self._ports = Ports(self.loop, RandomSource(1), CONNECTIONS_MAX)
+        self.loop = EpollEventLoop(self._clock)
+        self._ports = PublishedPortTable(self.loop, RandomSource(1), CONNECTIONS_MAX)
         self.connections = self._ports.connections
         self.task = stack.enter_context(socket.create_server((HOST, 0)))
         self.ports = [self._publish(name) for name in ("1/tcp", "2/tcp")]
 
     def _publish(self, key: str) -> int:
         listener = socket.create_server((HOST, 0))
-        self._ports.route(key, [Target("task", *self.task.getsockname())], PortSettings())
+        self._ports.route(key, [BackendTarget("task", *self.task.getsockname())], PortSettings())
         self._ports.listen(f"{key}@{HOST}", listener)
         return int(listener.getsockname()[1])
 

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, VOLUMES
-from swarmbus.kit.state.transaction import update
-from swarmbus.operations.stack.deployment import _remaining
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.operations.stack.deployment import _with_remaining_timeout
 from swarmbus.operations.stack.options import DeployOptions
-from swarmbus.operations.stack.plan import Step, Verb
+from swarmbus.operations.stack.plan import PlanAction, ServiceStep
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.convergence import a_service_spec
 
@@ -48,7 +48,9 @@ def test_redeploy_keeps_tasks_of_stack_deployed_without_networks(
     (network,) = served.state.networks.values()
     assert {each.spec.task.networks[0].target for each in services(served).values()} == {network.id}
     for each in services(served).values():
-        served.commit(update(replace(each, spec=replace(each.spec, task=replace(each.spec.task, networks=())))))
+        served.commit(
+            build_update_op(replace(each, spec=replace(each.spec, task=replace(each.spec.task, networks=()))))
+        )
     assert main(["network", "rm", "s_default"]) == 0
     before = services(served)
     capsys.readouterr()
@@ -76,7 +78,9 @@ def test_stack_rm_keeps_volumes_of_preview_made_permanent_by_other_tools(
     assert note.spec.annotations.labels[VOLUMES] == "docker/s-2_data"
     (db,) = services(served).values()
     labels = {name: value for name, value in db.spec.annotations.labels.items() if name != EXPIRY_LABEL}
-    served.commit(update(replace(db, spec=replace(db.spec, annotations=replace(db.spec.annotations, labels=labels)))))
+    served.commit(
+        build_update_op(replace(db, spec=replace(db.spec, annotations=replace(db.spec.annotations, labels=labels))))
+    )
     capsys.readouterr()
     assert main(["stack", "rm", "s-2"]) == 0
     assert "volume" not in capsys.readouterr().err
@@ -115,7 +119,7 @@ def test_oversized_service_is_rejected_before_any_write(served: ControlServer, t
         "secrets: {pw: {content: x}}\n"
     )
     for verb in ("plan", "deploy"):
-        assert main(["stack", verb, "-c", str(file), "s"]) == Outcome.USAGE
+        assert main(["stack", verb, "-c", str(file), "s"]) == CommandExitCode.USAGE
         assert f"{file}:3: services.b: task.container.env" in capsys.readouterr().err
     tables = (served.state.services, served.state.secrets, served.state.networks)
     assert not any(tables)
@@ -126,7 +130,7 @@ def test_name_conflict_is_detected_before_any_write(served: ControlServer, tmp_p
     file = tmp_path / "stack.yaml"
     file.write_text("services: {web: {image: x, secrets: [pw]}}\nsecrets: {pw: {content: x}}\n")
     for verb in ("plan", "deploy"):
-        assert main(["stack", verb, "-c", str(file), "s"]) == Outcome.CONFLICT
+        assert main(["stack", verb, "-c", str(file), "s"]) == CommandExitCode.CONFLICT
         assert "service 's_web' already exists" in capsys.readouterr().err
     assert not served.state.secrets
 
@@ -140,7 +144,7 @@ def test_deploy_does_not_wait_for_service_whose_dependency_failed(
     for each in services(served).values():
         served.add_task(each, 1, TaskState.NEW)
     capsys.readouterr()
-    assert main(["stack", "deploy", "--timeout", "100ms", "-c", str(file), "s"]) == Outcome.TIMED_OUT
+    assert main(["stack", "deploy", "--timeout", "100ms", "-c", str(file), "s"]) == CommandExitCode.TIMED_OUT
     stderr = capsys.readouterr().err
     assert "s_web: waits for s_db" in stderr
     assert "service 's_web' did not converge" not in stderr
@@ -148,20 +152,22 @@ def test_deploy_does_not_wait_for_service_whose_dependency_failed(
 
 def test_services_share_timeout_for_unschedulable_tasks() -> None:
     for depends_on, idle_s in ((), 10), ((Dependency(service="db"),), 60):
-        step = Step(verb=Verb.CREATE, name="web", spec=a_service_spec(depends_on=depends_on))
-        assert _remaining(DeployOptions(), step, waited_s=50).idle_s == idle_s
+        step = ServiceStep(verb=PlanAction.CREATE, name="web", spec=a_service_spec(depends_on=depends_on))
+        assert _with_remaining_timeout(DeployOptions(), step, waited_s=50).idle_s == idle_s
 
 
 def test_plan_exit_code_indicates_pending_changes(served: ControlServer, tmp_path: Path) -> None:
     file = tmp_path / "stack.yaml"
     file.write_text("services: {web: {x-driver: process, command: run}}\n")
     plan, deploy = (["stack", verb, "-c", str(file), "s"] for verb in ("plan", "deploy"))
-    assert (main(plan), main([*plan, "--exit-code"])) == (Outcome.OK, Outcome.CHANGES)
+    assert (main(plan), main([*plan, "--exit-code"])) == (CommandExitCode.OK, CommandExitCode.CHANGES)
     assert not served.state.services
-    assert main([*deploy, "-d"]) == Outcome.OK
-    assert main([*plan, "--exit-code"]) == Outcome.OK
+    assert main([*deploy, "-d"]) == CommandExitCode.OK
+    assert main([*plan, "--exit-code"]) == CommandExitCode.OK
     file.write_text("services: {web: {x-driver: process, command: run, colour: red}}\n")
-    assert main([*plan, "--exit-code"]) == Outcome.USAGE, "a usage error must not be reported as a pending change"
+    assert main([*plan, "--exit-code"]) == CommandExitCode.USAGE, (
+        "a usage error must not be reported as a pending change"
+    )
 
 
 def test_interpolation_can_ignore_shell_variables(
@@ -174,8 +180,8 @@ def test_interpolation_can_ignore_shell_variables(
     file.write_text(f"services: {{web: {service_yaml}}}\n")
     variables.write_text("MADE=of-$COLOUR\n")
     deploy = ["stack", "deploy", "-d", "-c", str(file), "--env-file", str(variables), "--no-environment", "s"]
-    assert main(deploy) == Outcome.USAGE
+    assert main(deploy) == CommandExitCode.USAGE
     assert "the variable COLOUR is not set" in capsys.readouterr().err
     variables.write_text("MADE=here\n")
-    assert main(deploy) == Outcome.OK
+    assert main(deploy) == CommandExitCode.OK
     assert services(served)["s_web"].spec.task.container.env == ("SIZE=small", "MADE=here")

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.model.objects import Endpoint, NetworkAddresses
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.overlay_nodes import enable_overlays
 from tests.support.swarm import ROOT
@@ -121,8 +121,8 @@ def test_network_inspect_shows_services_tasks_and_addresses(served: ControlServe
     (attachment,) = service.spec.task.networks
     addresses = NetworkAddresses(network_id=attachment.target, addresses=("10.0.0.3",))
     endpoint = Endpoint(virtual_ips=(replace(addresses, addresses=("10.0.0.2",)),))
-    served.commit(update(replace(service, endpoint=endpoint)))
-    served.commit(update(replace(task, networks=(addresses,))))
+    served.commit(build_update_op(replace(service, endpoint=endpoint)))
+    served.commit(build_update_op(replace(task, networks=(addresses,))))
     capsys.readouterr()
     assert main(["service", "create", "-d", "--network", "name=wide,ip=10.0.0.9", "nginx"]) != 0
     assert "ip can't be set: the cluster allocates an address" in capsys.readouterr().err

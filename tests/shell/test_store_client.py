@@ -21,9 +21,9 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.state.sessions import CLIENTS_MAX, IN_FLIGHT_MAX
 from swarmbus.kit.state.transaction import Op, Transaction, TxResult, create
-from swarmbus.kit.store.batches import BATCH_BYTES_MAX, Batches
+from swarmbus.kit.store.batches import BATCH_BYTES_MAX, TransactionBatcher
 from swarmbus.kit.store.client import STATUS_TIMEOUT_S, StoreClient
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 from tests.sim.loop import run_virtual
 from tests.support.buses import ECHO, Word
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
@@ -172,7 +172,7 @@ def test_pending_transactions_are_maybe_executed_when_client_closes() -> None:
         bus, client = await with_recorder(recorder)
         in_flight = asyncio.ensure_future(client.propose([node("a")], timeout_s=1))
         await recorder.received.wait()
-        batches = Batches()
+        batches = TransactionBatcher()
         connection = await bus.dial(LocalAddress(path="/raft.sock"))
         transaction = Transaction(client="d", sequence=1, at=0.0, ops=(node("b"),))
         just_started = asyncio.ensure_future(batches.propose(connection, transaction, timeout_s=1))
@@ -204,7 +204,7 @@ def test_watchers_retry_when_dial_to_busy_raft_times_out() -> None:
         assert [await anext(statuses), await anext(statuses)] == [None, None]
         errors.append(DeadlineExceeded("/raft.sock did not answer"))
         with pytest.raises(asyncio.CancelledError):
-            await Replica(dial).run()
+            await StoreReplica(dial).run()
         assert not errors
         await bus.close()
 

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from swarmbus import VERSION, BlockingClient, service_spec
 from swarmbus.cli.formatting.json_view import plain
-from swarmbus.cli.formatting.output import Output
+from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework import local_nodes
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.runner import print_cluster_notice
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
@@ -42,8 +42,8 @@ from swarmbus.kit.model.specs import (
     Ulimit,
 )
 from swarmbus.kit.model.states import Availability, LogStream, Role, TaskState
+from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.kit.state.transaction import create as creation
-from swarmbus.kit.state.transaction import update
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.owned import needs_root
 from tests.support.waiting import scaled
@@ -71,7 +71,7 @@ def only_service(server: ControlServer) -> Service:
 
 
 def test_service_create_waits_and_prints_id(served: ControlServer, capsys: Text) -> None:
-    assert create("web", "--replicas", "3", "--publish", "8080:80") == Outcome.OK
+    assert create("web", "--replicas", "3", "--publish", "8080:80") == CommandExitCode.OK
     captured = capsys.readouterr()
     assert captured.out == only_service(served).id + "\n"
     assert "web: overall progress: 3 out of 3 tasks, converged" in captured.err
@@ -81,13 +81,13 @@ def test_service_create_waits_and_prints_id(served: ControlServer, capsys: Text)
 
 
 def test_service_create_quiet_shows_no_progress(served: ControlServer, capsys: Text) -> None:
-    assert create("web", "-q") == Outcome.OK
+    assert create("web", "-q") == CommandExitCode.OK
     assert capsys.readouterr().err == ""
 
 
 def test_service_create_detach_does_not_wait(served: ControlServer, capsys: Text) -> None:
     served.runs_tasks = False
-    assert create("web", "-d") == Outcome.OK
+    assert create("web", "-d") == CommandExitCode.OK
     assert served.calls["control.watch"] == 0
 
 
@@ -154,7 +154,7 @@ def test_service_update_changes_only_specified_settings(served: ControlServer) -
 def test_rollback_restores_previous_spec_and_rejects_other_flags(served: ControlServer, capsys: Text) -> None:
     create("web", "-q")
     main(["service", "update", "-d", "--replicas", "4", "web"])
-    assert main(["service", "update", "--rollback", "--replicas", "9", "web"]) == Outcome.USAGE
+    assert main(["service", "update", "--rollback", "--replicas", "9", "web"]) == CommandExitCode.USAGE
     assert main(["service", "update", "-d", "--rollback", "web"]) == 0
     assert only_service(served).spec.mode == Replicated(replicas=1)
 
@@ -163,20 +163,20 @@ def test_permanent_task_failure_exits_1_with_error(served: ControlServer, capsys
     served.runs_tasks = False
     assert create("once", "-d", "--restart-condition", "none") == 0
     served.add_task(only_service(served), 1, TaskState.FAILED, error="exit status 3")
-    assert main(["service", "update", "--update-delay", "1s", "once"]) == Outcome.FAILED
+    assert main(["service", "update", "--update-delay", "1s", "once"]) == CommandExitCode.FAILED
     assert "exit status 3" in capsys.readouterr().err
 
 
 def test_wait_timeout_exits_6_with_reason(served: ControlServer, capsys: Text) -> None:
     served.runs_tasks = False
-    assert create("web", "--timeout", "50ms") == Outcome.TIMED_OUT
+    assert create("web", "--timeout", "50ms") == CommandExitCode.TIMED_OUT
     assert "swarmctl why web" in capsys.readouterr().err
 
 
 def test_service_rm_prints_ids_and_continues_after_failure(served: ControlServer, capsys: Text) -> None:
     create("web", "-q")
     created = capsys.readouterr().out
-    assert main(["service", "rm", "wbe", "web"]) == Outcome.NOT_FOUND
+    assert main(["service", "rm", "wbe", "web"]) == CommandExitCode.NOT_FOUND
     captured = capsys.readouterr()
     assert captured.out == created
     assert "no service 'wbe'" in captured.err
@@ -199,7 +199,7 @@ def test_node_subcommands(served: ControlServer, capsys: Text) -> None:
     assert served.state.nodes[served.node].spec.annotations.labels == {"zone": "a"}
     assert main(["node", "inspect", "alpha"]) == 0
     assert "zone=a" in capsys.readouterr().out
-    assert main(["node", "rm", "beta"]) == Outcome.FAILED
+    assert main(["node", "rm", "beta"]) == CommandExitCode.FAILED
     assert main(["node", "rm", "-f", "beta"]) == 0
 
 
@@ -207,9 +207,9 @@ def test_node_drain_waits_until_node_is_empty(served: ControlServer, capsys: Tex
     create("web", "-q", "--replicas", "2")
     (task,) = (task for task in served.state.tasks.values() if task.node_id == served.node)
     capsys.readouterr()
-    assert main(["node", "drain", "-d", "alpha"]) == Outcome.OK
+    assert main(["node", "drain", "-d", "alpha"]) == CommandExitCode.OK
     assert capsys.readouterr() == (f"{served.node}\n", "")
-    assert main(["node", "drain", "--timeout", "1s", "alpha"]) == Outcome.TIMED_OUT
+    assert main(["node", "drain", "--timeout", "1s", "alpha"]) == CommandExitCode.TIMED_OUT
     assert "alpha: 1 task remaining" in capsys.readouterr().err
     with subprocess.Popen(
         [sys.executable, "-m", "swarmbus.cli.swarmctl", "node", "drain", "alpha"],
@@ -221,7 +221,7 @@ def test_node_drain_waits_until_node_is_empty(served: ControlServer, capsys: Tex
         assert draining.stderr is not None
         assert draining.stderr.readline() == "alpha: 1 task remaining\n"
         served.set_task(task, TaskState.SHUTDOWN)
-        assert draining.wait(scaled(20)) == Outcome.OK
+        assert draining.wait(scaled(20)) == CommandExitCode.OK
         assert draining.stderr.read() == "alpha is empty\n"
 
 
@@ -239,7 +239,7 @@ def test_permission_error_suggests_sudo(tmp_path: Path, served: ControlServer) -
         done = subprocess.run(
             command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=scaled(60), check=False
         )
-        assert done.returncode == Outcome.DENIED, done.stderr
+        assert done.returncode == CommandExitCode.DENIED, done.stderr
         assert "another user" in done.stderr
         assert "sudo" in done.stderr
 
@@ -255,7 +255,7 @@ def test_commands_name_target_cluster_when_host_has_several(
 
     async def run_against(socket: str | None) -> None:
         async with Client(socket_path) as client:
-            await print_cluster_notice(client, Output(), socket)
+            await print_cluster_notice(client, CommandOutput(), socket)
 
     try:
         asyncio.run(run_against(socket_path))
@@ -351,9 +351,9 @@ def test_logs_preserve_stdout_and_stderr(served: ControlServer, capsys: Text) ->
     assert main(["logs", "--node", task.node_id]) == 0
     assert capsys.readouterr().out.startswith("web.1@")
     assert served.log_requests[-1].selector == LogSelector(node_ids=(task.node_id,))
-    assert main(["logs"]) == Outcome.USAGE
+    assert main(["logs"]) == CommandExitCode.USAGE
     served.log_batches = [LogBatch(missing=("beta",))]
-    assert main(["service", "logs", "web"]) == Outcome.FAILED
+    assert main(["service", "logs", "web"]) == CommandExitCode.FAILED
     assert "no logs from beta" in capsys.readouterr().err
 
 
@@ -370,7 +370,7 @@ def test_example_stack_deploys_lists_redeploys_unchanged_and_removes(served: Con
     assert served.calls["control.update_service"] == 0
     assert main(["stack", "rm", "web"]) == 0
     assert not served.state.services
-    assert main(["stack", "rm", "web"]) == Outcome.NOT_FOUND
+    assert main(["stack", "rm", "web"]) == CommandExitCode.NOT_FOUND
 
 
 def test_prune_removes_services_missing_from_file(served: ControlServer, tmp_path: Path) -> None:
@@ -427,7 +427,7 @@ def test_deploy_does_not_overwrite_changes_made_after_plan(served: ControlServer
     assert main(["stack", "deploy", *args]) == 0
     file.write_text(STACK.replace("command: run, deploy", "command: other, deploy"))
     served.before["control.list_networks"] = lambda: scale_concurrently(served)
-    assert main(["stack", "deploy", *args]) == Outcome.CONFLICT
+    assert main(["stack", "deploy", *args]) == CommandExitCode.CONFLICT
     assert "deploy again" in capsys.readouterr().err
     assert main(["stack", "deploy", *args]) == 0
 
@@ -435,7 +435,7 @@ def test_deploy_does_not_overwrite_changes_made_after_plan(served: ControlServer
 def scale_concurrently(server: ControlServer) -> None:
     """Simulate another user scaling the stack's first service."""
     service = next(s for s in server.state.services.values() if s.spec.annotations.name == "app_a")
-    server.commit(update(replace(service, spec=replace(service.spec, mode=Replicated(replicas=9)))))
+    server.commit(build_update_op(replace(service, spec=replace(service.spec, mode=Replicated(replicas=9)))))
 
 
 def test_stack_manages_its_secrets_and_configs(
@@ -511,7 +511,7 @@ def test_stack_file_can_be_read_from_stdin(encoding: str, monkeypatch: pytest.Mo
     ended = main(["stack", "config", "-c", "-"])
     captured = capsys.readouterr()
     if encoding == "latin-1":
-        assert ended == Outcome.USAGE
+        assert ended == CommandExitCode.USAGE
         assert "standard input:1: is neither UTF-8 nor UTF-16" in captured.err
     else:
         assert "A: ä" in captured.out
@@ -649,7 +649,7 @@ def test_support_bundle_has_diagnostics_but_no_secrets(
     encoded = (base64.b64encode(data).decode() for data in (b"hush4", b"hush5", b"hush6"))
     for hidden in ("hush", "SWMTKN", *encoded):
         assert hidden not in everything
-    assert main(["support-bundle", str(tmp_path / "no" / "where.tar.gz")]) == Outcome.FAILED
+    assert main(["support-bundle", str(tmp_path / "no" / "where.tar.gz")]) == CommandExitCode.FAILED
 
 
 def test_stacks_are_listed_with_their_tasks(served: ControlServer, tmp_path: Path, capsys: Text) -> None:
@@ -662,7 +662,7 @@ def test_stacks_are_listed_with_their_tasks(served: ControlServer, tmp_path: Pat
     assert capsys.readouterr().out.split() == ["NAME", "SERVICES", "EXPIRES", "shop", "2"]
     assert main(["stack", "ps", "shop", "--format", "{{.Name}}"]) == 0
     assert capsys.readouterr().out.split() == ["shop_a.1", "shop_a.2", "shop_b.1"]
-    assert main(["stack", "ps", "none"]) == Outcome.NOT_FOUND
+    assert main(["stack", "ps", "none"]) == CommandExitCode.NOT_FOUND
 
 
 def test_stack_variables_come_from_env_file_and_shell(
@@ -684,10 +684,10 @@ def test_version_shows_client_and_server(served: ControlServer, capsys: Text) ->
 
 def test_version_works_without_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text) -> None:
     monkeypatch.setenv("SWARM_SOCKET", str(tmp_path / "nobody.sock"))
-    assert main(["--version"]) == Outcome.OK
+    assert main(["--version"]) == CommandExitCode.OK
     captured = capsys.readouterr()
     assert (VERSION in captured.out, captured.err) == (True, "")
-    assert main(["version", "--json"]) == Outcome.UNAVAILABLE
+    assert main(["version", "--json"]) == CommandExitCode.UNAVAILABLE
     captured = capsys.readouterr()
     assert json.loads(captured.out)["client"]["version"] == VERSION
     assert "cannot connect to the control socket" in captured.err
@@ -732,7 +732,7 @@ USAGE = [
 )
 def test_invalid_command_line_exits_2(served: ControlServer, capsys: Text, args: list[str], message: str) -> None:
     version = served.state.version
-    assert main(args) == Outcome.USAGE
+    assert main(args) == CommandExitCode.USAGE
     captured = capsys.readouterr()
     assert captured.out == ""
     assert message in captured.err
@@ -742,7 +742,7 @@ def test_invalid_command_line_exits_2(served: ControlServer, capsys: Text, args:
 
 def test_multiple_validation_errors_are_reported_together(served: ControlServer, capsys: Text) -> None:
     args = ["--name", "-web-", "--limit-memory", "1k", "--publish", "99999:80", "--restart-condition", "maybe"]
-    assert main(["service", "create", *args, "--constraint", "node.colour==red", "nginx"]) == Outcome.USAGE
+    assert main(["service", "create", *args, "--constraint", "node.colour==red", "nginx"]) == CommandExitCode.USAGE
     err = capsys.readouterr().err
     assert "found 5 errors" in err
     for path in ("annotations.name", "limits.memory_bytes", "--publish", "--restart-condition", "constraints"):
@@ -758,21 +758,21 @@ def test_follow_exits_when_reader_closes_pipe(served: ControlServer) -> None:
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as following:
             assert following.stdout is not None
             following.stdout.close()
-            assert following.wait(scaled(20)) == Outcome.OK
+            assert following.wait(scaled(20)) == CommandExitCode.OK
 
 
 def test_server_errors_map_to_exit_codes(served: ControlServer, capsys: Text) -> None:
     create("web", "-q")
-    assert create("web", "-q") == Outcome.CONFLICT
+    assert create("web", "-q") == CommandExitCode.CONFLICT
     assert "taken" in capsys.readouterr().err
-    assert main(["service", "inspect", "wev"]) == Outcome.NOT_FOUND
-    assert main(["node", "inspect", "alhpa"]) == Outcome.NOT_FOUND
+    assert main(["service", "inspect", "wev"]) == CommandExitCode.NOT_FOUND
+    assert main(["node", "inspect", "alhpa"]) == CommandExitCode.NOT_FOUND
     served.fail_before["control.list_nodes"] = deque([PermissionDenied("managers only")])
-    assert main(["node", "ls"]) == Outcome.DENIED
+    assert main(["node", "ls"]) == CommandExitCode.DENIED
 
 
 def test_missing_socket_error_suggests_starting_node(tmp_path: Path, capsys: Text) -> None:
-    assert main(["-s", str(tmp_path / "none.sock"), "node", "ls"]) == Outcome.UNAVAILABLE
+    assert main(["-s", str(tmp_path / "none.sock"), "node", "ls"]) == CommandExitCode.UNAVAILABLE
     err = capsys.readouterr().err
     assert "cannot connect to the control socket" in err
     assert "supervisor up" in err
@@ -782,7 +782,7 @@ def test_stale_socket_file_is_reported_as_not_listening(tmp_path: Path, capsys: 
     path = tmp_path / "dead.sock"
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(path))
-    assert main(["node", "ls", "--socket", str(path)]) == Outcome.UNAVAILABLE
+    assert main(["node", "ls", "--socket", str(path)]) == CommandExitCode.UNAVAILABLE
     assert "cannot connect to the control socket" in capsys.readouterr().err
 
 
@@ -806,7 +806,7 @@ def test_format_flag_renders_template(served: ControlServer, capsys: Text) -> No
     assert capsys.readouterr().out.splitlines()[:2] == ["NAME    NODE", "web.1   beta"]
     assert main(["service", "inspect", "web", "--format", "{{json .spec.mode}}"]) == 0
     assert json.loads(capsys.readouterr().out) == {"type": "replicated", "replicas": 2}
-    assert main(["node", "ls", "--format", "{{.Hostnam}}"]) == Outcome.USAGE
+    assert main(["node", "ls", "--format", "{{.Hostnam}}"]) == CommandExitCode.USAGE
     assert "did you mean Hostname?" in capsys.readouterr().err
 
 
@@ -831,8 +831,8 @@ def test_events_shows_changes_after_version(served: ControlServer, capsys: Text)
     assert main(["events", "--no-follow", "--since", str(version)]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 2
     assert main(["events", "--no-follow", "--since", "10m"]) == 0
-    assert main(["events", "--since", "yesterday"]) == Outcome.USAGE
-    assert main(["events", "--type", "planet"]) == Outcome.USAGE
+    assert main(["events", "--since", "yesterday"]) == CommandExitCode.USAGE
+    assert main(["events", "--type", "planet"]) == CommandExitCode.USAGE
     assert "use cluster, node" in capsys.readouterr().err
 
 
@@ -890,4 +890,4 @@ def test_job_flags_set_completions_and_concurrency(served: ControlServer) -> Non
     args = ["--mode", "replicated-job", "--replicas", "9", "--max-concurrent", "3"]
     assert main(["service", "create", "--name", "x", "-d", *args, "redis:7"]) == 0
     assert only_service(served).spec.mode == ReplicatedJob(max_concurrent=3, total_completions=9)
-    assert main(["service", "create", "--name", "y", "-d", "--max-concurrent", "3", "redis:7"]) == Outcome.USAGE
+    assert main(["service", "create", "--name", "y", "-d", "--max-concurrent", "3", "redis:7"]) == CommandExitCode.USAGE

@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.output import Output
+from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.subcommands.backup import COMMANDS, PASSPHRASE_VARIABLE
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Network, Node, NodeDescription, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -36,7 +36,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import encode_object
 from swarmbus.kit.state.transaction import create
 from tests.support.convergence import a_service_spec
@@ -53,7 +53,7 @@ async def cli_context(directory: Path) -> AsyncIterator[tuple[DispatcherHarness,
     directory.mkdir()
     async with asyncio.timeout(scaled(20)), house(directory) as swarm, client_through(FakeGateway(swarm)) as client:
         await wait_for_leader(swarm)
-        yield swarm, Context(client=client, output=Output(out=out, err=out)), out
+        yield swarm, Context(client=client, output=CommandOutput(out=out, err=out)), out
 
 
 def flags(file: Path, **values: object) -> argparse.Namespace:
@@ -97,7 +97,7 @@ async def fill(swarm: DispatcherHarness, context: Context) -> None:
     )
 
 
-def comparable_objects(state: State) -> dict[str, object]:
+def comparable_objects(state: StoreState) -> dict[str, object]:
     """Return the objects that must be equal in both clusters."""
     return {
         **{service.id: (service.spec, service.previous_spec) for service in state.services.values()},
@@ -132,7 +132,7 @@ def test_restore_into_new_cluster_reproduces_original(tmp_path: Path) -> None:
             state = swarm.store.state
             assert comparable_objects(state) == before
             assert state.nodes[NodeId("new")].spec.annotations.labels == {"disk": "ssd"}
-            job = state.service_named("once")
+            job = state.find_service_by_name("once")
             assert job is not None
             assert [task.id for task in state.tasks_of_service(job.id).values()] == ["done"], "the job ran again"
             assert "restored 10 of 11 objects" in out.getvalue(), (
@@ -162,7 +162,7 @@ def test_restore_rejects_cluster_with_its_own_objects(tmp_path: Path) -> None:
             before = swarm.store.state.version
             with pytest.raises(FailedPrecondition, match=r"new cluster.*mine"):
                 await SUBCOMMANDS["restore"](context, flags(file))
-            assert swarm.store.state.service_named("web") is None
+            assert swarm.store.state.find_service_by_name("web") is None
             assert swarm.store.state.version >= before
 
     asyncio.run(scenario())
@@ -238,7 +238,7 @@ def test_restore_recreates_spec_version_of_every_service(tmp_path: Path) -> None
             for service in swarm.store.state.services.values():
                 template = swarm.store.state.spec(service.id, service.spec_version)
                 assert isinstance(template, SpecVersion)
-                assert template.id == spec_version_id(service.id, service.spec_version)
+                assert template.id == build_spec_version_id(service.id, service.spec_version)
                 assert template.task == service.spec.task
 
     asyncio.run(scenario())

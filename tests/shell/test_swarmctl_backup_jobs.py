@@ -12,16 +12,21 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service
 from swarmbus.kit.model.specs import ReplicatedJob, VolumeCopy
 from swarmbus.kit.model.storage.volume_backups import RECEIVE, SAVE
-from swarmbus.kit.model.workloads.system_tasks import MoveReceive, Restore, system_task
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.model.workloads.system_tasks import MoveReceive, Restore, classify_system_task
+from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.volume_backups import restore
-from swarmbus.operations.volume_backups.jobs import STORE_LABEL, backup_jobs, find_store, spares_other_snapshots
-from swarmbus.operations.volume_backups.settings import describe, settings_of
+from swarmbus.operations.volume_backups.jobs import (
+    STORE_LABEL,
+    find_backup_store,
+    list_backup_jobs,
+    spares_other_snapshots,
+)
+from swarmbus.operations.volume_backups.settings import format_settings, get_job_settings
 from swarmbus.spec.backup_destinations import NodeDestination
 from tests.shell.test_swarmctl_volumes import Text, add, nodes, run_cli
 from tests.support.control_server import ServedSocket
@@ -56,12 +61,12 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text) -> Ite
     control_socket.close()
 
 
-def back_up(capsys: Text, flags: str, code: int = Outcome.OK) -> str:
+def back_up(capsys: Text, flags: str, code: int = CommandExitCode.OK) -> str:
     return run_cli(capsys, "volume", "backup", "-d", "data", *shlex.split(flags), code=code)
 
 
 def job(served: ServedSocket) -> Service:
-    [(service, _)] = backup_jobs(served.server.state.services.values())
+    [(service, _)] = list_backup_jobs(served.server.state.services.values())
     return service
 
 
@@ -88,7 +93,7 @@ def test_backup_update_changes_and_prints_only_named_settings(
     served: ServedSocket, capsys: Text, flags: str, changes: dict[str, str]
 ) -> None:
     printed = [line.strip() for line in back_up(capsys, flags).splitlines() if " -> " in line]
-    assert describe(settings_of(job(served).spec)) == CREATED | changes
+    assert format_settings(get_job_settings(job(served).spec)) == CREATED | changes
     assert printed == [f"{name}: {CREATED[name]} -> {value}" for name, value in changes.items()]
 
 
@@ -109,7 +114,7 @@ def test_backup_update_rejects_flags_that_it_cannot_apply(
     served: ServedSocket, capsys: Text, flags: str, message: str
 ) -> None:
     before = job(served)
-    assert message in back_up(capsys, flags, Outcome.USAGE)
+    assert message in back_up(capsys, flags, CommandExitCode.USAGE)
     assert job(served) == before
 
 
@@ -123,7 +128,7 @@ def test_backup_update_preserves_changes_made_with_service_update(served: Served
         mode=replace(mode, schedule=replace(mode.schedule, suspended=True)),
         task=replace(task, container=replace(task.container, env=("GOMAXPROCS=1",))),
     )
-    served.call(lambda server: server.commit(update(replace(service, spec=spec))))
+    served.call(lambda server: server.commit(build_update_op(replace(service, spec=spec))))
     back_up(capsys, "--to s3://host/bucket --schedule '0 3 * * *'")
     assert job(served).spec == replace(spec, task=replace(spec.task, force_update=task.force_update + 1))
 
@@ -142,9 +147,9 @@ def test_stack_deploy_changes_only_named_backup_settings(served: ServedSocket, c
     assert change in deployed
     assert "x-backup doesn't set it: keep: 90d" in deployed
     expected = CREATED | {"schedule": "0 5 * * * (Europe/Berlin)"}
-    assert describe(settings_of(job(served).spec)) == expected
+    assert format_settings(get_job_settings(job(served).spec)) == expected
     run("deploy", "before: '', secrets: {}", "-d")
-    assert describe(settings_of(job(served).spec)) == expected | {"before": "none", "secrets": "none"}
+    assert format_settings(get_job_settings(job(served).spec)) == expected | {"before": "none", "secrets": "none"}
 
 
 def test_retention_covers_existing_snapshots_only_when_keep_is_named(served: ServedSocket, capsys: Text) -> None:
@@ -161,7 +166,7 @@ def test_retention_covers_existing_snapshots_only_when_keep_is_named(served: Ser
 
 
 def test_backup_job_avoids_name_of_user_service_and_keeps_repository_name(served: ServedSocket) -> None:
-    [(service, backup)] = backup_jobs(served.server.state.services.values())
+    [(service, backup)] = list_backup_jobs(served.server.state.services.values())
     assert (service.name, backup.repository) == ("backup-data-2", "data")
 
 
@@ -170,17 +175,17 @@ def test_backup_store_is_not_found_by_label(served: ServedSocket, capsys: Text) 
     label = f"{STORE_LABEL}={node.id}:/srv/backup"
     run_cli(capsys, "service", "create", "-d", "--name", "imitation", "--label", label, "busybox")
     services = served.server.state.services.values()
-    assert find_store(services, node, NodeDestination(node="alpha", path="/srv/backup")) is None
+    assert find_backup_store(services, node, NodeDestination(node="alpha", path="/srv/backup")) is None
 
 
 def test_lost_backups_are_neither_listed_nor_restored(served: ServedSocket, capsys: Text) -> None:
     service = job(served)
     status = JobStatus(saved=(SavedVolume(id="0123abcd", at=5.0),))
-    served.call(lambda server: server.commit(update(replace(service, job_status=status))))
+    served.call(lambda server: server.commit(build_update_op(replace(service, job_status=status))))
     assert run_cli(capsys, "volume", "backups", "-q", "data") == "0123abcd\n"
     container = replace(service.spec.task.container, command=(*SAVE, "data", "removed:/srv/backup", "30000"))
     spec = replace(service.spec, task=replace(service.spec.task, container=container))
-    served.call(lambda server: server.commit(update(replace(job(served), spec=spec))))
+    served.call(lambda server: server.commit(build_update_op(replace(job(served), spec=spec))))
     listed = run_cli(capsys, "volume", "backups", "-q", "data")
     assert "data has no backup" in listed
     assert "0123abcd" not in listed
@@ -191,12 +196,14 @@ def test_restore_cancels_abandoned_move_of_its_volume(
     served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def kinds() -> set[type]:
-        return {type(system_task(each.spec)) for each in served.server.state.services.values()}
+        return {type(classify_system_task(each.spec)) for each in served.server.state.services.values()}
 
     run_cli(capsys, "service", "create", "-d", "--name", "move-copy-to", "--driver", "process", "--", *RECEIVE, "4270")
     receiver = next(each for each in served.server.state.services.values() if each.name == "move-copy-to")
     task = replace(receiver.spec.task, copies=VolumeCopy(name="copy", engine="docker", is_new=True))
-    served.call(lambda server: server.commit(update(replace(receiver, spec=replace(receiver.spec, task=task)))))
+    served.call(
+        lambda server: server.commit(build_update_op(replace(receiver, spec=replace(receiver.spec, task=task))))
+    )
     assert MoveReceive in kinds()
     monkeypatch.setattr(restore, "finish_restore", AsyncMock(side_effect=FailedPrecondition("no node runs the job")))
     run_cli(capsys, "volume", "restore", "data", "--as", "copy", code=1)
@@ -206,7 +213,7 @@ def test_restore_cancels_abandoned_move_of_its_volume(
 def test_restore_rejects_name_that_two_engines_back_up(served: ServedSocket, capsys: Text) -> None:
     add(served, "beta", "data", pinned=True, engine="")
     run_cli(capsys, "volume", "backup", "-d", "node/data", "--to", "s3://host/bucket")
-    assert {backup.repository for _, backup in backup_jobs(served.server.state.services.values())} == {
+    assert {backup.repository for _, backup in list_backup_jobs(served.server.state.services.values())} == {
         "data",
         "node-data",
     }
@@ -224,5 +231,5 @@ def test_restore_rejects_name_that_two_engines_back_up(served: ServedSocket, cap
 )
 def test_restore_rejects_invalid_flags_before_creating_job(served: ServedSocket, capsys: Text, command: str) -> None:
     before = dict(served.server.state.services)
-    run_cli(capsys, "volume", *shlex.split(command), code=Outcome.USAGE)
+    run_cli(capsys, "volume", *shlex.split(command), code=CommandExitCode.USAGE)
     assert dict(served.server.state.services) == before

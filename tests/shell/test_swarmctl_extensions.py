@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from tests.support.control_server import ControlServer, ServedSocket
 
@@ -29,7 +29,7 @@ def test_extension_and_resource_lifecycle(served: ControlServer, tmp_path: Path,
     assert main(["resource", "create", "--kind", "widget", "one", str(file)]) != 0
     assert "no such extension" in capsys.readouterr().err
     assert main(["extension", "create", "--description", "what turns", "-l", "a=b", "widget"]) == 0
-    assert main(["extension", "create", "node"]) == Outcome.CONFLICT
+    assert main(["extension", "create", "node"]) == CommandExitCode.CONFLICT
     assert "'node' is a built-in object type" in capsys.readouterr().err
     assert main(["resource", "create", "--kind", "widget", "-l", "side=l", "one", str(file)]) == 0
     assert main(["resource", "create", "--kind", "widget", "two"]) == 0
@@ -38,7 +38,7 @@ def test_extension_and_resource_lifecycle(served: ControlServer, tmp_path: Path,
     assert capsys.readouterr().out == "one 12B\ntwo 0B\n"
     assert main(["extension", "ls", "-q"]) == 0
     assert capsys.readouterr().out == "extension-widget\n"
-    assert main(["resource", "update", "one"]) == Outcome.USAGE
+    assert main(["resource", "update", "one"]) == CommandExitCode.USAGE
     file.write_text("turns: right\n")
     assert main(["resource", "update", "--label-rm", "side", "--label-add", "a=b", "one", str(file)]) == 0
     assert main(["resource", "update", "--label-add", "c=d", "one"]) == 0

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import PlacementStrategy, Role
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer, ServedSocket
 
 Text = pytest.CaptureFixture[str]
@@ -70,7 +70,7 @@ def test_boolean_flag_does_not_consume_next_argument(served: ControlServer) -> N
 
 def test_invalid_flag_values_are_reported_together(served: ControlServer, capsys: Text) -> None:
     args = ["--placement-strategy", "best", "--security-opt", "seccomp=nowhere.json", "--security-opt", "selinux=1"]
-    assert main(["service", "create", "--name", "web", *args, "nginx"]) == Outcome.USAGE
+    assert main(["service", "create", "--name", "web", *args, "nginx"]) == CommandExitCode.USAGE
     stderr = capsys.readouterr().err
     assert "found 3 errors" in stderr
     assert not served.state.services
@@ -144,7 +144,7 @@ def test_network_and_volume_name_filters_match_substrings(served: ControlServer,
 def test_env_file_error_names_line(served: ControlServer, tmp_path: Path, capsys: Text) -> None:
     file = tmp_path / "app.env"
     file.write_text("# ours\nGOOD=1\nexport BAD=1\n")
-    assert main(["service", "create", "--name", "web", "--env-file", str(file), "nginx"]) == Outcome.USAGE
+    assert main(["service", "create", "--name", "web", "--env-file", str(file), "nginx"]) == CommandExitCode.USAGE
     assert f"{file}:3: must have the form NAME=value" in capsys.readouterr().err
 
 
@@ -184,7 +184,7 @@ def test_secret_allows_multiple_targets_and_mounts_reject_duplicate_target(
     secrets = service(served, "web").spec.task.container.secrets
     assert [(each.target.name, each.target.mode) for each in secrets] == [("key", 0o444), ("other", 0o400)]
     mounts = [arg for name in "ab" for arg in ("--mount", f"type=volume,source={name},target=/data")]
-    assert main(["service", "create", "-d", "--name", "x", *mounts, "nginx"]) == Outcome.USAGE
+    assert main(["service", "create", "-d", "--name", "x", *mounts, "nginx"]) == CommandExitCode.USAGE
     assert "--mount: has a duplicate target" in capsys.readouterr().err
 
 
@@ -198,9 +198,9 @@ def test_short_flags_can_be_combined(served: ControlServer) -> None:
 
 
 def test_invalid_filter_is_rejected(served: ControlServer, capsys: Text) -> None:
-    assert main(["service", "ls", "--filter", "nmae=web"]) == Outcome.USAGE
+    assert main(["service", "ls", "--filter", "nmae=web"]) == CommandExitCode.USAGE
     assert "did you mean name?" in capsys.readouterr().err
-    assert main(["service", "ls", "--filter", "web"]) == Outcome.USAGE
+    assert main(["service", "ls", "--filter", "web"]) == CommandExitCode.USAGE
     assert "keys are id, name, label, mode" in capsys.readouterr().err
 
 
@@ -216,7 +216,7 @@ def test_cluster_update_sets_scheduling_options(served: ControlServer, capsys: T
     capsys.readouterr()
     assert main(["cluster", "inspect"]) == 0
     assert "2 at a time, every 30s" in capsys.readouterr().out
-    assert main(["cluster", "update", "--cpu-overcommit", "much"]) == Outcome.USAGE
+    assert main(["cluster", "update", "--cpu-overcommit", "much"]) == CommandExitCode.USAGE
 
 
 def test_network_create_supports_aux_address_and_config_from(served: ControlServer) -> None:
@@ -230,12 +230,15 @@ def test_network_create_supports_aux_address_and_config_from(served: ControlServ
 
 
 def test_aux_address_must_be_in_subnet(served: ControlServer, capsys: Text) -> None:
-    assert main(["network", "create", "--subnet", "10.9.0.0/24", "--aux-address", "a=10.8.0.2", "x"]) == Outcome.USAGE
+    assert (
+        main(["network", "create", "--subnet", "10.9.0.0/24", "--aux-address", "a=10.8.0.2", "x"])
+        == CommandExitCode.USAGE
+    )
     assert "--aux-address: is not in any subnet" in capsys.readouterr().err
 
 
 def test_network_rm_force_ignores_missing_network(served: ControlServer) -> None:
-    assert main(["network", "rm", "gone"]) == Outcome.NOT_FOUND
+    assert main(["network", "rm", "gone"]) == CommandExitCode.NOT_FOUND
     assert main(["network", "rm", "-f", "gone"]) == 0
 
 
@@ -307,7 +310,7 @@ def test_secret_create_accepts_file_as_argument_or_flag(served: ControlServer, t
 def test_unreadable_backup_gives_one_line_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text) -> None:
     monkeypatch.setenv("SWARMBUS_BACKUP_PASSPHRASE", "correct horse battery staple")
     (tmp_path / "notes.txt").write_text("no backup at all")
-    assert main(["backup", "verify", str(tmp_path / "notes.txt")]) == Outcome.FAILED
+    assert main(["backup", "verify", str(tmp_path / "notes.txt")]) == CommandExitCode.FAILED
     assert capsys.readouterr().err == "error: the file is not a cluster backup\n"
 
 
@@ -317,19 +320,22 @@ PASSPHRASE = "correct horse"
 @pytest.mark.parametrize(
     ("content", "outcome"),
     [
-        (PASSPHRASE.encode("utf-8-sig"), Outcome.OK),
-        (f"{PASSPHRASE}\r\nsecond line".encode("utf-16"), Outcome.OK),
-        ("geheim äö".encode("latin-1"), Outcome.USAGE),
-        (b"wrong horse", Outcome.FAILED),
+        (PASSPHRASE.encode("utf-8-sig"), CommandExitCode.OK),
+        (f"{PASSPHRASE}\r\nsecond line".encode("utf-16"), CommandExitCode.OK),
+        ("geheim äö".encode("latin-1"), CommandExitCode.USAGE),
+        (b"wrong horse", CommandExitCode.FAILED),
     ],
 )
 def test_passphrase_file_accepts_common_file_formats(
-    tmp_path: Path, capsys: Text, content: bytes, outcome: Outcome
+    tmp_path: Path, capsys: Text, content: bytes, outcome: CommandExitCode
 ) -> None:
     (tmp_path / "words").write_bytes(content)
     sample = Path(__file__).parents[1] / "samples" / "0.1.0" / "swarm.backup"
     assert main(["backup", "verify", "--passphrase-file", str(tmp_path / "words"), str(sample)]) == outcome
-    assert len(capsys.readouterr().err.splitlines()) == {Outcome.OK: 0, Outcome.USAGE: 2, Outcome.FAILED: 1}[outcome]
+    assert (
+        len(capsys.readouterr().err.splitlines())
+        == {CommandExitCode.OK: 0, CommandExitCode.USAGE: 2, CommandExitCode.FAILED: 1}[outcome]
+    )
 
 
 @pytest.mark.parametrize(("kind", "size"), [("secret", 511_999), ("config", 1_023_999)])
@@ -341,7 +347,7 @@ def test_oversized_secret_or_config_is_rejected_before_sending(
     assert main([kind, "create", "fits", str(file)]) == 0
     file.write_bytes(b"x" * 5_000_000)
     for args in (["create", "large"], ["rotate", "fits"]):
-        assert main([kind, *args, str(file)]) == Outcome.USAGE
+        assert main([kind, *args, str(file)]) == CommandExitCode.USAGE
         assert f"must be 1 to {size} bytes" in capsys.readouterr().err
 
 
@@ -349,7 +355,9 @@ def test_registry_credentials_are_not_displayed(served: ControlServer, capsys: T
     create("web")
     web = service(served, "web")
     container = replace(web.spec.task.container, registry_auth="hush")
-    served.commit(update(replace(web, spec=replace(web.spec, task=replace(web.spec.task, container=container)))))
+    served.commit(
+        build_update_op(replace(web, spec=replace(web.spec, task=replace(web.spec.task, container=container))))
+    )
     for args in (["ls", "--json"], ["inspect", "web", "--json"], ["ls", "--format", "{{json .}}"]):
         assert main(["service", *args]) == 0
         assert "hush" not in capsys.readouterr().out
@@ -364,11 +372,11 @@ def test_read_only_command_retries_during_leader_change(served: ControlServer, c
 
 
 def test_maybe_executed_error_has_timeout_exit_code() -> None:
-    assert outcome_of(Unavailable("lost", Details(maybe_executed=True))) is Outcome.TIMED_OUT
-    assert outcome_of(Unavailable("no leader")) is Outcome.UNAVAILABLE
+    assert exit_code_for_error(Unavailable("lost", Details(maybe_executed=True))) is CommandExitCode.TIMED_OUT
+    assert exit_code_for_error(Unavailable("no leader")) is CommandExitCode.UNAVAILABLE
 
 
 def test_non_utf8_argument_is_rejected_by_name(served: ControlServer, capsys: Text) -> None:
-    assert main(["service", "create", "--name", "x", "-d", "--env", "A=caf\udce9", "redis:7"]) == Outcome.USAGE
+    assert main(["service", "create", "--name", "x", "-d", "--env", "A=caf\udce9", "redis:7"]) == CommandExitCode.USAGE
     assert r"'A=caf\xe9' is not UTF-8" in capsys.readouterr().err
     assert not served.state.services

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.ids import NodeId
@@ -27,7 +27,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlS
 
 def test_ps_shows_last_log_lines_of_most_recently_failed_task(served: ControlServer, capsys: Text) -> None:
     served.runs_tasks = False
-    assert main(["service", "create", "--name", "web", "-d", "--driver", "process", "--", "run"]) == Outcome.OK
+    assert main(["service", "create", "--name", "web", "-d", "--driver", "process", "--", "run"]) == CommandExitCode.OK
     (service,) = served.state.services.values()
     old = served.add_task(service, 1, TaskState.FAILED, error="task: non-zero exit (3)")
     line = LogLine(
@@ -40,22 +40,22 @@ def test_ps_shows_last_log_lines_of_most_recently_failed_task(served: ControlSer
     )
     served.log_batches = [LogBatch(lines=(line,))]
     capsys.readouterr()
-    assert main(["service", "ps", "web"]) == Outcome.OK
+    assert main(["service", "ps", "web"]) == CommandExitCode.OK
     assert f"last log line of {old.id}: no host nowhere" in capsys.readouterr().err
     assert served.log_requests[-1].options.before_stop, "log lines written during shutdown must be excluded"
-    assert main(["service", "ps", "-q", "web"]) == Outcome.OK
+    assert main(["service", "ps", "-q", "web"]) == CommandExitCode.OK
     assert capsys.readouterr().err == ""
     served.add_task(service, 1, TaskState.RUNNING)
-    assert main(["service", "ps", "web"]) == Outcome.OK
+    assert main(["service", "ps", "web"]) == CommandExitCode.OK
     assert capsys.readouterr().err == "", "no log lines are expected once the task runs again"
 
 
 def test_lists_omit_image_digest_to_fit_terminal(served: ControlServer, capsys: Text) -> None:
     exact = f"redis:7@sha256:{'0f' * 32}"
-    assert main(["service", "create", "--name", "db", "-d", "--resolve-image", "never", exact]) == Outcome.OK
-    assert main(["service", "ls"]) == Outcome.OK
+    assert main(["service", "create", "--name", "db", "-d", "--resolve-image", "never", exact]) == CommandExitCode.OK
+    assert main(["service", "ls"]) == CommandExitCode.OK
     output = capsys.readouterr().out
     assert "redis:7" in output
     assert "sha256" not in output
-    assert main(["service", "ls", "--no-trunc"]) == Outcome.OK
+    assert main(["service", "ls", "--no-trunc"]) == CommandExitCode.OK
     assert exact in capsys.readouterr().out

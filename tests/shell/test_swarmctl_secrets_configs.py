@@ -13,9 +13,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmbus.cli.formatting.output import Output
+from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.subcommands.secrets_configs import PayloadCommands
+from swarmbus.cli.subcommands.secrets_configs import SecretOrConfigCommands
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.specs import (
@@ -38,7 +38,7 @@ async def cli_context(directory: Path) -> AsyncIterator[tuple[DispatcherHarness,
     out = io.StringIO()
     async with asyncio.timeout(scaled(20)), house(directory) as swarm, client_through(FakeGateway(swarm)) as client:
         await wait_for_leader(swarm)
-        yield swarm, Context(client=client, output=Output(out=out, err=out)), out
+        yield swarm, Context(client=client, output=CommandOutput(out=out, err=out)), out
 
 
 def flags(**values: object) -> SimpleNamespace:
@@ -60,7 +60,7 @@ def flags(**values: object) -> SimpleNamespace:
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
 def test_secret_and_config_lifecycle_through_subcommands(kind: str, tmp_path: Path) -> None:
-    subcommands = {command.name: command.run for command in PayloadCommands(kind).commands()}
+    subcommands = {command.name: command.run for command in SecretOrConfigCommands(kind).build_commands()}
     first, second = tmp_path / "first", tmp_path / "second"
     first.write_bytes(b"one")
     second.write_bytes(b"two")
@@ -89,7 +89,7 @@ def test_secret_and_config_lifecycle_through_subcommands(kind: str, tmp_path: Pa
 
 
 def test_secret_inspect_shows_version_that_each_service_uses(tmp_path: Path) -> None:
-    subcommands = {command.name: command.run for command in PayloadCommands("secret").commands()}
+    subcommands = {command.name: command.run for command in SecretOrConfigCommands("secret").build_commands()}
 
     async def scenario() -> str:
         async with cli_context(tmp_path) as (swarm, context, out):

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
-from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, key_of, local_volume_id
-from swarmbus.kit.state.transaction import create, update
+from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, build_local_volume_id, get_volume_key
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.control_server import ServedSocket
 
 Text = pytest.CaptureFixture[str]
@@ -32,7 +32,7 @@ def add(served: ServedSocket, host: str, name: str, *, pinned: bool = False, slo
     """Add a local volume to a node."""
     node, fields = nodes(served)[host], {"made_at": 5.0, "engine": DOCKER, **held}
     volume = HeldVolume(name=name, **fields)  # type: ignore[arg-type]
-    volume_id = local_volume_id(node, key_of(volume))
+    volume_id = build_local_volume_id(node, get_volume_key(volume))
     local_volume = LocalVolume(id=volume_id, node_id=node, held=volume, kept=pinned, slot=slot)
     served.call(lambda server: server.commit(create(local_volume)))
 
@@ -48,7 +48,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text) -> Ite
     control_socket.close()
 
 
-def run_cli(capsys: Text, *args: str, code: int = Outcome.OK) -> str:
+def run_cli(capsys: Text, *args: str, code: int = CommandExitCode.OK) -> str:
     """Run a command and return its combined output."""
     capsys.readouterr()
     assert main(list(args)) == code
@@ -95,9 +95,11 @@ def test_volume_inspect_shows_all_nodes_with_volume(served: ServedSocket, capsys
         add(served, host, "cache")
     page = run_cli(capsys, "volume", "inspect", "cache")
     assert [line.split()[-1] for line in page.splitlines() if line.startswith("On node")] == ["alpha", "beta"]
-    assert "specify one with --node" in run_cli(capsys, "volume", "inspect", "--json", "cache", code=Outcome.FAILED)
+    assert "specify one with --node" in run_cli(
+        capsys, "volume", "inspect", "--json", "cache", code=CommandExitCode.FAILED
+    )
     assert json.loads(run_cli(capsys, "volume", "inspect", "--json", "--on", "beta", "cache"))["used_by"] == []
-    assert "there is no volume 'cash'" in run_cli(capsys, "volume", "inspect", "cash", code=Outcome.NOT_FOUND)
+    assert "there is no volume 'cash'" in run_cli(capsys, "volume", "inspect", "cash", code=CommandExitCode.NOT_FOUND)
 
 
 def test_volume_rm_requires_confirmation(served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,8 +122,8 @@ def test_volume_rm_requires_force_without_terminal(
 ) -> None:
     add(served, "beta", "data")
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    assert "hint: --force" in run_cli(capsys, "volume", "rm", "--on", "beta", "data", code=Outcome.USAGE)
-    assert "--node beta data" in run_cli(capsys, "volume", "rm", "data", code=Outcome.NOT_FOUND)
+    assert "hint: --force" in run_cli(capsys, "volume", "rm", "--on", "beta", "data", code=CommandExitCode.USAGE)
+    assert "--node beta data" in run_cli(capsys, "volume", "rm", "data", code=CommandExitCode.NOT_FOUND)
     assert run_cli(capsys, "volume", "rm", "--on", "beta", "--force", "data") == "data\n"
 
 
@@ -143,7 +145,7 @@ def test_docker_and_node_volumes_with_same_name_get_prefixes(served: ServedSocke
     add(served, "beta", "data", engine="")
     assert run_cli(capsys, "volume", "ls", "--local", "-q") == "node/data\ndocker/data\n"
     assert "both a Docker volume and a node volume are named" in run_cli(
-        capsys, "volume", "rm", "--on", "beta", "data", code=Outcome.FAILED
+        capsys, "volume", "rm", "--on", "beta", "data", code=CommandExitCode.FAILED
     )
     assert run_cli(capsys, "volume", "rm", "--force", "--on", "beta", "docker/data") == "docker/data\n"
     assert run_cli(capsys, "volume", "ls", "--local", "-q") == "data\n"
@@ -152,7 +154,9 @@ def test_docker_and_node_volumes_with_same_name_get_prefixes(served: ServedSocke
 def test_cluster_inspect_shows_when_volume_pinning_is_disabled(served: ServedSocket, capsys: Text) -> None:
     run_cli(capsys, "cluster", "update", "--keep-volumes", "never", "--task-history-limit", "3")
     assert "not pinned" in run_cli(capsys, "cluster", "inspect")
-    assert "use always or never" in run_cli(capsys, "cluster", "update", "--keep-volumes", "no", code=Outcome.USAGE)
+    assert "use always or never" in run_cli(
+        capsys, "cluster", "update", "--keep-volumes", "no", code=CommandExitCode.USAGE
+    )
     run_cli(capsys, "cluster", "update", "--keep-volumes", "always")
     assert "not pinned" not in run_cli(capsys, "cluster", "inspect")
 
@@ -186,7 +190,7 @@ def test_stack_plan_places_tasks_on_node_with_their_volume(
 ) -> None:
     for node in tuple(served.server.state.nodes.values()):
         able = replace(node, description=replace(node.description, drivers=("docker",)))
-        served.call(lambda server, able=able: server.commit(update(able)))
+        served.call(lambda server, able=able: server.commit(build_update_op(able)))
     add(served, host, "s_data", pinned=True)
     file = tmp_path / "stack.yaml"
     file.write_text("services: {db: {image: 'y:1', volumes: ['data:/data']}}\nvolumes: {data: {}}\n")

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.gateway.core import reserved_labels
-from swarmbus.gateway.core.forwarding import Origin
-from swarmbus.gateway.shell.proxy import Request
-from swarmbus.gateway.shell.user_requests import UserRequests
+from swarmbus.gateway.core.forwarding import RequestOrigin
+from swarmbus.gateway.shell.proxy import ProxiedApiRequest
+from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.kit.bus.api import Meta
 from swarmbus.kit.errors import Conflict, PermissionDenied
 from swarmbus.kit.messages import control, networks, secrets_configs, volumes
@@ -22,7 +22,7 @@ from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.model.cluster_specs import ClusterSpec, MailConfig
 from swarmbus.kit.model.objects import Cluster, Config, Network, Secret, Service, SpecVersion, Task, Volume
-from swarmbus.kit.model.security.secret_fingerprints import fingerprint
+from swarmbus.kit.model.security.secret_fingerprints import compute_fingerprint
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -115,18 +115,18 @@ class Leader:
     def _all(self, kind: type) -> tuple[Any, ...]:
         return tuple(each for each in self._objects if isinstance(each, kind))
 
-    def _one(self, kind: type, request: Request) -> Any:
+    def _one(self, kind: type, request: ProxiedApiRequest) -> Any:
         ref = decode(control.GetRequest, request.body).ref
         return next(each for each in self._all(kind) if ref in {each.id, each.name})
 
-    def _task(self, request: Request) -> control.TaskReply:
+    def _task(self, request: ProxiedApiRequest) -> control.TaskReply:
         owner = self._one(Service, request)
         spec = SpecVersion(
             id="v", service_id=owner.id, version=1, annotations=owner.spec.annotations, task=owner.spec.task
         )
         return control.TaskReply(task=Task(id=owner.id, service_id=owner.id, spec_version=1), spec=spec)
 
-    async def call(self, request: Request) -> bytes:
+    async def call(self, request: ProxiedApiRequest) -> bytes:
         cluster = Cluster(id="c", spec=ClusterSpec(mail=MailConfig(password_secret="Site_SMTP")))
         replies = {
             control.GET_CLUSTER.name: lambda: control.ClusterReply(cluster=cluster),
@@ -145,7 +145,7 @@ class Leader:
             raise Forwarded
         return encode(replies[request.name]())
 
-    async def parts(self, request: Request) -> Any:
+    async def parts(self, request: ProxiedApiRequest) -> Any:
         yield await self.call(request)
 
     feed = parts
@@ -154,13 +154,13 @@ class Leader:
 def denial(write: tuple[Any, Any], *objects: Any, user: User = OPERATOR) -> str:
     """Return the gateway's reason for denying a request, or an empty string if it forwards the request."""
     method, message = write
-    request = Request(
-        name=method.name, owner=method.owner, origin=Origin.USER, needs_leader=True, may_repeat=False,
+    request = ProxiedApiRequest(
+        name=method.name, owner=method.owner, origin=RequestOrigin.USER, needs_leader=True, may_repeat=False,
         body=encode(message), meta=Meta(), deadline=0.0, user=user,
     )  # fmt: skip
 
     async def send() -> str:
-        requests = UserRequests(Leader(*objects), SystemClock())
+        requests = UserRequestHandler(Leader(*objects), SystemClock())
         try:
             await (requests.call if isinstance(method, Call) else lambda *a: anext(requests.feed(*a)))(
                 method, request, user
@@ -325,7 +325,7 @@ def test_labels_of_deployments_are_allowed(user: User) -> None:
     labels = {**ends, "swarmbus.deployed": "abc", "swarmbus.ingress.80.host": "example.org"}
     for write in (
         create(service("site_new", using(mounts=(mount,)), labels)),
-        create_secret("site_new", {**ends, "swarmbus.fingerprint": fingerprint(b"x", bytes(16))}),
+        create_secret("site_new", {**ends, "swarmbus.fingerprint": compute_fingerprint(b"x", bytes(16))}),
         create_config(expiry(1000.0, "docker/site_data", "node/site_db_*")),
     ):
         assert not denial(write, user=user)

@@ -13,9 +13,9 @@ import pytest
 from swarmbus.kit.messages.supervise import StatusReply
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.supervisor.shell.systemd import VARIABLE, Systemd
+from swarmbus.supervisor.shell.systemd import VARIABLE, SystemdNotifier
 from tests.support.running import run_async
 from tests.support.waiting import scaled
 
@@ -50,18 +50,18 @@ async def read_notification(sock: socket.socket) -> str:
 
 
 def test_systemd_is_notified_when_node_is_ready_and_stopping(notify_socket: socket.socket) -> None:
-    status, changes = STARTING, Changes()
+    status, changes = STARTING, ChangeNotifier()
 
     async def scenario() -> None:
         nonlocal status
-        systemd = Systemd(lambda: status, changes)
+        systemd = SystemdNotifier(lambda: status, changes)
         async with TaskOwner("test") as owner:
             owner.spawn("systemd", systemd.report_state())
             assert await read_notification(notify_socket) == "STATUS=waiting for a manager"
             status = READY
-            changes.announce()
+            changes.notify_all()
             assert await read_notification(notify_socket) == "READY=1\nSTATUS=ready as a worker"
-        systemd.stopping()
+        systemd.notify_stopping()
         assert (await read_notification(notify_socket)).startswith("STOPPING=1\n")
 
     run_async(scenario())
@@ -71,7 +71,7 @@ def test_systemd_is_notified_when_node_is_ready_and_stopping(notify_socket: sock
 def test_waiting_node_does_not_block_boot(notify_socket: socket.socket, state: str, timeout_s: float) -> None:
     async def scenario() -> None:
         status = msgspec.structs.replace(STARTING, state=state)
-        systemd = Systemd(lambda: status, Changes(), start_timeout_s=timeout_s)
+        systemd = SystemdNotifier(lambda: status, ChangeNotifier(), start_timeout_s=timeout_s)
         async with TaskOwner("test") as owner:
             owner.spawn("systemd", systemd.report_state())
             while (text := await read_notification(notify_socket)) == "STATUS=waiting for a manager":

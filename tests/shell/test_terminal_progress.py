@@ -184,4 +184,4 @@ def test_interrupt_stops_waiting_and_reports_that_update_continues(
     terminal.process.send_signal(2)
     terminal.read_until(lambda screen: "stopped waiting; the operation continues" in screen)
     assert terminal.end() == 130
-    assert served.server.state.service_named("web") is not None
+    assert served.server.state.find_service_by_name("web") is not None

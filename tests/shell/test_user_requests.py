@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmbus.gateway.core.forwarding import Origin
+from swarmbus.gateway.core.forwarding import RequestOrigin
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE, ROLE_IS_ENOUGH
-from swarmbus.gateway.shell.proxy import Request
-from swarmbus.gateway.shell.user_requests import UserRequests
-from swarmbus.gateway.shell.users import DISCONNECT_DELAY_S, Users
+from swarmbus.gateway.shell.proxy import ProxiedApiRequest
+from swarmbus.gateway.shell.user_requests import UserRequestHandler
+from swarmbus.gateway.shell.users import DISCONNECT_DELAY_S, UserAccountCache
 from swarmbus.kit.bus.api import Caller, Meta, RemoteAddress
 from swarmbus.kit.bus.reconnect import SharedConnection, local
 from swarmbus.kit.bus.rpc import Table
@@ -139,14 +139,14 @@ class FakeBackend:
         self.received: dict[str, bytes] = {}
         self._reply = reply
 
-    async def call(self, request: Request) -> bytes:
+    async def call(self, request: ProxiedApiRequest) -> bytes:
         self.received[request.name] = request.body
         return encode(LOOKUP_REPLIES.get(request.name, self._reply))
 
-    async def parts(self, request: Request) -> Any:
+    async def parts(self, request: ProxiedApiRequest) -> Any:
         yield await self.call(request)
 
-    async def feed(self, request: Request) -> Any:
+    async def feed(self, request: ProxiedApiRequest) -> Any:
         yield await self.call(request)
 
 
@@ -154,13 +154,13 @@ def sent(method: Any, message: Any, body: bytes = b"") -> dict[str, Any]:
     """Send a request as an operator. Return the request bodies that the gateway forwarded, by method."""
     item = ExecOutput(conversation_id=ExecId("c"))
     backend = FakeBackend(REPLIES.get(method.reply, control.Empty()) if isinstance(method, Call) else item)
-    request = Request(
-        name=method.name, owner=method.owner, origin=Origin.USER, needs_leader=method.leader, may_repeat=False,
+    request = ProxiedApiRequest(
+        name=method.name, owner=method.owner, origin=RequestOrigin.USER, needs_leader=method.leader, may_repeat=False,
         body=body or encode(message), meta=Meta(), deadline=0.0, user=OPERATOR,
     )  # fmt: skip
 
     async def scenario() -> None:
-        requests = UserRequests(backend, SystemClock())
+        requests = UserRequestHandler(backend, SystemClock())
         if isinstance(method, Call):
             await requests.call(method, request, OPERATOR)
         else:
@@ -177,7 +177,7 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
         listener = await manager.listen_remote("m1", 1, Table())
         visitor = MemoryBus(network, Caller(role=USER, public_key=OPERATOR.public_key), host="laptop")
         address = RemoteAddress(host="m1", port=1, certificate=b"")
-        users = Users(SharedConnection(local(manager, "raft.sock")), clock)
+        users = UserAccountCache(SharedConnection(local(manager, "raft.sock")), clock)
         users.by_key = {OPERATOR.public_key: OPERATOR}
         async with TaskOwner("users") as owner:
             connection = await visitor.dial(address)
@@ -185,7 +185,7 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
             await asyncio.sleep(0)
             assert connection.lost is None
             clock.now, ended_at = OPERATOR.ends_at, asyncio.get_running_loop().time()
-            users._changes.announce()
+            users._changes.notify_all()
             assert "otto was revoked or has expired" in str(await connection.wait_lost())
             waited_s = asyncio.get_running_loop().time() - ended_at
             assert waited_s >= DISCONNECT_DELAY_S, (
@@ -258,14 +258,14 @@ class Logs(FakeBackend):
         self._services = (_in_stack("site"),)
         self.error: SwarmError | None = None
 
-    async def call(self, request: Request) -> bytes:
+    async def call(self, request: ProxiedApiRequest) -> bytes:
         if request.deadline <= self._clock.monotonic():
             raise DeadlineExceeded("it took too long")
         if request.name == control.LIST_SERVICES.name:
             return encode(control.ServiceList(services=self._services))
         return encode(BY_NAME[request.name].reply())  # type: ignore[union-attr]
 
-    async def feed(self, request: Request) -> Any:
+    async def feed(self, request: ProxiedApiRequest) -> Any:
         for text in (b"before", b"after"):
             line = LogLine(
                 task_id=TASK.id, node_id=NodeId("n1"), service_id=SERVICE.id, timestamp=1.0,
@@ -293,13 +293,13 @@ def test_log_stream_closes_when_service_moves_and_reports_errors(
     backend, lines = Logs(clock), list[bytes]()
     backend.error = error
     message = logs.SubscribeLogs(selector=logs.LogSelector(service_ids=(SERVICE.id,)))
-    request = Request(
-        name=logs.SUBSCRIBE.name, owner=logs.SUBSCRIBE.owner, origin=Origin.USER, needs_leader=False, may_repeat=True,
+    request = ProxiedApiRequest(
+        name=logs.SUBSCRIBE.name, owner=logs.SUBSCRIBE.owner, origin=RequestOrigin.USER, needs_leader=False, may_repeat=True,
         body=encode(message), meta=Meta(), deadline=clock.monotonic() + 10, user=user,
     )  # fmt: skip
 
     async def scenario() -> None:
-        async for batch in UserRequests(backend, clock).feed(logs.SUBSCRIBE, request, user):
+        async for batch in UserRequestHandler(backend, clock).feed(logs.SUBSCRIBE, request, user):
             lines.extend(line.data for line in decode(logs.LogBatch, batch).lines)
 
     with pytest.raises(Unavailable if error is None else FailedPrecondition, match=r"moved out|its node is gone"):

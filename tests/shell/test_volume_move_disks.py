@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.addons.volume_migration.entry_points import serve_connection
-from swarmbus.addons.volume_migration.sender import Sender
+from swarmbus.addons.volume_migration.sender import VolumeSender
 from swarmbus.kit.errors import FailedPrecondition
 from tests.support.file_trees import UNPRIVILEGED_ID, acl, scratch_directory, tree_differences, unprivileged
 from tests.support.volume_moves import SECRET, move, receiving, send_pass, sending
@@ -134,8 +134,8 @@ def test_sender_reports_disk_that_fills_up_during_pass(source: Path) -> None:
         thread.start()
         try:
             with near, near.makefile("rwb") as stream:
-                sender = Sender(str(source), stream)
-                sender.greet(SECRET, is_last=False)
+                sender = VolumeSender(str(source), stream)
+                sender.perform_handshake(SECRET, is_last=False)
                 (source / "a").write_bytes(os.urandom(10 << 20))
                 with pytest.raises(FailedPrecondition, match=r"on the destination node: .*No space left on device"):
                     sender.send(is_last=False)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.addons.volume_backups.repository import RepositoryServer, open_directory
+from swarmbus.addons.volume_backups.repository import RepositoryServer, prepare_backup_directory
 from swarmbus.kit.errors import FailedPrecondition
 from tests.support.waiting import scaled
 
@@ -24,7 +24,7 @@ PASSWORD = b"w0rd"
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[RepositoryServer]:
     directory = tmp_path / "backups"
-    open_directory(directory)
+    prepare_backup_directory(directory)
     with RepositoryServer(0, directory, PASSWORD) as found:
         thread = threading.Thread(target=found.serve_forever, args=(0.01,))
         thread.start()
@@ -125,4 +125,4 @@ def test_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
     if tmp_path.stat().st_uid == 0:
         with pytest.raises(FailedPrecondition, match="contains other files"):
-            open_directory(tmp_path)
+            prepare_backup_directory(tmp_path)

@@ -18,8 +18,8 @@ from swarmbus import (
     restore_volume,
 )
 from swarmbus.kit.model.specs import Annotations, SecretSpec
-from swarmbus.kit.state.transaction import update
-from swarmbus.operations.volume_backups.settings import describe, settings_of
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.operations.volume_backups.settings import format_settings, get_job_settings
 from tests.shell.test_swarmctl_volumes import add
 from tests.support.control_server import ServedSocket
 
@@ -42,7 +42,7 @@ def test_back_up_volume_changes_only_named_settings(client: BlockingClient) -> N
     def settings(**options: object) -> dict[str, str]:
         result = back_up_volume(client, "data", detach=True, **options)
         assert result.snapshot is None
-        return describe(settings_of(result.job.spec))
+        return format_settings(get_job_settings(result.job.spec))
 
     client.secrets.create(SecretSpec(annotations=Annotations(name="nas"), data=b"value"))
     created = settings(
@@ -70,7 +70,7 @@ def test_restore_volume_requires_force_to_replace_lost_volume(served: ServedSock
 
     job = back_up_volume(client, "data", to="s3://host/bucket", detach=True).job
     [volume] = served.server.state.local_volumes.values()
-    served.call(lambda server: server.commit(update(replace(volume, missing=True))))
+    served.call(lambda server: server.commit(build_update_op(replace(volume, missing=True))))
     with pytest.raises(InvalidArgument, match="force=True"):
         restore_volume(client, "data")
     with pytest.raises(SystemExit, match="restoring the newest backup as data"):

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import service_spec
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.client import Client
 from swarmbus.client.convergence import Stage
@@ -23,7 +23,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.specs import Global
 from swarmbus.kit.model.states import LogStream, TaskState, UpdateState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.running import run_async
@@ -117,7 +117,7 @@ def test_failed_update_error_includes_last_log_lines() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         service = await client.services.create(service_spec("web", command=("run",)))
         status = UpdateStatus(state=UpdateState.ROLLBACK_COMPLETED, message="rollback completed")
-        server.commit(update(replace(server.state.services[service.id], update_status=status)))
+        server.commit(build_update_op(replace(server.state.services[service.id], update_status=status)))
         failed = TaskId("nasxk970icwb")
         server.findings = (replace(NO_NODE_FINDING, is_idle=False, failed_task=failed),)
         line = LogLine(
@@ -143,7 +143,7 @@ def test_wait_timeout_reports_work_still_in_progress() -> None:
         server.runs_tasks = True
         service = await client.services.create(service_spec("web", command=("run",)))
         status = UpdateStatus(state=UpdateState.UPDATING, message="update in progress")
-        server.commit(update(replace(server.state.services[service.id], update_status=status)))
+        server.commit(build_update_op(replace(server.state.services[service.id], update_status=status)))
         with pytest.raises(DeadlineExceeded, match=r"1 of 1 tasks are in their desired state \(update in progress\)"):
             await client.services.wait("web", timeout_s=0.1)
 
@@ -239,7 +239,7 @@ def test_drain_waits_for_other_nodes_when_one_is_not_found(
     control_socket = ServedSocket(tmp_path / "control.sock")
     monkeypatch.setenv("SWARM_SOCKET", control_socket.path)
     try:
-        assert main(["node", "drain", "nobody", "alpha"]) == Outcome.NOT_FOUND
+        assert main(["node", "drain", "nobody", "alpha"]) == CommandExitCode.NOT_FOUND
     finally:
         control_socket.close()
     assert "alpha is empty" in capsys.readouterr().err
@@ -252,7 +252,7 @@ def test_drain_names_tasks_that_wait_for_node_to_return(
     monkeypatch.setenv("SWARM_SOCKET", control_socket.path)
     control_socket.server.findings = (replace(NODE_DOWN_FINDING, about="task db.1.nasxk970icwb"),)
     try:
-        assert main(["node", "drain", "alpha"]) == Outcome.OK
+        assert main(["node", "drain", "alpha"]) == CommandExitCode.OK
     finally:
         control_socket.close()
     assert capsys.readouterr().err.splitlines() == [

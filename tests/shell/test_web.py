@@ -20,7 +20,7 @@ from swarmbus.kit.model.objects import Endpoint, JobStatus, NetworkAddresses, Se
 from swarmbus.kit.model.specs import Annotations, DriverConfig, IngressConfig, Replicated
 from swarmbus.kit.model.states import Availability, LogStream, NodeState, Role
 from swarmbus.kit.model.storage.volumes import VolumeSpec
-from swarmbus.kit.state.transaction import create, update
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.control_server import AT
 from tests.support.overlay_nodes import enable_overlays
 from tests.support.waiting import scaled
@@ -63,7 +63,7 @@ def is_missing(message: str, name: str) -> bool:
 
 
 def service(web_process: WebHarness, name: str = "web") -> Service:
-    found = web_process.server.state.service_named(name)
+    found = web_process.server.state.find_service_by_name(name)
     assert found is not None
     return found
 
@@ -187,8 +187,8 @@ def test_docker_cli_creates_and_inspects_overlay_networks(web_process: WebHarnes
     (attachment,) = web.spec.task.networks
     addresses = NetworkAddresses(network_id=attachment.target, addresses=("10.0.0.3",))
     virtual = replace(addresses, addresses=("10.0.0.2",))
-    web_process.server.commit(update(replace(web, endpoint=Endpoint(virtual_ips=(virtual,)))))
-    web_process.server.commit(update(replace(task, networks=(addresses,))))
+    web_process.server.commit(build_update_op(replace(web, endpoint=Endpoint(virtual_ips=(virtual,)))))
+    web_process.server.commit(build_update_op(replace(task, networks=(addresses,))))
     (inspected,) = json.loads(docker_output(web_process, "network", "inspect", "--verbose", "wide"))
     assert (inspected["Driver"], inspected["Scope"]) == ("overlay", "swarm")
     (peer,) = inspected["Peers"]
@@ -366,10 +366,10 @@ def test_internal_writes_do_not_conflict_with_user_updates(
     made = client.services.create("nginx", name="web")
     node = client.nodes.list(filters={"name": "beta"})[0]
     web_process.call(
-        lambda server: server.commit(update(replace(service(web_process), job_status=JobStatus(iteration=3))))
+        lambda server: server.commit(build_update_op(replace(service(web_process), job_status=JobStatus(iteration=3))))
     )
     web_process.call(
-        lambda server: server.commit(update(replace(server.state.nodes[NodeId(node.id)], role=Role.WORKER)))
+        lambda server: server.commit(build_update_op(replace(server.state.nodes[NodeId(node.id)], role=Role.WORKER)))
     )
     made.update(image="nginx:2")
     assert service(web_process).spec.task.container.image == "nginx:2"
@@ -386,7 +386,7 @@ def test_task_is_up_to_date_when_only_ingress_settings_changed(
     ports = (replace(port, ingress=IngressConfig(local_first=True)),)
     spec = replace(found.spec, endpoint=replace(found.spec.endpoint, ports=ports))
     web_process.call(
-        lambda server: server.commit(update(replace(found, spec=spec, spec_version=found.spec_version + 1)))
+        lambda server: server.commit(build_update_op(replace(found, spec=spec, spec_version=found.spec_version + 1)))
     )
     assert len(client.api.tasks(filters={"_up-to-date": "true"})) == 1
 
@@ -406,7 +406,7 @@ def test_docker_sdk_manages_nodes_and_cluster(web_process: WebHarness, client: d
 def test_docker_sdk_finds_archived_nodes_on_request(web_process: WebHarness, client: docker.DockerClient) -> None:
     beta = next(node for node in web_process.server.state.nodes.values() if node.description.hostname == "beta")
     away = replace(beta, status=replace(beta.status, state=NodeState.DOWN, archived=True))
-    web_process.call(lambda server: server.commit(update(away)))
+    web_process.call(lambda server: server.commit(build_update_op(away)))
     assert beta.id not in {node.id for node in client.nodes.list()}
     assert [node.id for node in client.nodes.list(filters={"archived": "true"})] == [beta.id]
     assert client.nodes.get(beta.id).attrs["Status"]["State"] == "down"

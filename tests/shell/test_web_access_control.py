@@ -30,7 +30,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import Reachability, Role
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer
 from tests.support.ports import free_remote_api
 from tests.support.waiting import scaled, wait_until
@@ -119,7 +119,9 @@ def test_lost_quorum_error_names_managers_to_start(tmp_path: Path) -> None:
 
     def lose_a_manager(server: ControlServer) -> None:
         beta = next(node for node in server.state.nodes.values() if node.description.hostname == "beta")
-        server.commit(update(replace(beta, manager_status=ManagerStatus(reachability=Reachability.UNREACHABLE))))
+        server.commit(
+            build_update_op(replace(beta, manager_status=ManagerStatus(reachability=Reachability.UNREACHABLE)))
+        )
         server.has_leader = False
 
     try:
@@ -154,7 +156,7 @@ def test_failed_stream_is_aborted(plain: tuple[WebHarness, int]) -> None:
 
     def fail(server: ControlServer) -> None:
         server.fail_before["control.list_nodes"] = deque([FailedPrecondition("no more")])
-        server.commit(update(replace(server.state.nodes[server.node], role=Role.WORKER)))
+        server.commit(build_update_op(replace(server.state.nodes[server.node], role=Role.WORKER)))
 
     web.call(fail)
     assert response.fp is not None

@@ -14,9 +14,9 @@ from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import Annotations, ConfigReference, SecretReference, ServiceSpec
 from swarmbus.kit.model.workloads.spec_equivalence import with_default_timings
-from swarmbus.operations.stack.plan import differences
-from swarmbus.spec.stack.file import read_stack
-from swarmbus.spec.stack.networks import with_drivers
+from swarmbus.operations.stack.plan import diff_specs
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.networks import select_network_drivers
 from tests.support.overlay_nodes import enable_overlays
 from tests.support.swarm import run_swarmctl
 from tests.support.web_harness import WebHarness
@@ -179,11 +179,11 @@ def test_docker_and_swarmctl_produce_same_specs_from_stack_file(tmp_path: Path, 
         drivers = {each.spec.annotations.name: each.spec.driver for each in state.secrets.values()}
     finally:
         web.close()
-    read = read_stack([(str(file), text)], "app", {})
+    read = parse_stack_files([(str(file), text)], "app", {})
     for each in read.services:
-        assert not differences(services.pop(each.annotations.name), normalize(each))
+        assert not diff_specs(services.pop(each.annotations.name), normalize(each))
     assert not services
-    ours = with_drivers(read.networks, tuple(state.nodes.values()))
+    ours = select_network_drivers(read.networks, tuple(state.nodes.values()))
     assert {each.name: each.spec for each in ours if each.spec is not None} == networks
     assert {name: spec.driver.name for name, spec in networks.items()} == {
         "app_back": "bridge",
@@ -211,8 +211,9 @@ def test_docker_and_swarmctl_merge_files_identically(tmp_path: Path) -> None:
         pytest.skip("this docker command cannot show merged files")
     assert done.returncode == 0, done.stderr
     theirs = {
-        each.annotations.name: normalize(each) for each in read_stack([(files[0][0], done.stdout)], "s", {}).services
+        each.annotations.name: normalize(each)
+        for each in parse_stack_files([(files[0][0], done.stdout)], "s", {}).services
     }
-    for each in read_stack(files, "s", {}).services:
-        assert not differences(theirs.pop(each.annotations.name), normalize(each))
+    for each in parse_stack_files(files, "s", {}).services:
+        assert not diff_specs(theirs.pop(each.annotations.name), normalize(each))
     assert not theirs

@@ -12,9 +12,9 @@ import random
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from swarmbus.raft.core.commands import transactions_of
+from swarmbus.raft.core.commands import decode_transactions
 from swarmbus.raft.core.entries import Entry
-from swarmbus.raft.core.schema_compatibility import Vocabulary, own_vocabulary, required_terms
+from swarmbus.raft.core.schema_compatibility import Vocabulary, collect_supported_schema_names, required_schema_names
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -66,13 +66,20 @@ class Builds:
 
     def supported_names(self, node: SimNode) -> Vocabulary:
         """Return the schema names that this host's build reports as supported."""
-        return own_vocabulary() - self.new_names if node.name in self.older else own_vocabulary()
+        return (
+            collect_supported_schema_names() - self.new_names
+            if node.name in self.older
+            else collect_supported_schema_names()
+        )
 
     def unknown(self, node: SimNode, entry: Entry) -> str:
         """Return a schema name in an entry that the host's build doesn't support, if there is one."""
         if node.name not in self.older:
             return ""
         names = (
-            name for transaction in transactions_of(entry) for op in transaction.ops for name in required_terms(op)
+            name
+            for transaction in decode_transactions(entry)
+            for op in transaction.ops
+            for name in required_schema_names(op)
         )
         return next((name for name in names if name in self.new_names), "")

@@ -21,13 +21,13 @@ from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import local
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.lifecycle.app import App, Runtime
+from swarmbus.kit.lifecycle.app import App, AppDependencies
 from swarmbus.kit.messages import store
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.transaction import ANY_VERSION, Op, TxResult, create, remove, update
+from swarmbus.kit.state.transaction import ANY_VERSION, Op, TxResult, build_remove_op, build_update_op, create
 from swarmbus.kit.store.client import StoreClient
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
@@ -57,7 +57,7 @@ POLL_INTERVAL_S = 4.0
 class FakeGateway:
     """A minimal gateway, which forwards join requests from other managers to its host's raft process."""
 
-    def __init__(self, machine: Machine, runtime: Runtime) -> None:
+    def __init__(self, machine: Machine, runtime: AppDependencies) -> None:
         self._machine = machine
         self._bus = runtime.bus
 
@@ -115,7 +115,7 @@ class Machine(SimNode):
         self.power_off()
         self._clear_store()
 
-    def _build(self, name: str, runtime: Runtime) -> App:
+    def _build(self, name: str, runtime: AppDependencies) -> App:
         if name == "door":
             return FakeGateway(self, runtime)
         settings = RaftSettings(
@@ -278,7 +278,7 @@ class Managers(World):
             if known is None:
                 ops.append(create(node))
             elif known.spec != node.spec:
-                ops.append(update(node, base=ANY_VERSION))
+                ops.append(build_update_op(node, base=ANY_VERSION))
         if ops:
             self._orders += 1
             with suppress(SwarmError):
@@ -316,7 +316,7 @@ class Managers(World):
             written = [node for name, node in self.reference.state.nodes.items() if name.startswith("w")]
             ops = [create(Node(id=NodeId(name)))]
             if len(written) > OBJECTS_RETAINED:
-                ops.append(remove(written[0], base=ANY_VERSION))
+                ops.append(build_remove_op(written[0], base=ANY_VERSION))
             try:
                 result = await self._propose(leader, name, ops)
                 if result.conflict is None:

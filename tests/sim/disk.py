@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmbus.kit.runtime.files import Disk
+from swarmbus.kit.runtime.files import DurableFileSystem
 
 
 class ProcessDied(BaseException):
@@ -135,7 +135,7 @@ class SimDisk:
         path.write_bytes(bytes(torn))
 
 
-class Mount(Disk):
+class Mount(DurableFileSystem):
     """The disk as one run of a process sees it."""
 
     def __init__(self, disk: SimDisk) -> None:
@@ -164,10 +164,10 @@ class Mount(Disk):
         self._step()
         super().write(descriptor, data)
 
-    def reserve(self, descriptor: int, size: int, *, with_zeros: bool) -> None:
+    def preallocate(self, descriptor: int, size: int, *, with_zeros: bool) -> None:
         """Preallocate a file to this size."""
         if self._disk.reserves:
-            super().reserve(descriptor, size, with_zeros=with_zeros)
+            super().preallocate(descriptor, size, with_zeros=with_zeros)
 
     def sync(self, descriptor: int) -> None:
         """Make what was written durable."""
@@ -179,12 +179,12 @@ class Mount(Disk):
         if self._open.pop(descriptor, None) is not None:
             os.close(descriptor)
 
-    def cut(self, path: Path, size: int) -> None:
+    def truncate(self, path: Path, size: int) -> None:
         """Truncate a file."""
         self._step()
-        super().cut(path, size)
+        super().truncate(path, size)
 
-    def settle(self, path: Path) -> None:
+    def sync_existing_file(self, path: Path) -> None:
         """Make a file's current contents durable."""
         self._step()
         self._disk.synced[path] = path.stat().st_size

@@ -192,7 +192,11 @@ def _others(node: SimNode) -> dict[NodeId, str]:
     app = node.app("raft")
     if not isinstance(app, RaftApp):
         return {}
-    return {member: incarnation for member, incarnation in app.member.incarnations.items() if member != node.node_id}
+    return {
+        member: incarnation
+        for member, incarnation in app.member.incarnation_ids_by_node.items()
+        if member != node.node_id
+    }
 
 
 async def _full_disk(world: World, fault: Fault) -> None:

@@ -17,10 +17,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.x509.oid import NameOID
 
-from swarmbus.ca.core.issuance import Root, Signed
-from swarmbus.ca.shell.crypto import Crypto
+from swarmbus.ca.core.issuance import RootCaMaterial, SignedNodeCertificate
+from swarmbus.ca.shell.crypto import CaKeyOperations
 from swarmbus.ca.shell.keystore import ROOT_KEY
-from swarmbus.kit.bus.identity import save_node, save_roots
+from swarmbus.kit.bus.identity import save_key_and_certificate, save_root_certificates
 from swarmbus.kit.bus.node_key import NodeKey
 from swarmbus.kit.messages.method import MANAGER
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -35,33 +35,33 @@ _NOT_AFTER = datetime(2090, 1, 1, tzinfo=UTC)
 class SimSigner:
     """Signs for the simulated ca (``ca.shell.crypto.Signs``)."""
 
-    def __init__(self, root: Root) -> None:
+    def __init__(self, root: RootCaMaterial) -> None:
         self.root = root
 
     def sign(
         self, *, public_key: bytes, node_id: NodeId, cluster_id: ClusterId, role: Role, validity_s: float, now: float
-    ) -> Signed:
+    ) -> SignedNodeCertificate:
         """Return a fake certificate that contains the node's identity."""
         text = f"{node_id} {role.value} {public_key.hex()} {key_of(self.root).hex()}".encode()
         ends = float(int(now + validity_s))
-        return Signed(
+        return SignedNodeCertificate(
             node_id=node_id, role=role, public_key=public_key, certificate=text, issued_at=now, not_after=ends
         )
 
     sign_tls = sign
 
 
-def make_root(now: float) -> Root:
+def make_root(now: float) -> RootCaMaterial:
     """Return a new fake root, which is identified by its creation time."""
-    return Root(certificate=f"root of {now!r}".encode(), key=b"key")
+    return RootCaMaterial(certificate=f"root of {now!r}".encode(), key=b"key")
 
 
-def cross_sign(old: Root, new: Root, now: float) -> bytes:
+def cross_sign(old: RootCaMaterial, new: RootCaMaterial, now: float) -> bytes:
     """Return a fake cross-signature for the new root."""
     return key_of(old) + key_of(new)
 
 
-def key_of(root: Root) -> bytes:
+def key_of(root: RootCaMaterial) -> bytes:
     """Return the fake key of a root."""
     return hashlib.sha256(root.certificate).digest()
 
@@ -74,12 +74,14 @@ def issuer_of(certificate: bytes) -> bytes:
     return b"" if certificate.startswith(b"-----") else bytes.fromhex(certificate.split()[-1].decode())
 
 
-def is_issued_by(certificate: bytes, root: Root) -> bool:
+def is_issued_by(certificate: bytes, root: RootCaMaterial) -> bool:
     """Return whether a root signed a certificate."""
     return issuer_of(certificate) == key_of(root)
 
 
-CRYPTO = Crypto(signer=SimSigner, make_root=make_root, cross_sign=cross_sign, key_of=key_of, is_issued_by=is_issued_by)
+CRYPTO = CaKeyOperations(
+    signer=SimSigner, make_root=make_root, cross_sign=cross_sign, key_of=key_of, is_issued_by=is_issued_by
+)
 
 
 def bootstrap_identity(directory: Path, node_id: NodeId, secret: bytes) -> tuple[bytes, bytes]:
@@ -109,8 +111,8 @@ def bootstrap_identity(directory: Path, node_id: NodeId, secret: bytes) -> tuple
     )
     pem = serialization.Encoding.PEM
     certificate = leaf.public_bytes(pem)
-    save_roots(directory, root.public_bytes(pem))
-    save_node(directory, NodeKey(secret, public), certificate)
+    save_root_certificates(directory, root.public_bytes(pem))
+    save_key_and_certificate(directory, NodeKey(secret, public), certificate)
     write_atomic(
         directory / ROOT_KEY,
         root_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),

@@ -24,13 +24,13 @@ from swarmbus.dispatcher.shell.app import DispatcherApp
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.shell.app import GatewayApp
 from swarmbus.kit.bus.api import Caller
-from swarmbus.kit.lifecycle.app import App, Runtime
+from swarmbus.kit.lifecycle.app import App, AppDependencies
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
 from tests.sim.certificate import CertificateKeeper
@@ -76,11 +76,11 @@ class SimNode:
         self.ids = SeededIds(random.Random(f"{seed}/ids").getrandbits(48))
         self.clock = VirtualClock(world.loop, rate=1.0)
         self.disk = SimDisk(random.Random(f"{seed}/disk"))
-        self.public_key = self.ids.secret("key", 32)
+        self.public_key = self.ids.generate_secret("key", 32)
         self.node_id = NodeId("")
         self.certificate = b""
         self.managers: tuple[ManagerPeer, ...] = ()
-        self.facts_changed = Changes()
+        self.facts_changed = ChangeNotifier()
         self.processes: dict[str, SimProcess] = {}
         self.up = False
         self.removed = False
@@ -172,7 +172,7 @@ class SimNode:
             managers=own_peer + others,
         )
         self._facts = facts
-        self.facts_changed.announce()
+        self.facts_changed.notify_all()
 
     # -- lifecycle
 
@@ -281,7 +281,7 @@ class SimNode:
 
     # -- building
 
-    def _build(self, name: str, runtime: Runtime) -> App:
+    def _build(self, name: str, runtime: AppDependencies) -> App:
         state_dir = self.directory
         match name:
             case "raft":

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from swarmbus.gateway.core.route_table import Change
-from swarmbus.gateway.plane.messages import Counts
+from swarmbus.gateway.core.route_table import RouteTableChange
+from swarmbus.gateway.plane.messages import WorkerCounters
 from swarmbus.gateway.shell.plane_workers import Confirmed
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -36,11 +36,11 @@ class SimPlane:
         """Start applying routing tables."""
         self._owner.spawn("act", self._act())
 
-    async def failed(self) -> BaseException:
+    async def wait_for_failure(self) -> BaseException:
         """Wait for a broken invariant."""
         return await self._owner.failed()
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: RouteTableChange) -> None:
         """Schedule a change to be applied."""
         routes = {} if change.full else dict(self._routes)
         for key in change.removed:
@@ -50,7 +50,7 @@ class SimPlane:
         self._epoch = change.epoch
         self._pending.set()
 
-    async def counts(self) -> list[Counts]:
+    async def counts(self) -> list[WorkerCounters]:
         """Return no counts, because there is no traffic."""
         return []
 

@@ -12,10 +12,10 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.lifecycle.app import App, Runtime
+from swarmbus.kit.lifecycle.app import App, AppDependencies
 from swarmbus.kit.messages.supervise import Facts, NodeReport
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from tests.sim.disk import ProcessDied
 from tests.sim.loop import PARTY, Party
 from tests.support.memory_bus import MemoryBus
@@ -30,7 +30,7 @@ CANCELLED_WITHIN_S = 60.0
 class Build(Protocol):
     """Creates the app of a process."""
 
-    def __call__(self, runtime: Runtime) -> App: ...
+    def __call__(self, runtime: AppDependencies) -> App: ...
 
 
 class SupervisorLink:
@@ -71,7 +71,7 @@ class SupervisorLink:
     async def report_ready(self) -> None:
         """Mark the process as ready."""
         self._process.ready = True
-        self._process.changed.announce()
+        self._process.changed.notify_all()
 
 
 class SimProcess(Party):
@@ -83,7 +83,7 @@ class SimProcess(Party):
         self.name = name
         self.ready = False
         self.dead = False
-        self.changed = Changes()
+        self.changed = ChangeNotifier()
         self.app: Any = None
         self._build = build
         self._context = contextvars.copy_context()
@@ -129,7 +129,7 @@ class SimProcess(Party):
 
     async def _run_app(self) -> None:
         node = self.node
-        runtime = Runtime(
+        runtime = AppDependencies(
             process=self.name,
             clock=node.clock,
             ids=node.ids,

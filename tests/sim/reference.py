@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.transaction import ConflictReason, Transaction
-from swarmbus.raft.core.commands import membership_of, transactions_of
+from swarmbus.raft.core.commands import decode_membership_change, decode_transactions
 from swarmbus.raft.core.entries import Entry
-from swarmbus.raft.core.members import ChangeKind
+from swarmbus.raft.core.members import MembershipChangeKind
 from tests.sim.promise import Broken
 
 
@@ -25,8 +25,8 @@ class Commit:
     index: int
     version: int
     transaction: Transaction
-    events: tuple[Event, ...]
-    state: State
+    events: tuple[ObjectChangeEvent, ...]
+    state: StoreState
     """The state after the transaction."""
     vocabularies: Mapping[NodeId, bytes] = field(default_factory=dict)
     """The schema that each member's release supports, as known to the members at that time."""
@@ -40,8 +40,8 @@ class Reference:
     def __init__(self, now: Callable[[], float], on_commit: Callable[[Commit], None]) -> None:
         self._now = now
         self._on_commit = on_commit
-        self._applying = State()
-        self.state = State()
+        self._applying = StoreState()
+        self.state = StoreState()
         self.entries: dict[int, bytes] = {}
         self.index = 0
         self.first = 0
@@ -68,7 +68,7 @@ class Reference:
         self.index = entry.index
         self.first = self.first or entry.index
         self._count_members(entry)
-        for transaction in transactions_of(entry):
+        for transaction in decode_transactions(entry):
             before = self._applying.version
             result, changes = self._applying.apply(transaction)
             if result.conflict is not None and result.conflict.reason is ConflictReason.BACKWARD:
@@ -78,7 +78,7 @@ class Reference:
                 )
             if self._applying.version == before:
                 continue
-            events = tuple(self.state.absorb(result.version, changes, transaction.at))
+            events = tuple(self.state.apply_committed_changes(result.version, changes, transaction.at))
             self._on_commit(
                 Commit(
                     index=entry.index,
@@ -92,11 +92,11 @@ class Reference:
             )
 
     def _count_members(self, entry: Entry) -> None:
-        change = membership_of(entry)
+        change = decode_membership_change(entry)
         if change is None:
             return
         node_id = change.member.node_id
-        if change.kind is ChangeKind.REMOVE:
+        if change.kind is MembershipChangeKind.REMOVE:
             self.members.discard(node_id)
             self.vocabularies.pop(node_id, None)
             self.expelled[node_id] = entry

@@ -16,10 +16,10 @@ from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.storage.volumes import AccessScope
 from swarmbus.kit.runtime.drivers.volume_driver import (
     DriverInfo,
-    StepRequest,
-    StepResponse,
     VolumeDriver,
-    VolumeDrivers,
+    VolumeDriverRegistry,
+    VolumeDriverRequest,
+    VolumeDriverResponse,
 )
 from tests.sim.promise import Broken
 
@@ -50,7 +50,7 @@ class Storage:
         self.staged = {held for held in self.staged if held[1] != node}
         self.published = {held for held in self.published if held[1] != node}
 
-    def do(self, step: str, request: StepRequest) -> StepResponse:
+    def do(self, step: str, request: VolumeDriverRequest) -> VolumeDriverResponse:
         """Perform a step. Raises FailedPrecondition as real storage would, or ``Broken`` if an invariant is violated."""
         volume, node = request.volume_id or request.name, request.node_id
         held = (volume, node)
@@ -81,7 +81,7 @@ class Storage:
                 self.staged.discard(held)
             case other:
                 raise AssertionError(f"unknown driver step {other}")
-        return StepResponse(volume_id=volume)
+        return VolumeDriverResponse(volume_id=volume)
 
     def _attach(self, volume: str, node: str, scope: AccessScope) -> None:
         self._require(volume in self.attached, f"volume {volume} does not exist")
@@ -103,7 +103,7 @@ class Storage:
             raise FailedPrecondition(message)
 
 
-class SimVolumeDrivers(VolumeDrivers):
+class SimVolumeDrivers(VolumeDriverRegistry):
     """A node's volume drivers, of which there is exactly one."""
 
     def __init__(self, node: SimNode) -> None:
@@ -131,9 +131,9 @@ class SimVolumeDriver(VolumeDriver):
         """Return the driver's capabilities."""
         return DriverInfo(attaches=True, stages=True, node_id=self._node.name)
 
-    async def step(self, name: str, request: StepRequest) -> StepResponse:
+    async def run_operation(self, name: str, request: VolumeDriverRequest) -> VolumeDriverResponse:
         """Run one step as a separate process."""
-        response: asyncio.Future[StepResponse | SwarmError] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[VolumeDriverResponse | SwarmError] = asyncio.get_running_loop().create_future()
         self._node.world.spawn(self._run_step(name, request, response))
         result = await response
         if isinstance(result, SwarmError):
@@ -141,11 +141,11 @@ class SimVolumeDriver(VolumeDriver):
         return result
 
     async def _run_step(
-        self, name: str, request: StepRequest, response: asyncio.Future[StepResponse | SwarmError]
+        self, name: str, request: VolumeDriverRequest, response: asyncio.Future[VolumeDriverResponse | SwarmError]
     ) -> None:
         world, boot = self._node.world, self._node.boots
         storage = world.storage
-        result: StepResponse | SwarmError
+        result: VolumeDriverResponse | SwarmError
         await asyncio.sleep(storage.rng.uniform(0.0, STEP_MAX_S))
         if not self._node.up or self._node.boots != boot:
             return

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.state.transaction import TxResult
 from swarmbus.raft.core import messages
-from swarmbus.raft.core.commands import membership_of
-from swarmbus.raft.core.members import ChangeKind, MembershipChange
+from swarmbus.raft.core.commands import decode_membership_change
+from swarmbus.raft.core.members import MembershipChange, MembershipChangeKind
 from swarmbus.raft.member.member import Member
 from tests.support.meetings import is_rollback_detectable
 from tests.support.raft_group import Group, names, record, use_clock
@@ -82,7 +82,7 @@ class FaultRun:
                 raise Crash(source)
 
     def _check_disk(self, name: str) -> None:
-        assert not self.group.members[name].log.dirty, f"{name} reported state that is not on its disk"
+        assert not self.group.members[name].log.has_unsynced_records, f"{name} reported state that is not on its disk"
 
     def run(self) -> None:
         self.group.start_all()
@@ -118,20 +118,22 @@ class FaultRun:
                 continue
             finally:
                 self.turning = ""
-            if member.leads:
+            if member.is_leader:
                 self.leaders[member.term].add(name)
             self._check(name)
 
     def _check(self, name: str) -> None:
         member = self.group.members[name]
         applied = member.machine.applied_index
-        for entry in member.log.entries.between(self.checked.get(name, 1) + 1, applied):
+        for entry in member.log.entries.get_range(self.checked.get(name, 1) + 1, applied):
             known = self.commands.setdefault(entry.index, entry.command)
             assert known == entry.command, f"{name} applied a different command at {entry.index}"
         self.checked[name] = applied
-        if member.leads:
-            coming = member.log.entries.between(member.commit_index + 1, member.log.entries.last)
-            assert sum(membership_of(entry) is not None for entry in coming) <= 1, "members change one at a time"
+        if member.is_leader:
+            coming = member.log.entries.get_range(member.commit_index + 1, member.log.entries.last_index)
+            assert sum(decode_membership_change(entry) is not None for entry in coming) <= 1, (
+                "members change one at a time"
+            )
 
     def _crash(self, name: str) -> None:
         self.crash_pending.pop(name, None)
@@ -164,7 +166,7 @@ class FaultRun:
         """
         self.group.heal()
         self.crash_pending.clear()
-        leading = [member for member in self.group.members.values() if member.leads]
+        leading = [member for member in self.group.members.values() if member.is_leader]
         if leading:
             leader = max(leading, key=lambda member: member.term)
             self._write(leader)
@@ -180,7 +182,7 @@ class FaultRun:
 
     def _recover_stale_members(self) -> None:
         """Force elections until every member has voted, which clears the stale state of restored members."""
-        while any(member.is_older for member in self.group.members.values()):
+        while any(member.is_stale for member in self.group.members.values()):
             leader = self.group.leader().me
             self.group.kill(leader)
             self.group.start(leader)
@@ -191,12 +193,12 @@ class FaultRun:
         self.results[name] = self.group.propose(member, name)
 
     def _maybe_write(self) -> None:
-        leading = [member for _, member in sorted(self.group.members.items()) if member.leads]
+        leading = [member for _, member in sorted(self.group.members.items()) if member.is_leader]
         if leading and self.rng.random() < 0.02:
             moved = replace(
                 record(self.rng.choice(self.group.initial_members)), remote_addr=f"moved {self.rng.random()}"
             )
-            change = MembershipChange(kind=ChangeKind.UPDATE, member=moved)
+            change = MembershipChange(kind=MembershipChangeKind.UPDATE, member=moved)
             changing = self.rng.choice(leading)
             changing.proposing.change_members(change, lambda _: None)
             self.group.woken.add(changing.me)
@@ -261,7 +263,10 @@ class FaultRun:
             assert not rejected & names(member), f"{name} applied writes that were reported as not executed"
             missing = acknowledged - names(member)
             assert not missing, f"{name} lost {len(missing)} of {len(acknowledged)} acknowledged writes"
-        states = {b"".join(change.object for change in m.machine.state.full()) for m in self.group.members.values()}
+        states = {
+            b"".join(change.object for change in m.machine.state.iter_objects_as_creates())
+            for m in self.group.members.values()
+        }
         assert len(states) == 1, "the states differ"
 
 

@@ -20,7 +20,7 @@ import pytest
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, TxResult, create, update
+from swarmbus.kit.state.transaction import ANY_VERSION, Transaction, TxResult, build_update_op, create
 from swarmbus.raft.member.member import Member
 from tests.support.linearizability import FOREVER, Kind, Operation, check
 from tests.support.raft_group import Group, use_clock
@@ -123,7 +123,7 @@ class History:
         if self.rng.random() < 0.5:
             self._read(client, self.rng.choice(members), key)
             return
-        leading = [member for member in members if member.leads]
+        leading = [member for member in members if member.is_leader]
         if not leading:
             return
         member = self.rng.choice(leading)
@@ -142,7 +142,7 @@ class History:
                 client.reading = (member, key, index)
 
         client.abandon = lambda: None
-        member.reading.find_index(on_index)
+        member.reading.request_read_index(on_index)
 
     def _write(self, client: Client, member: Member, key: str, seen: tuple[int, int] | None) -> None:
         self.value += 1
@@ -185,7 +185,7 @@ class History:
 
     def _write_pair(self, member: Member) -> None:
         self.value += 1
-        ops = tuple(update(_make_node(key, self.value), base=ANY_VERSION) for key in PAIR)
+        ops = tuple(build_update_op(_make_node(key, self.value), base=ANY_VERSION) for key in PAIR)
         self.sequence += 1
         transaction = Transaction(client="pair", sequence=self.sequence, at=0.0, ops=ops)
         member.proposing.propose(transaction, lambda _: None)
@@ -201,7 +201,7 @@ class History:
         creating: bool = False,
     ) -> None:
         self.sequence += 1
-        op = create(_make_node(key, value)) if creating else update(_make_node(key, value), base=base)
+        op = create(_make_node(key, value)) if creating else build_update_op(_make_node(key, value), base=base)
         member.proposing.propose(Transaction(client="w", sequence=self.sequence, at=0.0, ops=(op,)), done)
 
     # -- faults and checks

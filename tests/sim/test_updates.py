@@ -160,7 +160,7 @@ async def until(world: World, condition: object, description: str) -> None:
 
 
 def service(world: World, case: Case) -> Service:
-    found = world.reference.state.service_named(case.name)
+    found = world.reference.state.find_service_by_name(case.name)
     assert found is not None
     return found
 

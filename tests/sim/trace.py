@@ -10,7 +10,7 @@ import hashlib
 from collections import deque
 from collections.abc import Callable
 
-from swarmbus.kit.runtime.log import Event, send_to
+from swarmbus.kit.runtime.log import LogEvent, set_log_sink
 
 MAX_LINES = 20_000
 
@@ -41,13 +41,13 @@ class Trace:
 
     def open(self) -> None:
         """Capture all log lines until ``close``."""
-        send_to(self._record_event)
+        set_log_sink(self._record_event)
 
     def close(self) -> None:
         """Stop capturing log lines."""
-        send_to(None)
+        set_log_sink(None)
 
-    def _record_event(self, event: Event) -> None:
+    def _record_event(self, event: LogEvent) -> None:
         fields = " ".join(f"{name}={value}" for name, value in event.fields.items())
         level = "" if event.level in {"DEBUG", "INFO"} else f"{event.level} "
         self.note(self._current_source(), f"{level}{event.part}: {event.message} {fields}".rstrip())

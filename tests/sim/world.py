@@ -188,7 +188,7 @@ class World:
         if known > applied:
             known = 0
         # The first entry of a log is only a placeholder for the preceding snapshot.
-        for entry in member.log.entries.between(max(known, member.log.entries.first) + 1, applied):
+        for entry in member.log.entries.get_range(max(known, member.log.entries.first_index) + 1, applied):
             self.reference.take(node.name, entry)
             unknown = self.builds.unknown(node, entry)
             if unknown:

@@ -22,7 +22,7 @@ from swarmbus.agent.shell.app import AgentApp
 from swarmbus.kit.bus.api import Caller, Context, Listener
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import Details, InvalidArgument, ResourceExhausted, SwarmError
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
 from swarmbus.kit.messages import logs, session
 from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, TerminalSize
@@ -40,13 +40,13 @@ from swarmbus.kit.model.ids import (
     SpecVersionId,
     TaskId,
     VolumeId,
-    spec_version_id,
+    build_spec_version_id,
 )
 from swarmbus.kit.model.objects import Config, ManagerPeer, Node, NodeDescription, Secret, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, EndpointSpec, TaskSpec
 from swarmbus.kit.model.states import LogStream, Role, TaskState
 from swarmbus.kit.runtime.clock import Clock, SystemClock
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.replay import SeededIds
@@ -76,7 +76,7 @@ def make_spec(
 ) -> SpecVersion:
     """Return a template whose driver options are the keyword arguments."""
     return SpecVersion(
-        id=SpecVersionId(spec_version_id(SERVICE, version)),
+        id=SpecVersionId(build_spec_version_id(SERVICE, version)),
         service_id=SERVICE,
         version=version,
         annotations=Annotations(name=name, labels=labels or {}),
@@ -109,20 +109,20 @@ class StubNode:
         self.managers: list[tuple[ManagerPeer, ...]] = []
         self.nodes: list[NodeReport] = []
         self.stops: ShutdownNotice | None = None
-        self._changed = Changes()
-        self._facts_consumed = Changes()
+        self._changed = ChangeNotifier()
+        self._facts_consumed = ChangeNotifier()
 
     def change(self, facts: Facts) -> None:
         """Publish new facts."""
         self.facts = facts
-        self._changed.announce()
+        self._changed.notify_all()
 
     async def changes(self) -> AsyncIterator[Facts]:
         """Yield the facts when they change."""
         while True:
             await self._changed.wait()
             yield self.facts
-            self._facts_consumed.announce()
+            self._facts_consumed.notify_all()
 
     async def wait_facts_consumed(self) -> None:
         """Wait until the agent has processed the current facts."""
@@ -464,7 +464,7 @@ class World:
     async def agent(self, **settings: Any) -> AsyncIterator[AgentApp]:
         """Run an agent, and stop it on exit as its lifecycle would."""
         bus = MemoryBus(self.network, Caller(node_id=NODE, role=WORKER, cluster_id=CLUSTER), host="worker")
-        runtime = Runtime(
+        runtime = AppDependencies(
             process="agent", clock=self.clock, ids=SeededIds(1), rng=random.Random(1), bus=bus, node=self.node
         )
         given = {"drivers": ("fake",), "hostname": "worker-1", "state_dir": self.state_dir, **settings}

@@ -16,7 +16,7 @@ from swarmbus.kit.model.states import (
 )
 from swarmbus.spec.settings import CONTAINER
 from swarmbus.spec.stack.unsupported_keys import SERVICE
-from swarmbus.spec.value_types import Shape
+from swarmbus.spec.value_types import ValueShape
 from tests.support.setting_samples import sample
 
 _KEYS = """
@@ -100,7 +100,7 @@ SERVICE_CASES: dict[str, tuple[str, str, object]] = {
         value,
     )
     for each in CONTAINER.settings
-    if each.kind.shape is Shape.ONE
+    if each.kind.shape is ValueShape.ONE
     for value in [sample(each, getattr(CONTAINER.defaults, each.field))]
 }
 """Maps each service key to its YAML, its path in the spec, and its expected value. Table-driven settings come first."""

@@ -10,7 +10,7 @@ from swarmbus.dispatcher.core.control.filters import list_networks
 from swarmbus.dispatcher.core.control.networks import create_network, find_network, remove_network
 from swarmbus.dispatcher.core.control.standalone_containers import (
     attach_container,
-    attachment_reply,
+    build_attachment_reply,
     find_attachment_service,
 )
 from swarmbus.kit.bus.api import Context
@@ -21,7 +21,7 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Network, NetworkAddresses, Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.transaction import remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 
 if TYPE_CHECKING:
     from tests.support.control_server import ControlServer
@@ -73,13 +73,13 @@ class Networks:
             NetworkAddresses(network_id=each.target, addresses=(f"10.0.0.{len(server.state.tasks) + 8}",))
             for each in result.obj.spec.task.networks
         )
-        server.commit(update(replace(task, node_id=server.node, networks=tuple(allocated))))
-        return attachment_reply(server.state, result.obj.id)
+        server.commit(build_update_op(replace(task, node_id=server.node, networks=tuple(allocated))))
+        return build_attachment_reply(server.state, result.obj.id)
 
     def _dismiss(self, context: Context, request: standalone_containers.DetachContainer) -> Empty:
         service = find_attachment_service(self._server.state, request, self._server.node)
         if service is not None:
-            self._server.commit(remove(self._server.state.services[service]))
+            self._server.commit(build_remove_op(self._server.state.services[service]))
         return Empty()
 
     def _remove(self, context: Context, request: networks.RemoveNetworkRequest) -> Empty:

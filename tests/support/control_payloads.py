@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.secrets_configs import update_payload
+from swarmbus.dispatcher.core.control.secrets_configs import update_secret_or_config
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
@@ -15,7 +15,7 @@ from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 
 if TYPE_CHECKING:
     from tests.support.control_server import ControlServer
@@ -83,14 +83,14 @@ class Payloads:
     def _update_secret(
         self, context: Context, request: secrets_configs.UpdateSecretRequest
     ) -> secrets_configs.SecretReply:
-        result = update_payload(self._server.state, SECRETS, request.secret_id, request.version, request.spec)
+        result = update_secret_or_config(self._server.state, SECRETS, request.secret_id, request.version, request.spec)
         self._server.commit(*result.ops)
         return secrets_configs.SecretReply(secret=_without_data(self._server.state.secrets[request.secret_id]))
 
     def _remove_secret(self, context: Context, request: secrets_configs.RemoveSecretRequest) -> Empty:
         if self._in_use(request.secret_id):
             raise _in_use_error("secret")
-        self._server.commit(remove(self._server.state.secrets[request.secret_id]))
+        self._server.commit(build_remove_op(self._server.state.secrets[request.secret_id]))
         return Empty()
 
     def _rotate_secret(
@@ -102,7 +102,7 @@ class Payloads:
             spec=replace(old.spec, data=request.data),
             number=old.number + 1,
         )
-        self._server.commit(update(replace(old, superseded_by=fresh.id)), create(fresh))
+        self._server.commit(build_update_op(replace(old, superseded_by=fresh.id)), create(fresh))
         return secrets_configs.Rotation(secret=_without_data(self._server.state.secrets[fresh.id]), services=())
 
     def _rotate_config(
@@ -111,7 +111,7 @@ class Payloads:
         old = self._server.state.configs[request.config_id]
         config_id = ConfigId(self._server.ids.new("config"))
         fresh = Config(id=config_id, spec=replace(old.spec, data=request.data), number=old.number + 1)
-        self._server.commit(update(replace(old, superseded_by=fresh.id)), create(fresh))
+        self._server.commit(build_update_op(replace(old, superseded_by=fresh.id)), create(fresh))
         return secrets_configs.Rotation(config=self._server.state.configs[fresh.id], services=())
 
     def _list_configs(self, context: Context, request: control.ListRequest) -> secrets_configs.ConfigList:
@@ -131,14 +131,14 @@ class Payloads:
     def _update_config(
         self, context: Context, request: secrets_configs.UpdateConfigRequest
     ) -> secrets_configs.ConfigReply:
-        result = update_payload(self._server.state, CONFIGS, request.config_id, request.version, request.spec)
+        result = update_secret_or_config(self._server.state, CONFIGS, request.config_id, request.version, request.spec)
         self._server.commit(*result.ops)
         return secrets_configs.ConfigReply(config=self._server.state.configs[request.config_id])
 
     def _remove_config(self, context: Context, request: secrets_configs.RemoveConfigRequest) -> Empty:
         if self._in_use(request.config_id):
             raise _in_use_error("config")
-        self._server.commit(remove(self._server.state.configs[request.config_id]))
+        self._server.commit(build_remove_op(self._server.state.configs[request.config_id]))
         return Empty()
 
 

@@ -35,7 +35,7 @@ from swarmbus.kit.messages import control, diagnosis, idempotency, identity, iss
 from swarmbus.kit.messages import exec as commands
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import USER, Call, Empty
-from swarmbus.kit.model.ids import ClusterId, ExecId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ClusterId, ExecId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
     Endpoint,
@@ -54,11 +54,11 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.security.users import decode_user
 from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
-from swarmbus.kit.model.validation.validate import service_errors
+from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Change, Op, Transaction, create, remove, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Op, StoredObjectChange, Transaction, build_remove_op, build_update_op, create
 from tests.support.control_extensions import Extensions
 from tests.support.control_networks import Networks
 from tests.support.control_payloads import Payloads
@@ -76,7 +76,7 @@ class ControlServer:
     """Serves every control method. Set its attributes to script its behavior."""
 
     def __init__(self) -> None:
-        self.state = State()
+        self.state = StoreState()
         self.ids = SeededIds(7)
         self.runs_tasks = True
         """Whether to bring a service's tasks to RUNNING as soon as its spec changes."""
@@ -106,11 +106,11 @@ class ControlServer:
         self._unlock_keys = 1
         self._requests: dict[str, ServiceId] = {}
         self._sequence = 0
-        self._history: list[tuple[int, tuple[Change, ...]]] = []
+        self._history: list[tuple[int, tuple[StoredObjectChange, ...]]] = []
         self._newest: dict[str, bytes] = {}
         self._old: dict[tuple[int, str], bytes] = {}
         """The previous state of each changed object."""
-        self._watchers: set[asyncio.Queue[tuple[int, tuple[Change, ...]] | None]] = set()
+        self._watchers: set[asyncio.Queue[tuple[int, tuple[StoredObjectChange, ...]] | None]] = set()
         self.node = NodeId(self.ids.new("node"))
         self.commit(
             create(
@@ -203,7 +203,7 @@ class ControlServer:
         """Set a task's observed state."""
         current = self.state.tasks[task.id]
         status = replace(current.status, state=state, error=error, message=message, timestamp=AT)
-        self.commit(update(replace(current, status=status)))
+        self.commit(build_update_op(replace(current, status=status)))
 
     def add_task(self, service: Service, slot: int, state: TaskState, *, error: str = "", message: str = "") -> Task:
         """Add a task with the service's current version."""
@@ -225,7 +225,7 @@ class ControlServer:
         """Store the current version of a service's template."""
         if self.state.spec(service.id, service.spec_version) is None:
             spec = SpecVersion(
-                id=spec_version_id(service.id, service.spec_version),
+                id=build_spec_version_id(service.id, service.spec_version),
                 service_id=service.id,
                 version=service.spec_version,
                 annotations=service.spec.annotations,
@@ -246,7 +246,7 @@ class ControlServer:
             spec = self.state.spec(task.service_id, task.spec_version)
             assert spec is not None
             if task.slot > wanted or spec.task != service.spec.task:
-                self.commit(remove(self.state.tasks[task.id]))
+                self.commit(build_remove_op(self.state.tasks[task.id]))
         slots = {task.slot for task in self.state.tasks_of_service(service_id).values()}
         for slot in range(1, wanted + 1):
             if slot not in slots:
@@ -316,7 +316,7 @@ class ControlServer:
             manager=tokens.manager + "-new" if request.rotate_manager_token else tokens.manager,
         )
         cluster = replace(cluster, root_ca=replace(cluster.root_ca, join_tokens=tokens))
-        self.commit(update(cluster, base=request.version))
+        self.commit(build_update_op(cluster, base=request.version))
         self._unlock_keys += request.rotate_unlock_key
         return control.ClusterReply(cluster=self._cluster())
 
@@ -348,14 +348,14 @@ class ControlServer:
 
     def _update_node(self, context: Context, request: control.UpdateNodeRequest) -> control.NodeReply:
         node = replace(self._node_of(request.node_id), spec=request.spec)
-        self.commit(update(node, base=request.version))
+        self.commit(build_update_op(node, base=request.version))
         return control.NodeReply(node=self._node_of(request.node_id))
 
     def _remove_node(self, context: Context, request: control.RemoveNodeRequest) -> Empty:
         node = self._node_of(request.node_id)
         if node.status.state is NodeState.READY and not request.force:
             raise FailedPrecondition(f"node {node.description.hostname} is ready: drain and stop it, or force")
-        self.commit(remove(node))
+        self.commit(build_remove_op(node))
         return Empty()
 
     def _list_services(self, context: Context, request: control.ListRequest) -> control.ServiceList:
@@ -374,10 +374,10 @@ class ControlServer:
         known = self._requests.get(request.request_id)
         if known is not None:
             return control.ServiceReply(service=self.state.services[known])
-        problems = service_errors(request.spec)
+        problems = find_service_errors(request.spec)
         if problems:
             raise InvalidArgument.of(problems)
-        if self.state.service_named(request.spec.annotations.name) is not None:
+        if self.state.find_service_by_name(request.spec.annotations.name) is not None:
             raise AlreadyExists(f"the service name {request.spec.annotations.name!r} is taken")
         service_id = ServiceId(self.ids.new("service"))
         endpoint = Endpoint(spec=request.spec.endpoint, ports=request.spec.endpoint.ports)
@@ -393,7 +393,7 @@ class ControlServer:
         spec = old.previous_spec if request.rollback else request.spec
         if spec is None:
             raise FailedPrecondition(f"service {old.spec.annotations.name!r} has no previous spec")
-        problems = service_errors(spec)
+        problems = find_service_errors(spec)
         if problems:
             raise InvalidArgument.of(problems)
         endpoint = Endpoint(spec=spec.endpoint, ports=spec.endpoint.ports)
@@ -406,15 +406,15 @@ class ControlServer:
             update_status=None,
             endpoint=endpoint,
         )
-        self.commit(update(new, base=request.version))
+        self.commit(build_update_op(new, base=request.version))
         if self.runs_tasks:
             self.run(old.id)
         return control.ServiceReply(service=self.state.services[old.id])
 
     def _remove_service(self, context: Context, request: control.RemoveServiceRequest) -> Empty:
         service = self._service(request.service_id)
-        tasks = tuple(remove(task) for task in self.state.tasks_of_service(service.id).values())
-        self.commit(*tasks, remove(service))
+        tasks = tuple(build_remove_op(task) for task in self.state.tasks_of_service(service.id).values())
+        self.commit(*tasks, build_remove_op(service))
         return Empty()
 
     def _statuses(self, context: Context, request: control.StatusesRequest) -> control.StatusesReply:
@@ -446,7 +446,7 @@ class ControlServer:
         return control.TaskReply(task=task, spec=self.state.spec(task.service_id, task.spec_version))
 
     def _remove_task(self, context: Context, request: control.RemoveTaskRequest) -> Empty:
-        self.commit(remove(self.state.tasks[request.task_id]))
+        self.commit(build_remove_op(self.state.tasks[request.task_id]))
         return Empty()
 
     def _version(self, context: Context, request: Empty) -> control.VersionReply:
@@ -454,7 +454,7 @@ class ControlServer:
 
     async def _watch(self, context: Context, request: control.WatchObjects) -> AsyncIterator[control.ObjectEvents]:
         self.calls["control.watch"] += 1
-        queue: asyncio.Queue[tuple[int, tuple[Change, ...]] | None] = asyncio.Queue()
+        queue: asyncio.Queue[tuple[int, tuple[StoredObjectChange, ...]] | None] = asyncio.Queue()
         for version, changes in self._history:
             if 0 < request.version < version or (not request.version and 0 < request.since <= AT + version):
                 queue.put_nowait((version, changes))

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from swarmbus.dispatcher.core.control.backup_status import backup_problems, list_with_backups
-from swarmbus.dispatcher.core.control.diagnosis.volumes import volume_problems
+from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.filters import list_volumes
 from swarmbus.dispatcher.core.control.local_volumes import pin_volume, volume_to_remove
-from swarmbus.dispatcher.core.control.volume_warnings import volume_notices
+from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.control.volumes import create_volume, find_volume, remove_volume, update_volume
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.state.transaction import remove
+from swarmbus.kit.state.transaction import build_remove_op
 
 if TYPE_CHECKING:
     from tests.support.control_server import ControlServer
@@ -66,11 +66,11 @@ class Volumes:
         return volumes.LocalVolumeList(volumes=list_with_backups(self._server.state, request.filters))
 
     def _notices(self, context: Context, request: volumes.VolumeNoticesRequest) -> volumes.VolumeNotices:
-        return volumes.VolumeNotices(notices=volume_notices(self._server.state, request.specs))
+        return volumes.VolumeNotices(notices=collect_volume_warnings(self._server.state, request.specs))
 
     def _problems(self, context: Context, request: volumes.VolumeProblemsRequest) -> volumes.VolumeProblems:
         state = self._server.state
-        return volumes.VolumeProblems(troubles=(*volume_problems(state), *backup_problems(state)))
+        return volumes.VolumeProblems(troubles=(*find_volume_problems(state), *find_backup_problems(state)))
 
     def _pin(self, context: Context, request: volumes.KeepVolumeRequest) -> volumes.KeepVolumeReply:
         result, reply = pin_volume(self._server.state, request)
@@ -78,5 +78,5 @@ class Volumes:
         return reply
 
     def _remove_local(self, context: Context, request: volumes.RemoveLocalVolumeRequest) -> Empty:
-        self._server.commit(remove(volume_to_remove(self._server.state, request)))
+        self._server.commit(build_remove_op(volume_to_remove(self._server.state, request)))
         return Empty()

@@ -44,8 +44,8 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.replay import SeededIds
 
 _replace = msgspec.structs.replace
@@ -91,7 +91,7 @@ class Swarm(SimulatedSwarm):
         self.ids = SeededIds(seed)
         super().__init__(lambda: TaskId(self.ids.new("task")), 1_700_000_000.0)
         self.rng = random.Random(seed)
-        self.on_events: list[Callable[[list[Event]], None]] = []
+        self.on_events: list[Callable[[list[ObjectChangeEvent]], None]] = []
         self.full: frozenset[str] = frozenset()
         """Nodes that reject tasks because they lack disk space."""
         cluster = Cluster(id=ClusterId("cluster"))
@@ -103,12 +103,12 @@ class Swarm(SimulatedSwarm):
             self.add_node(f"n{number + 1}")
         self.become_leader()
 
-    def notify(self, events: Sequence[Event]) -> None:
+    def on_store_events(self, events: Sequence[ObjectChangeEvent]) -> None:
         """Notify the event listeners."""
         for listener in self.on_events:
             listener(list(events))
 
-    def report(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
+    def report_task_statuses(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
         """Report statuses as an agent does, marking rejections that are caused by a full disk."""
         if node in self.full:
             updates = [
@@ -117,7 +117,7 @@ class Swarm(SimulatedSwarm):
                 else each
                 for each in updates
             ]
-        return super().report(node, updates)
+        return super().report_task_statuses(node, updates)
 
     def depose(self) -> None:
         """Leave the cluster without a leader until the next term."""
@@ -136,7 +136,7 @@ class Swarm(SimulatedSwarm):
         cluster = self.state.cluster
         assert cluster is not None
         orchestration = _replace(cluster.spec.orchestration, **settings)
-        self.write(update(_replace(cluster, spec=_replace(cluster.spec, orchestration=orchestration))))
+        self.write(build_update_op(_replace(cluster, spec=_replace(cluster.spec, orchestration=orchestration))))
 
     # -- nodes and agents
 
@@ -150,7 +150,7 @@ class Swarm(SimulatedSwarm):
     def change_node(self, name: str, **fields: object) -> None:
         """Replace fields of a node."""
         node = self.state.nodes[NodeId(name)]
-        self.write(update(_replace(node, **fields)))
+        self.write(build_update_op(_replace(node, **fields)))
 
     def lose_node(self, name: str) -> None:
         """Stop a node's agent and mark the node as down."""
@@ -161,12 +161,18 @@ class Swarm(SimulatedSwarm):
         """Set a node's state."""
         node = self.state.nodes[NodeId(name)]
         archived = node.status.archived and state is NodeState.DOWN
-        self.write(update(_replace(node, status=_replace(node.status, state=state, since=self.now, archived=archived))))
+        self.write(
+            build_update_op(
+                _replace(node, status=_replace(node.status, state=state, since=self.now, archived=archived))
+            )
+        )
 
     def end_task(self, task: Task, state: TaskState, **status: object) -> None:
         """Report that a task exited."""
         assert task.node_id is not None
-        self.report(task.node_id, [StatusUpdate(task_id=task.id, status=_replace(task.status, state=state, **status))])
+        self.report_task_statuses(
+            task.node_id, [StatusUpdate(task_id=task.id, status=_replace(task.status, state=state, **status))]
+        )
 
     # -- users
 
@@ -216,13 +222,13 @@ class Swarm(SimulatedSwarm):
 
     def remove_service(self, name: str) -> None:
         """Delete a service."""
-        self.write(remove(self.service(name)))
+        self.write(build_remove_op(self.service(name)))
 
     # -- queries
 
     def service(self, name: str = "web") -> Service:
         """Return the service with this name."""
-        service = self.state.service_named(name)
+        service = self.state.find_service_by_name(name)
         assert service is not None
         return service
 

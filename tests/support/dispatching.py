@@ -16,7 +16,7 @@ from swarmbus.dispatcher.shell.app import DispatcherApp
 from swarmbus.kit.bus.api import Caller, LocalAddress, Meta
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import control, logs, routes, session
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.supervise import Facts, NodeReport
@@ -262,7 +262,7 @@ class DispatcherHarness:
 
     def running(self, name: str = "web") -> list[Task]:
         """Return a service's tasks whose actual and desired state are both running."""
-        service = self.store.state.service_named(name)
+        service = self.store.state.find_service_by_name(name)
         tasks = () if service is None else self.store.state.tasks_of_service(service.id).values()
         return [t for t in tasks if t.status.state is TaskState.RUNNING and t.desired_state is TaskState.RUNNING]
 
@@ -341,7 +341,7 @@ async def house(
     settings = DispatcherSettings(state_dir=directory)
     store = store or OneMemberStore("manager")
     await store.open(bus, settings.socket("raft"))
-    runtime = Runtime(
+    runtime = AppDependencies(
         process="dispatcher",
         clock=SystemClock(),
         ids=SeededIds(1 + store.state.version),

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from tests.support.docker_engine import DockerEngine
 from tests.support.netns import BridgedHosts
 from tests.support.own_network import in_network
@@ -65,7 +65,7 @@ class EngineHosts:
         if names := engine.cli("ps", "-q").split():
             engine.cli("kill", *names)
         engine.kill()
-        shutil.rmtree(FileStore.of(self.nodes[number].state_dir).base, ignore_errors=True)
+        shutil.rmtree(TaskFileStore.of(self.nodes[number].state_dir).base_directory, ignore_errors=True)
 
     def turn_on(self, number: int) -> None:
         """Start the engine and the node, as a host does at boot."""

@@ -29,7 +29,7 @@ from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.supervisor.shell.enrollment import Enrollment
+from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 
 _replace = msgspec.structs.replace
 JOIN_CONCURRENCY = 8
@@ -49,7 +49,7 @@ class FakeAgent:
     async def join(self, address: str, token: str) -> None:
         """Obtain a certificate, as a supervisor does."""
         self._directory.mkdir(parents=True)
-        enrollment = Enrollment(
+        enrollment = NodeEnrollment(
             self._directory, self._bus, ids=SystemIds(), rng=random.Random(self.name), unlock_keys=tuple
         )
         identity, self._managers = await enrollment.join(

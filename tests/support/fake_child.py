@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.lifecycle.process import run_process
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 from swarmbus.kit.messages import control
@@ -35,7 +35,7 @@ class FakeSettings(ProcessSettings, frozen=True, kw_only=True):
 class FakeApp:
     """An app that does nothing, unless its behavior file specifies otherwise."""
 
-    def __init__(self, settings: FakeSettings, runtime: Runtime) -> None:
+    def __init__(self, settings: FakeSettings, runtime: AppDependencies) -> None:
         self._settings = settings
         self._runtime = runtime
         path = settings.state_dir / "behave" / runtime.process

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from swarmbus.client.loop_thread import LoopThread
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from tests.support.ports import free_remote_api
 from tests.support.waiting import eventually
 
@@ -50,7 +50,7 @@ class FaultyProxy:
         self._thread.run(self._cut())
 
     async def _listen(self) -> None:
-        proxy_ports, target_ports = node_ports(self.address), node_ports(self._target)
+        proxy_ports, target_ports = derive_node_ports(self.address), derive_node_ports(self._target)
         for listen_address, target in zip(proxy_ports, target_ports, strict=True):
             serve = self._serve(target.host, target.port)
             self._servers.append(await asyncio.start_server(serve, listen_address.host, listen_address.port))

@@ -16,16 +16,22 @@ import msgspec
 
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.build import build
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import name_of
-from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, Reservations
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, GENERIC, MEMORY, Group, requirements_of
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import get_node_identifier
+from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, ResourceReservations
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
+    CPU,
+    GENERIC,
+    MEMORY,
+    SchedulingGroup,
+    build_requirements,
+)
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription, NodeStatus, Volume
 from swarmbus.kit.model.specs import Annotations, GenericResource, NodeSpec, Platform, Resources
 from swarmbus.kit.model.states import Availability, NodeState, PlacementStrategy, Protocol, Role
 from swarmbus.kit.model.storage.volumes import VolumeUse
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from tests.support import fleet_volumes
 
 _replace = msgspec.structs.replace
@@ -92,7 +98,7 @@ def random_node(rng: random.Random, number: int) -> Node:
     )
 
 
-def random_group(rng: random.Random, version: int) -> Group:
+def random_group(rng: random.Random, version: int) -> SchedulingGroup:
     """Return a random group of one of a few services."""
     name = rng.choice("stuv")
     others = [other for other in "stuv" if other != name]
@@ -100,11 +106,11 @@ def random_group(rng: random.Random, version: int) -> Group:
     plain = rng.random() < 0.5
     if rng.random() < 0.15:
         amounts[GENERIC + "gpu"] = rng.choice((1, 1, 2))
-    return Group(
+    return SchedulingGroup(
         service=ServiceId(f"id-{name}"),
         version=version,
         name=name,
-        needs=requirements_of(amounts),
+        needs=build_requirements(amounts),
         drivers=rng.choice(((), (), (), ("/driver/fake",), ("/driver/fake", "/driver/process"))),
         constraints=() if plain else parse_constraints(rng.choice(CONSTRAINTS)),
         platforms=rng.choice(
@@ -126,7 +132,7 @@ def random_group(rng: random.Random, version: int) -> Group:
 class PlacedTask:
     """One task: its requirements, its node, and its allocated resources."""
 
-    group: Group
+    group: SchedulingGroup
     node: NodeId
     counted: bool = True
     task: TaskId | None = None
@@ -171,7 +177,7 @@ class ReferenceModel:
         resources = self.nodes[node].description.resources
         if resource in {CPU, MEMORY}:
             offered = resources.nano_cpus if resource == CPU else resources.memory_bytes
-            return offered - sum(held.group.amount(resource) for held in self.on(node))
+            return offered - sum(held.group.required_amount(resource) for held in self.on(node))
         offers = [each for each in resources.generic if GENERIC + each.kind == resource]
         allocated = [each for held in self.on(node) for each in held.allocated if GENERIC + each.kind == resource]
         names = {name for each in allocated for name in each.names}
@@ -179,7 +185,7 @@ class ReferenceModel:
             return len(set(offers[0].names) - names)
         return sum(each.count for each in offers) - sum(each.count for each in allocated if not each.names)
 
-    def failed_filter(self, node: Node, group: Group) -> int | None:
+    def failed_filter(self, node: Node, group: SchedulingGroup) -> int | None:
         """Return the index of the first filter that rejects a node for the group, or None if all pass."""
         node_tasks = self.on(node.id)
         names = {held.group.name for held in node_tasks if held.counted}
@@ -187,7 +193,7 @@ class ReferenceModel:
             node.status.state is NodeState.READY and node.spec.availability is Availability.ACTIVE,
             all(self.free(node.id, need.resource) >= need.amount for need in group.needs),
             all(driver.removeprefix("/driver/") in node.description.drivers for driver in group.drivers),
-            satisfies(node, group.constraints),
+            satisfies_all_constraints(node, group.constraints),
             not group.platforms or any(_runs(wanted, node.description.platform) for wanted in group.platforms),
             not any(port in held.group.host_ports for held in node_tasks for port in group.host_ports),
             not group.max_replicas or self.tasks(group.service, node.id) < group.max_replicas,
@@ -198,7 +204,7 @@ class ReferenceModel:
         )
         return next((number for number, passed in enumerate(checks) if not passed), None)
 
-    def can_mount(self, node: Node, group: Group) -> bool:
+    def can_mount(self, node: Node, group: SchedulingGroup) -> bool:
         """Return whether a task can mount all of its cluster volumes on a node."""
         has = [
             each for held in self.held for each in fleet_volumes.mount_uses(held.node, held.volumes, held.group.volumes)
@@ -213,18 +219,18 @@ class ReferenceModel:
         """Return how many counted tasks a node has."""
         return sum(held.counted for held in self.on(node))
 
-    def allocate(self, group: Group, node: NodeId) -> tuple[GenericResource, ...]:
+    def allocate(self, group: SchedulingGroup, node: NodeId) -> tuple[GenericResource, ...]:
         """Return the generic resources that a task would be allocated, from the unused devices."""
         allocated: list[GenericResource] = []
         for offer in self.nodes[node].description.resources.generic:
-            amount = group.amount(GENERIC + offer.kind)
+            amount = group.required_amount(GENERIC + offer.kind)
             taken = {name for held in self.on(node) for each in held.allocated for name in each.names}
             free = [name for name in offer.names if name not in taken][:amount]
             if amount:
                 allocated.append(GenericResource(kind=offer.kind, count=amount, names=tuple(free)))
         return tuple(allocated)
 
-    def suitable_nodes(self, group: Group) -> list[Node]:
+    def suitable_nodes(self, group: SchedulingGroup) -> list[Node]:
         """Return the nodes that can run a task of the group."""
         return [node for node in self.nodes.values() if self.failed_filter(node, group) is None]
 
@@ -248,7 +254,7 @@ def label(node: Node, key: str) -> str:
     return labels.get(name, "")
 
 
-def path_counts(model: ReferenceModel, group: Group) -> Counter[tuple[str, ...]]:
+def path_counts(model: ReferenceModel, group: SchedulingGroup) -> Counter[tuple[str, ...]]:
     """Return the tasks of a service by branch of the group's tree."""
     counts: Counter[tuple[str, ...]] = Counter()
     for held in model.held:
@@ -260,7 +266,7 @@ def path_counts(model: ReferenceModel, group: Group) -> Counter[tuple[str, ...]]
     return counts
 
 
-def least_loaded_branch(model: ReferenceModel, group: Group, nodes: Sequence[Node]) -> Iterable[Node]:
+def least_loaded_branch(model: ReferenceModel, group: SchedulingGroup, nodes: Sequence[Node]) -> Iterable[Node]:
     """Return the nodes of the branch that has the fewest tasks of the service, level by level."""
     counts = path_counts(model, group)
     for depth in range(1, len(group.preferences) + 1):
@@ -271,7 +277,7 @@ def least_loaded_branch(model: ReferenceModel, group: Group, nodes: Sequence[Nod
     return nodes
 
 
-def greedy(model: ReferenceModel, group: Group, wanted: int) -> list[NodeId]:
+def greedy(model: ReferenceModel, group: SchedulingGroup, wanted: int) -> list[NodeId]:
     """Place tasks one at a time, checking every node each time, and add them to the model."""
     placed: list[NodeId] = []
     penalties = model.failures.get(group.key, {})
@@ -295,20 +301,20 @@ def greedy(model: ReferenceModel, group: Group, wanted: int) -> list[NodeId]:
     return placed
 
 
-def rebuilt(model: ReferenceModel, seed: int = 0) -> Reservations:
+def rebuilt(model: ReferenceModel, seed: int = 0) -> ResourceReservations:
     """Rebuild the index and reservations from the model, as a new leader does."""
-    reservations = Reservations(run_to_completion(build(seed, list(model.nodes.values()))))
+    reservations = ResourceReservations(run_to_completion(build(seed, list(model.nodes.values()))))
     for volume in model.volumes.values():
         reservations.fleet.storage.put(volume)
     for held in model.held:
         assert held.task is not None
-        reservations.hold(
+        reservations.reserve_for_task(
             held.task, held.group, Placement(held.node, held.allocated, held.volumes), counted=held.counted
         )
     return reservations
 
 
-def snapshot_of(fleet: Fleet) -> dict[str, object]:
+def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
     """Return an index's contents keyed by node instead of row, so that two indexes can be compared."""
 
     def names(bits: int) -> frozenset[str]:
@@ -320,7 +326,7 @@ def snapshot_of(fleet: Fleet) -> dict[str, object]:
         "ready": names(fleet.ready),
         "facts": {(key, value): names(bits) for key, value, bits in fleet.postings.entries()},
         "names": {
-            (key, node): names.equal(name_of(known, key)) >> row & 1
+            (key, node): names.find_nodes_by_name(get_node_identifier(known, key)) >> row & 1
             for key, names in fleet.postings.names.items()
             for node, row in rows.items()
             if (known := fleet.nodes[row]) is not None
@@ -348,7 +354,7 @@ def snapshot_of(fleet: Fleet) -> dict[str, object]:
         },
         "volumes": {
             volume: ({fleet.node_ids[row]: count for row, count in rows.items()}, writers)
-            for volume, (rows, writers) in fleet.storage.users().items()
+            for volume, (rows, writers) in fleet.storage.get_usage_by_volume().items()
         },
         "shunned": {
             name: {fleet.node_ids[row]: count for row, count in holders.items()}
@@ -357,11 +363,11 @@ def snapshot_of(fleet: Fleet) -> dict[str, object]:
     }
 
 
-def check(fleet: Fleet) -> None:
+def check(fleet: NodeIndex) -> None:
     """Assert that every set in the index agrees with its underlying columns."""
     for dimension in fleet.dimensions.values():
-        dimension.check()
-    fleet.totals.check()
+        dimension.check_invariants()
+    fleet.totals.check_invariants()
     for account in fleet.accounts.values():
         account.check()
         assert account.tasks, "a service has a scheduler account but no tasks"
@@ -374,9 +380,9 @@ def check(fleet: Fleet) -> None:
             assert {path: tasks for path, tasks in branches.tasks.items() if tasks} == counts, (
                 "the placement preference counts are out of sync"
             )
-    fleet.ports.check()
-    fleet.anti_affinity_claims.check()
+    fleet.ports.check_invariants()
+    fleet.anti_affinity_claims.check_invariants()
     if fleet.loads is not None:
-        fleet.loads.check()
+        fleet.loads.check_invariants()
         for row in fleet.row_of.values():
-            assert fleet.loads.at[row] == fleet.load_of(row), "a node's cached load is out of sync"
+            assert fleet.loads.at[row] == fleet.compute_node_utilization(row), "a node's cached load is out of sync"

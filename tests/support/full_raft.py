@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from swarmbus.kit.lifecycle.process import run_process
-from swarmbus.kit.runtime.files import Disk
+from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
 
@@ -16,7 +16,7 @@ MODULE = "tests.support.full_raft"
 FULL = "full"
 
 
-class FillingDisk(Disk):
+class FillingDisk(DurableFileSystem):
     """While full, performs part of each write and then fails it."""
 
     def __init__(self, marker: Path) -> None:

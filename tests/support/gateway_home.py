@@ -12,7 +12,7 @@ from pathlib import Path
 
 from swarmbus.kit.bus.api import Context, LocalAddress
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.identity import save_node, save_roots
+from swarmbus.kit.bus.identity import save_key_and_certificate, save_root_certificates
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import ResourceExhausted
@@ -58,8 +58,8 @@ class GatewayHarness:
         certificates = self.state_dir / "certificates"
         authority = Authority()
         me = authority.manager("m1")
-        save_roots(certificates, me.roots)
-        save_node(certificates, me.key, me.certificate)
+        save_root_certificates(certificates, me.roots)
+        save_key_and_certificate(certificates, me.key, me.certificate)
         peer = ManagerPeer(node_id=NodeId("m1"), addr=self.remote_addr, certificate=me.certificate)
         self._facts = Facts(
             node_id=NodeId("m1"),

@@ -16,9 +16,9 @@ from random import Random
 from socketserver import BaseRequestHandler, BaseServer, ThreadingTCPServer
 from typing import Self
 
-from swarmbus.addons.images.peer_downloads import Downloads
+from swarmbus.addons.images.peer_downloads import PeerBlobDownloader
 from swarmbus.addons.images.server import ImageServer
-from swarmbus.addons.images.store import Store
+from swarmbus.addons.images.store import BlobStore
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.images.app_image import BOUNDARY_INTERVAL
 from tests.support.waiting import scaled
@@ -30,9 +30,9 @@ class ImageNode:
     """One node's image server, for its engine and for other nodes."""
 
     def __init__(self, directory: Path, others: int, clock: Clock) -> None:
-        self.store = Store(directory, share=1.0)
+        self.store = BlobStore(directory, share=1.0)
         self.store.open()
-        self.downloads = Downloads(self.store, others, clock, Random(1))
+        self.downloads = PeerBlobDownloader(self.store, others, clock, Random(1))
         self.for_engine = ImageServer(0, self.store, self.downloads, for_nodes=False)
         self.for_nodes = ImageServer(0, self.store, self.downloads, for_nodes=True)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.operations.provision.add import build_archive
 from tests.support.ports import free_remote_api
 from tests.support.swarm import ROOT, SWARMCTL, clean_environment, processes_of, run_supervisor
@@ -45,7 +45,7 @@ BROKEN = b"raise RuntimeError('this release is broken')\n"
 def install(install_dir: Path, *, is_older: bool = False) -> None:
     """Install this release in a directory, as `swarmctl node add` does.
 
-    ``is_older`` modifies it to look like another release.
+    ``is_stale`` modifies it to look like another release.
     """
     subprocess.run(
         [sys.executable, "-c", INSTALL, install_dir],
@@ -136,7 +136,7 @@ class InstalledSwarm:
         for name in reversed(self.names):
             if (self.state_dir(name) / "certificates").exists():
                 run_supervisor("down", "--tasks", "--state-dir", str(self.state_dir(name)), timeout_s=90.0)
-            shutil.rmtree(FileStore.of(self.state_dir(name)).base, ignore_errors=True)
+            shutil.rmtree(TaskFileStore.of(self.state_dir(name)).base_directory, ignore_errors=True)
         assert not processes_of(self._directory), "the nodes left processes running"
         shutil.rmtree(self._directory)
 

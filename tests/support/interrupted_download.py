@@ -25,7 +25,7 @@ def main(image: str, directory: Path) -> None:
     step = 0
     while is_killed_at(step, image, directory):
         programs = AppCache(directory, tuple, SystemClock())
-        tree = programs.tree_path(programs.get(image, lambda _: None).app)
+        tree = programs.cached_directory_path(programs.get(image, lambda _: None).app)
         found = sorted(str(each.relative_to(tree)) for each in tree.rglob("*"))
         expected_files = expected_files or found
         assert found == expected_files, f"killed at change {step}"

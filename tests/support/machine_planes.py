@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from swarmbus.ca.core.issuance import Root
+from swarmbus.ca.core.issuance import RootCaMaterial
 from tests.support.overlay_hosts import Machine
 from tests.support.own_network import in_network
 from tests.support.plane_home import Plane, identity, plane
@@ -49,7 +49,7 @@ class MachinePlane:
 
 
 @contextmanager
-def plane_on(machine: Machine, directory: Path, root: Root) -> Iterator[MachinePlane]:
+def plane_on(machine: Machine, directory: Path, root: RootCaMaterial) -> Iterator[MachinePlane]:
     """Run a data plane on a host."""
     directory.mkdir(parents=True)
     found: list[MachinePlane] = []
@@ -57,7 +57,7 @@ def plane_on(machine: Machine, directory: Path, root: Root) -> Iterator[MachineP
 
     async def live() -> None:
         async with plane(directory, host=machine.addr, node=machine.id) as running:
-            running.plane.set_identity(identity(directory / "identity", root, machine.id))
+            running.plane.set_mesh_identity(identity(directory / "identity", root, machine.id))
             found.append(MachinePlane(asyncio.get_running_loop(), running))
             is_started.set()
             await is_stopping.wait()

@@ -24,7 +24,7 @@ from swarmbus.kit.bus.channel import Channel
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.bus.server_connection import ServerConnection, limits_for
+from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -34,7 +34,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages.method import MANAGER
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 if TYPE_CHECKING:
     from swarmbus.kit.bus.identity import Identity
@@ -57,7 +57,7 @@ class MemoryNetwork:
         self._listeners: dict[str, MemoryListener] = {}
         self._public_endpoints: dict[str, MemoryPublicEndpoint] = {}
         self._stalled: set[tuple[str, str]] = set()
-        self._moved = Changes()
+        self._moved = ChangeNotifier()
         self._pairs: dict[_Pair, None] = {}
         self._next_port = FIRST_PORT
 
@@ -70,7 +70,7 @@ class MemoryNetwork:
         self._stalled.discard((source, target))
         for pair in list(self._pairs):
             pair.resume(source, target)
-        self._moved.announce()
+        self._moved.notify_all()
 
     def partition(self, host: str, other: str) -> None:
         """Hold back all traffic between two hosts. Connections detect this through their heartbeats."""
@@ -276,7 +276,7 @@ class MemoryListener:
         """Create both ends of a connection."""
         if caller.public_key and caller.public_key in self._revoked:
             raise Unauthenticated("the peer's public key is revoked")
-        limits = limits_for(caller, self.bus.limits)
+        limits = get_peer_limits(caller, self.bus.limits)
         self.connections.check_capacity(caller)
         pair = _Pair(self.bus.network, dialer, self.bus)
         heartbeat_s = min(dialer.limits.heartbeat_interval_s, limits.heartbeat_interval_s)
@@ -311,11 +311,11 @@ class MemoryListener:
         self.connections.demote(node_id)
 
     async def close(self, *, drain_s: float = 0.0) -> None:
-        """Stop accepting connections, wait up to ``drain_s`` for calls to finish, and close. Idempotent."""
+        """Stop accepting connections, wait up to ``get_drain_timeout_s`` for calls to finish, and close. Idempotent."""
         self.bus.network._listeners.pop(self._name, None)
         self.bus._listeners.pop(self, None)
         await self.connections.close(drain_s, Unavailable("the listener was closed"))
-        await self.connections.wait_handlers()
+        await self.connections.wait_for_handlers()
 
     def _broken(self, error: BaseException) -> None:
         if self.bus.broken is None:

@@ -15,29 +15,29 @@ from swarmbus.kit.messages import store
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.runtime.notifier import Changes
-from swarmbus.kit.state.audit import AuditRecord, blocks_of, last_record
-from swarmbus.kit.state.state import State
+from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.state.audit import AuditRecord, build_last_audit_record, pack_records_into_blocks
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TYPES
-from swarmbus.kit.state.transaction import BYTES_MAX, NO_ORIGIN, Change, Origin, Transaction
-from swarmbus.raft.core.queue import size_of
-from swarmbus.raft.shell.service import full_state, parts_of
+from swarmbus.kit.state.transaction import BYTES_MAX, NO_ORIGIN, Origin, StoredObjectChange, Transaction
+from swarmbus.raft.core.queue import estimate_transaction_size
+from swarmbus.raft.shell.service import iter_full_state_watch_items, split_watch_item
 
 
 class OneMemberStore:
     """Applies proposals immediately. Leadership can be removed and restored."""
 
-    def __init__(self, node_id: str = "n1", state: State | None = None) -> None:
-        self.state = state or State()
+    def __init__(self, node_id: str = "n1", state: StoreState | None = None) -> None:
+        self.state = state or StoreState()
         self.node_id = NodeId(node_id)
         self.busy = 0
         """The number of upcoming transactions to reject because the queue is full."""
         self._leader: ManagerPeer | None = None
         self.managers: tuple[NodeId, ...] = ()
         self._first = self.state.version
-        self._log: list[tuple[tuple[Change, ...], Origin]] = []
+        self._log: list[tuple[tuple[StoredObjectChange, ...], Origin]] = []
         self._records: list[AuditRecord] = []
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
         self._listener: Listener | None = None
 
     async def open(self, bus: Bus, path: str) -> None:
@@ -60,12 +60,12 @@ class OneMemberStore:
     def follow_leader(self, leader: ManagerPeer | None) -> None:
         """Follow the given leader, have no leader if its ID is empty, or become the leader again if it is None."""
         self._leader = leader
-        self._changes.announce()
+        self._changes.notify_all()
 
     def set_managers(self, *managers: str) -> None:
         """Set the managers in the state."""
         self.managers = tuple(NodeId(each) for each in managers)
-        self._changes.announce()
+        self._changes.notify_all()
 
     @property
     def status(self) -> store.RaftStatus:
@@ -94,7 +94,7 @@ class OneMemberStore:
             self.busy -= 1
             retry = Details(retry_ms=RETRY_MS)
             return store.Outcome(code=Code.RESOURCE_EXHAUSTED, message="too many transactions wait", details=retry)
-        if size_of(transaction) > BYTES_MAX:
+        if estimate_transaction_size(transaction) > BYTES_MAX:
             error = InvalidArgument(f"more than {BYTES_MAX} bytes")
             return store.Outcome(code=error.code, message=error.message)
         before = self.state.version
@@ -103,18 +103,18 @@ class OneMemberStore:
             self.record(changes, transaction.origin)
         return store.Outcome(result=result)
 
-    def record(self, changes: tuple[Change, ...], origin: Origin = NO_ORIGIN) -> None:
+    def record(self, changes: tuple[StoredObjectChange, ...], origin: Origin = NO_ORIGIN) -> None:
         """Notify the watchers of a transaction that was applied to ``state``."""
         self._log.append((changes, origin))
-        self._records.append(last_record(self.state, origin))
-        self._changes.announce()
+        self._records.append(build_last_audit_record(self.state, origin))
+        self._changes.notify_all()
 
     async def _barrier(self, context: Context, request: store.Barrier) -> store.BarrierReply:
         self._must_lead()
         return store.BarrierReply(version=self.state.version)
 
     async def _remembers(self, context: Context, request: store.Remembers) -> store.RemembersReply:
-        return store.RemembersReply(everybody=not self.state.sessions.complete_from)
+        return store.RemembersReply(everybody=not self.state.sessions.eviction_watermark)
 
     async def _status(self, context: Context, request: Empty) -> store.RaftStatus:
         return self.status
@@ -137,19 +137,19 @@ class OneMemberStore:
         seen = request.version
         if seen < self._first or seen == 0:
             seen = self.state.version
-            for item in full_state(self.state.freeze(), frozenset(TYPES)):
+            for item in iter_full_state_watch_items(self.state.take_snapshot(), frozenset(TYPES)):
                 yield item
         while True:
             while seen < self.state.version:
                 changes, origin = self._log[seen - self._first]
                 seen += 1
-                for part in parts_of(store.WatchItem(version=seen, changes=changes, origin=origin)):
+                for part in split_watch_item(store.WatchItem(version=seen, changes=changes, origin=origin)):
                     yield part
             await self._changes.wait()
 
     async def _past(self, context: Context, request: store.AuditRequest) -> AsyncIterator[store.AuditItem]:
         yield store.AuditItem(since=self._first)
-        for block in blocks_of(self._records):
+        for block in pack_records_into_blocks(self._records):
             yield store.AuditItem(block=block)
 
     def _must_lead(self) -> None:

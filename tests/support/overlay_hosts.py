@@ -18,7 +18,7 @@ from typing import Any, Self, TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.sessions.forwarded_ports import namespace_address
+from swarmbus.dispatcher.core.sessions.forwarded_ports import overlay_namespace_address
 from swarmbus.kit.messages.overlay import (
     JoinedNetwork,
     JoinNetworks,
@@ -31,12 +31,12 @@ from swarmbus.kit.messages.overlay import (
 )
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import NetworkAddresses
-from swarmbus.overlay.core.kernel_state import KernelState, change
+from swarmbus.overlay.core.kernel_state import KernelState, diff_kernel_states
 from swarmbus.overlay.core.known_networks import KnownNetworks
 from swarmbus.overlay.shell import conntrack, task_namespaces
-from swarmbus.overlay.shell.cleanup import clear
-from swarmbus.overlay.shell.kernel import Kernel
-from swarmbus.overlay.shell.namespaces import inside, path_of
+from swarmbus.overlay.shell.cleanup import remove_node_networking
+from swarmbus.overlay.shell.kernel import KernelNetworking
+from swarmbus.overlay.shell.namespaces import call_in_namespace, get_namespace_path
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.own_network import in_network
 
@@ -92,7 +92,7 @@ class Machine:
         self.id = NodeId(f"{number}node{os.getpid()}")
         self.space, self.addr = cables.namespace(number), cables.address(number)
         self.known, self.held = KnownNetworks(self.id), KernelState()
-        self.kernel = Kernel(self.id, PORT)
+        self.kernel = KernelNetworking(self.id, PORT)
         self._do(self.kernel.start)
 
     @property
@@ -105,7 +105,7 @@ class Machine:
             addr=self.addr,
             port=end.port,
             plain_port=end.plain_port,
-            room=namespace_address(self.id),
+            room=overlay_namespace_address(self.id),
             is_room_plain=bool(end.plain_port),
         )
 
@@ -120,17 +120,17 @@ class Machine:
         request = JoinNetworks(task_id=task.id, networks=joined, makes_namespace=True)
 
         async def work() -> str:
-            space = await task_namespaces.make(request, self.kernel.netns, self.kernel.mtu)
-            await self.kernel.open_uplink()
+            space = await task_namespaces.create_task_namespace(request, self.kernel.netns, self.kernel.mtu)
+            await self.kernel.connect_namespace_to_host()
             await self.kernel.route_from_node([address for each in joined for address in each.addresses])
             return space
 
-        self.known.join(request)
+        self.known.add_local_task(request)
         return self._do(work)
 
     def _follow(self) -> None:
-        wanted = self.known.wanted(self.held)
-        step = change(self.held, wanted)
+        wanted = self.known.compute_desired_kernel_state(self.held)
+        step = diff_kernel_states(self.held, wanted)
 
         async def work() -> None:
             for each in step.new_networks:
@@ -158,7 +158,7 @@ class Machine:
     def attach(self, space: str, network: OverlayNetwork, addresses: Iterable[str]) -> None:
         """Connect a task's namespace to the bridge of a network, as an engine does."""
         index = len(_ip("-n", space, "-o", "link", "show").splitlines())
-        name, port, bridge = f"eth{index - 1}", f"{space[-10:]}{index}", self.kernel.bridge_of(network.id)
+        name, port, bridge = f"eth{index - 1}", f"{space[-10:]}{index}", self.kernel.get_bridge_name(network.id)
         mtu = str(self.kernel.mtu)
         _ip("-n", self.space, "link", "add", port, "mtu", mtu, "type", "veth", "peer", "name", name, "netns", space)
         _ip("-n", self.space, "link", "set", port, "master", bridge, "up")
@@ -170,7 +170,7 @@ class Machine:
 
     def restart(self) -> None:
         """Simulate a process restart, which recovers its state from the kernel."""
-        self.known, self.kernel = KnownNetworks(self.id), Kernel(self.id, PORT)
+        self.known, self.kernel = KnownNetworks(self.id), KernelNetworking(self.id, PORT)
         self._do(self.kernel.start)
         self.held = self.read()
 
@@ -188,15 +188,15 @@ class Machine:
         in_network(space, lambda: processes.append(subprocess.Popen(["sleep", "60"])))
         with processes[0] as process:
             request = JoinNetworks(task_id=task.id, networks=joined, pid=process.pid)
-            ports = self._do(lambda: self.kernel.ports_of(request))
+            ports = self._do(lambda: self.kernel.find_task_bridge_ports(request))
             process.kill()
         assert set(ports) == {address for each in joined for address in each.addresses}
-        self.known.join(request, ports)
+        self.known.add_local_task(request, ports)
         self._follow()
 
     def end(self) -> None:
         """Remove this host's overlay state."""
-        self._do(lambda: clear(self.id))
+        self._do(lambda: remove_node_networking(self.id))
 
     def _do(self, work: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         found: list[ResultT] = []
@@ -313,7 +313,7 @@ def opened(space: str, kind: socket.SocketKind, address: str, port: int) -> sock
         sock.bind((address, port))
         return sock
 
-    return inside(path_of(space), make)
+    return call_in_namespace(get_namespace_path(space), make)
 
 
 def _ip(*arguments: str) -> str:

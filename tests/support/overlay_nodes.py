@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.control_server import ControlServer
 
 
@@ -20,4 +20,4 @@ def enable_overlays(server: ControlServer, *names: str) -> None:
     """Give the named nodes, or all nodes, container and overlay network support."""
     for node in tuple(server.state.nodes.values()):
         if not names or node.description.hostname in names:
-            server.commit(update(with_overlay_support(node, "docker", "process")))
+            server.commit(build_update_op(with_overlay_support(node, "docker", "process")))

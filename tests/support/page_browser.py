@@ -39,7 +39,7 @@ class Dashboard:
 
 def service_in(server: ControlServer, name: str) -> Service:
     """Return a service that must exist."""
-    found = server.state.service_named(name)
+    found = server.state.find_service_by_name(name)
     assert found is not None
     return found
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, x25519
 from cryptography.x509.oid import NameOID
 
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import NodeKey, new_key
+from swarmbus.kit.bus.node_key import NodeKey, generate_key
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.runtime.clock import SystemClock
 
@@ -71,7 +71,7 @@ class Authority:
         days: float = 90,
     ) -> Identity:
         """Create a complete identity."""
-        key = key or new_key()
+        key = key or generate_key()
         certificate = self.issue(node_id, role, cluster, public_key=key.public, days=days)
         return Identity(key, certificate, roots or self.root_pem)
 

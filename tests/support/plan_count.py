@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from swarmbus.spec.stack.networks import plan_networks
+from swarmbus.spec.stack.networks import plan_network_changes
 
 
 @contextmanager
@@ -16,7 +16,7 @@ def recorded_plans() -> Iterator[list[str]]:
     stacks: list[str] = []
 
     def record(frame: FrameType, event: str, _: object) -> None:
-        if event == "call" and frame.f_code is plan_networks.__code__:
+        if event == "call" and frame.f_code is plan_network_changes.__code__:
             stacks.append(frame.f_locals["stack"])
 
     sys.setprofile(record)

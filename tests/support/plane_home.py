@@ -13,13 +13,13 @@ from pathlib import Path
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from swarmbus.ca.core.issuance import Root
-from swarmbus.ca.shell.crypto import Signer
-from swarmbus.gateway.core.route_table import Change
+from swarmbus.ca.core.issuance import RootCaMaterial
+from swarmbus.ca.shell.crypto import RootCaSigner
+from swarmbus.gateway.core.route_table import RouteTableChange
 from swarmbus.gateway.plane.messages import MeshIdentity
-from swarmbus.gateway.shell.plane_workers import PlaneWorkers
+from swarmbus.gateway.shell.plane_workers import DataPlaneWorkerPool
 from swarmbus.gateway.shell.worker_link import SILENT_S
-from swarmbus.kit.bus.identity import save_node, save_roots
+from swarmbus.kit.bus.identity import save_key_and_certificate, save_root_certificates
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.specs import IngressConfig
@@ -162,7 +162,7 @@ class Plane:
     ) -> None:
         self.confirmations: list[tuple[int, dict[str, int]]] = []
         self.epoch = 0
-        self.plane = PlaneWorkers(
+        self.plane = DataPlaneWorkerPool(
             directory,
             host,
             node_id=node,
@@ -177,7 +177,9 @@ class Plane:
     async def show(self, *routes: Route, removed_nodes: tuple[NodeId, ...] = ()) -> None:
         """Apply a route table and wait until every worker has confirmed it."""
         self.epoch += 1
-        self.plane.apply(Change(epoch=self.epoch, full=True, routes=routes, removed=(), removed_nodes=removed_nodes))
+        self.plane.apply(
+            RouteTableChange(epoch=self.epoch, full=True, routes=routes, removed=(), removed_nodes=removed_nodes)
+        )
         await eventually(lambda: any(epoch == self.epoch for epoch, _ in self.confirmations))
 
     async def counts(self, task: str, port: int) -> dict[str, int]:
@@ -190,10 +192,10 @@ class Plane:
         return [line.pid for line in self.plane._links]
 
 
-def identity(directory: Path, root: Root, node: str, cluster: str = CLUSTER) -> MeshIdentity:
+def identity(directory: Path, root: RootCaMaterial, node: str, cluster: str = CLUSTER) -> MeshIdentity:
     """Return the files of a node's certificate under a root."""
     key = ec.generate_private_key(ec.SECP256R1())
-    signed = Signer(root).sign_tls(
+    signed = RootCaSigner(root).sign_tls(
         public_key=key.public_key().public_bytes(
             serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
         ),
@@ -218,8 +220,8 @@ def make_run_dir(directory: Path, cluster: str) -> Path:
     run_dir = directory / "run"
     run_dir.mkdir(parents=True)
     me = Authority().worker(directory.name, cluster)
-    save_node(directory / "certificates", me.key, me.certificate)
-    save_roots(directory / "certificates", me.roots)
+    save_key_and_certificate(directory / "certificates", me.key, me.certificate)
+    save_root_certificates(directory / "certificates", me.roots)
     return run_dir
 
 

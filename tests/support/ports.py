@@ -13,7 +13,7 @@ import random
 import socket
 from collections.abc import Iterator
 
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 
 FIRST, LAST, BLOCK = 10_000, 20_000, 100
 BLOCKS_PER_PROCESS = 4
@@ -28,7 +28,7 @@ def free_port(among: range | None = None) -> int:
 def free_remote_api(host: str = "127.0.0.1") -> str:
     """Return an address whose three ports are free now."""
     addresses = (f"{host}:{port}" for port in _allocated_ports(os.getpid()))
-    return next(each for each in addresses if all(_is_free(*address) for address in node_ports(each)))
+    return next(each for each in addresses if all(_is_free(*address) for address in derive_node_ports(each)))
 
 
 @functools.cache

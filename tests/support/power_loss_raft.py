@@ -15,7 +15,7 @@ from pathlib import Path
 
 from swarmbus.kit.lifecycle.process import run_process
 from swarmbus.kit.runtime import interpreter
-from swarmbus.kit.runtime.files import Disk
+from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
 
@@ -26,7 +26,7 @@ SLOW_S = 0.002
 """The minimum duration of a sync, as on a slow disk, so that kills occur between a write and its sync."""
 
 
-class DurabilityTrackingDisk(Disk):
+class DurabilityTrackingDisk(DurableFileSystem):
     """A real disk that also records the durable size of each file being written."""
 
     def __init__(self, notes: Path) -> None:
@@ -60,13 +60,13 @@ class DurabilityTrackingDisk(Disk):
         super().remove(path)
         self._note(path).unlink(missing_ok=True)
 
-    def cut(self, path: Path, size: int) -> None:
-        super().cut(path, size)
+    def truncate(self, path: Path, size: int) -> None:
+        super().truncate(path, size)
         self._note(path).write_bytes(size.to_bytes(_SIZE_BYTES, "big"))
 
-    def settle(self, path: Path) -> None:
+    def sync_existing_file(self, path: Path) -> None:
         size = path.stat().st_size
-        super().settle(path)
+        super().sync_existing_file(path)
         self._note(path).write_bytes(size.to_bytes(_SIZE_BYTES, "big"))
 
     def _note(self, path: Path) -> Path:
@@ -93,7 +93,7 @@ def lose_power(state_dir: Path, rng: random.Random) -> int:
 
 
 if __name__ == "__main__":
-    interpreter.switch_often()
-    interpreter.collect_rarely(interpreter.STORE)
+    interpreter.shorten_thread_switch_interval()
+    interpreter.reduce_gc_frequency(interpreter.STORE)
     directory = Path(os.environ["SWARMBUS_STATE_DIR"])
     run_process("raft", RaftSettings, partial(RaftApp, disk=DurabilityTrackingDisk(directory / NOTES)))

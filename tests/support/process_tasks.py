@@ -13,7 +13,7 @@ from pathlib import Path
 from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Controller, DriverContext, Line, SupportsLogs
 from swarmbus.agent.drivers.process import ProcessDriver
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import ClusterId, NodeId, ServiceId, SpecVersionId, TaskId
 from swarmbus.kit.model.objects import Config, Secret, SpecVersion, Task
@@ -131,7 +131,7 @@ async def driver_harness() -> AsyncIterator[ProcessDriverHarness]:
         state_dir = Path(name)
         make_directory(state_dir / "run")
         harness = ProcessDriverHarness(state_dir)
-        files = FileStore.of(state_dir)
+        files = TaskFileStore.of(state_dir)
         await harness.load()
         try:
             yield harness
@@ -140,7 +140,7 @@ async def driver_harness() -> AsyncIterator[ProcessDriverHarness]:
             stop_all(state_dir / "worker", state_dir / "run" / "taskd.sock")
             await eventually(lambda: not harness.worker_dir.processes())
         assert not groups_of(state_dir / "worker")
-        assert not files.base.exists(), "task files were left behind"
+        assert not files.base_directory.exists(), "task files were left behind"
 
 
 def run(work: Callable[[ProcessDriverHarness], Coroutine[None, None, None]]) -> None:

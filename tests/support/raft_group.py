@@ -18,21 +18,21 @@ import pytest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
-from swarmbus.kit.runtime.files import Disk
+from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.kit.state.transaction import Transaction, TxResult, create
 from swarmbus.raft.core import messages
 from swarmbus.raft.core.commands import encode_membership
 from swarmbus.raft.core.entries import NO_OP, Entry
-from swarmbus.raft.core.members import ChangeKind, MemberRecord, MembershipChange
-from swarmbus.raft.core.state_machine import Machine
+from swarmbus.raft.core.members import MemberRecord, MembershipChange, MembershipChangeKind
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
 from swarmbus.raft.member.handshake_counters import CounterFile
 from swarmbus.raft.member.log import Log
 from swarmbus.raft.member.member import Member
-from swarmbus.raft.member.pysyncobj_adapter import Timing
+from swarmbus.raft.member.pysyncobj_adapter import RaftTimeouts
 from tests.support.replay import ManualClock
 
 KEY = bytes(32)
-TIMING = Timing(election_timeout_min_s=0.25, election_timeout_max_s=0.5, heartbeat_s=0.06, quorum_timeout_s=1.0)
+TIMING = RaftTimeouts(election_timeout_min_s=0.25, election_timeout_max_s=0.5, heartbeat_s=0.06, quorum_timeout_s=1.0)
 
 
 def use_clock(monkeypatch: pytest.MonkeyPatch, clock: ManualClock) -> None:
@@ -57,13 +57,13 @@ def bootstrapped_log(directory: Path, initial_members: list[str], *, entropy: Ca
     if not len(log.entries):
         log.append(Entry(NO_OP, 1, 0))
         for index, initial_member in enumerate(initial_members, start=2):
-            change = MembershipChange(kind=ChangeKind.ADD, member=record(initial_member))
+            change = MembershipChange(kind=MembershipChangeKind.ADD, member=record(initial_member))
             log.append(Entry(encode_membership(change), index, 0))
         log.sync()
     return log
 
 
-class _NoWait(Disk):
+class _NoWait(DurableFileSystem):
     """Skips syncs to save time. Written data survives a killed process anyway."""
 
     def sync(self, descriptor: int) -> None:
@@ -110,7 +110,7 @@ class Group:
             run=str(self.runs),
             counter_file=CounterFile(self.directory / name, record(name, incarnation).incarnation, _NoWait()),
             log=log,
-            machine=Machine(),
+            machine=ReplicatedStateMachine(),
             timing=TIMING,
             clock=self.clock,
             post=post,
@@ -132,7 +132,7 @@ class Group:
         member.log._close_segment()
         for other in self.members:
             self.links.pop((other, name), None)
-            self.members[other].link_down(NodeId(name))
+            self.members[other].on_peer_disconnected(NodeId(name))
 
     def copy(self, name: str) -> None:
         """Copy a member's disk, whether or not the member is running."""
@@ -151,7 +151,7 @@ class Group:
     def _open(self, source: str, target: str) -> None:
         self.links[(source, target)] = deque()
         if source in self.members:
-            self.members[source].link_up(NodeId(target))
+            self.members[source].on_peer_connected(NodeId(target))
             self.woken.add(source)
 
     def _send(self, source: str, target: str, data: bytes) -> bool:
@@ -178,7 +178,7 @@ class Group:
         broken, self.cut = self.cut, set()
         for source, target in sorted(broken):
             if source in self.members and target in self.members:
-                self.members[source].link_down(NodeId(target))
+                self.members[source].on_peer_disconnected(NodeId(target))
                 self._open(source, target)
 
     def deliver(self, source: str, target: str, most: int = 1 << 30) -> list[messages.AnyMessage]:
@@ -206,7 +206,7 @@ class Group:
     def turn(self, name: str) -> None:
         """Give a member its turn, as the process's driver does."""
         member = self.members[name]
-        if not self.rests or name in self.woken or member.due <= self.clock.monotonic():
+        if not self.rests or name in self.woken or member.next_deadline <= self.clock.monotonic():
             self.woken.discard(name)
             self.turns += 1
             member.turn()

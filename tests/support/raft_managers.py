@@ -17,7 +17,7 @@ import msgspec
 from swarmbus.kit.bus.api import Caller, Context, LocalAddress, Meta
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import store
 from swarmbus.kit.messages.method import MANAGER
 from swarmbus.kit.messages.supervise import Facts
@@ -25,11 +25,11 @@ from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.files import REAL_DISK, Disk
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
 from swarmbus.kit.runtime.ids import SystemIds
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
@@ -43,7 +43,7 @@ class FakeNode:
 
     def __init__(self, facts: Facts) -> None:
         self._facts = facts
-        self._changed = Changes()
+        self._changed = ChangeNotifier()
 
     @property
     def facts(self) -> Facts:
@@ -56,7 +56,7 @@ class FakeNode:
 
     def set(self, facts: Facts) -> None:
         self._facts = facts
-        self._changed.announce()
+        self._changed.notify_all()
 
     async def report_lock(self, unlock_key: bytes, *, is_done: bool) -> None:
         """Ignore the report."""
@@ -82,14 +82,14 @@ class RaftManager:
     network: MemoryNetwork
     known: tuple[ManagerPeer, ...] = ()
     settings: dict[str, object] = field(default_factory=dict)
-    disk: Disk = REAL_DISK
+    disk: DurableFileSystem = REAL_DISK
     app: RaftApp | None = None
     node: FakeNode | None = None
     bus: MemoryBus | None = None
     serving: asyncio.Task[None] | None = None
     connection_count: int = 0
     """Number of connections that were opened."""
-    clients: list[StoreClient | Replica] = field(default_factory=list)
+    clients: list[StoreClient | StoreReplica] = field(default_factory=list)
 
     @property
     def peer(self) -> ManagerPeer:
@@ -113,7 +113,7 @@ class RaftManager:
             managers=(self.peer, *self.known),
         )
         self.node = FakeNode(facts)
-        runtime = Runtime(
+        runtime = AppDependencies(
             process="raft",
             clock=SystemClock(),
             ids=SystemIds(),
@@ -197,8 +197,8 @@ class RaftManager:
         self.clients.append(client)
         return client
 
-    def replica(self) -> Replica:
-        replica = Replica(self.dial)
+    def replica(self) -> StoreReplica:
+        replica = StoreReplica(self.dial)
         self.clients.append(replica)
         return replica
 

@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Self
 
 from swarmbus.kit.bus.api import Context, Listener, LocalAddress, Meta
-from swarmbus.kit.bus.identity import Identity, save_node, save_roots
+from swarmbus.kit.bus.identity import Identity, save_key_and_certificate, save_root_certificates
 from swarmbus.kit.bus.reconnect import Dial, local
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -35,7 +35,7 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 from tests.support.pki import CLUSTER, Authority
 from tests.support.ports import free_remote_api
 from tests.support.waiting import eventually, scaled
@@ -74,8 +74,8 @@ class RaftNode:
     async def open(self) -> None:
         """Act as this node's supervisor and gateway."""
         (self.directory / "run").mkdir(parents=True, mode=0o700)
-        save_roots(self.directory / "certificates", self.identity.roots)
-        save_node(self.directory / "certificates", self.identity.key, self.identity.certificate)
+        save_root_certificates(self.directory / "certificates", self.identity.roots)
+        save_key_and_certificate(self.directory / "certificates", self.identity.key, self.identity.certificate)
         inside = Table(trusted=True)
         inside.on_feed(supervise.ORDERS, self._orders)
         inside.on_call(supervise.READY, self._ready)
@@ -158,7 +158,7 @@ class RaftProcesses:
         self.nodes: dict[str, RaftNode] = {}
         self._authority = Authority()
         self._buses: list[ZmqBus] = []
-        self._clients: list[StoreClient | Replica] = []
+        self._clients: list[StoreClient | StoreReplica] = []
 
     async def __aenter__(self) -> Self:
         return self
@@ -228,9 +228,9 @@ class RaftProcesses:
         self._clients.append(client)
         return client
 
-    async def state(self, node: RaftNode, version: int) -> Replica:
+    async def state(self, node: RaftNode, version: int) -> StoreReplica:
         """Return a replica of a member's state after it reaches a version."""
-        replica = Replica(node.dial)
+        replica = StoreReplica(node.dial)
         self._clients.append(replica)
         async with asyncio.timeout(scaled(READY_S)):
             async for _ in replica.watch():

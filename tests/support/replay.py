@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from swarmbus.kit.model.ids import ENTROPY_BYTES, form_id
+from swarmbus.kit.model.ids import ENTROPY_BYTES, id_from_entropy
 
 
 class ManualClock:
@@ -32,7 +32,7 @@ class SeededIds:
         self._streams: dict[str, random.Random] = {}
 
     def new(self, noun: str) -> str:
-        return form_id(self.secret(noun, ENTROPY_BYTES))
+        return id_from_entropy(self.generate_secret(noun, ENTROPY_BYTES))
 
-    def secret(self, noun: str, size: int) -> bytes:
+    def generate_secret(self, noun: str, size: int) -> bytes:
         return self._streams.setdefault(noun, random.Random(f"{self._seed}/{noun}")).randbytes(size)

@@ -21,7 +21,7 @@ from swarmbus import service_spec
 from swarmbus.client import parsing as text
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.exec import Measured
-from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     EngineDescription,
     ManagerStatus,
@@ -49,8 +49,8 @@ from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, PENDING
 from swarmbus.kit.model.status.issues import Need
 from swarmbus.web.core.activity_feed import ActivityFeed
-from swarmbus.web.core.dashboard_state import dashboard_state
-from swarmbus.web.core.issues import issue_fields
+from swarmbus.web.core.dashboard_state import build_dashboard_state
+from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.resource_usage import HISTORY_MAX, ResourceUsage
 from swarmbus.web.core.storage_view import NO_STORAGE, StorageObjects
 from swarmbus.web.shell.server import HEADERS
@@ -81,9 +81,15 @@ class SampleCluster:
     def dashboard_state(self, *, is_whole: bool = True) -> dict[str, Any]:
         """Return the initial state that the dashboard receives."""
         objects = (self.nodes, self.services, self.statuses, self.tasks, self.specs)
-        state = dashboard_state(*objects, now=NOW, data=self.data, show_arguments=is_whole)
-        additions = issue_fields(_issues(state), state)
-        return {**state, **additions, "now": NOW, "news": ActivityFeed().history(state, NOW), "use": self._use()}
+        state = build_dashboard_state(*objects, now=NOW, data=self.data, show_arguments=is_whole)
+        additions = build_dashboard_issue_fields(_issues(state), state)
+        return {
+            **state,
+            **additions,
+            "now": NOW,
+            "news": ActivityFeed().update_and_list_entries(state, NOW),
+            "use": self._use(),
+        }
 
     def _use(self) -> dict[str, Any]:
         use = ResourceUsage()
@@ -125,7 +131,7 @@ def sample_cluster(names: tuple[str, ...] = FEW, *, failing: bool = False) -> Sa
         found.tasks += tasks
         found.statuses.append(ServiceStatus(service_id=service.id, desired=replicas, running=running))
         version = SpecVersion(
-            id=spec_version_id(service.id, 1),
+            id=build_spec_version_id(service.id, 1),
             service_id=service.id,
             version=1,
             annotations=spec.annotations,

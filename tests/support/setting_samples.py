@@ -5,10 +5,10 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Any
 
-from swarmbus.spec.settings import Setting
-from swarmbus.spec.value_types import BYTES, COMMAND, CPUS, MAP, SECONDS, SWAP, TEXTS, YES_NO, Kind
+from swarmbus.spec.settings import SettingDefinition
+from swarmbus.spec.value_types import BYTES, COMMAND, CPUS, MAP, SECONDS, SWAP, TEXTS, YES_NO, SettingValueType
 
-SAMPLES: tuple[tuple[Kind, Any], ...] = (
+SAMPLES: tuple[tuple[SettingValueType, Any], ...] = (
     (SECONDS, 90.0),
     (BYTES, 64 << 20),
     (SWAP, 64 << 20),
@@ -20,7 +20,7 @@ SAMPLES: tuple[tuple[Kind, Any], ...] = (
 )
 
 
-def sample(setting: Setting, default: object) -> Any:
+def sample(setting: SettingDefinition, default: object) -> Any:
     """Return a value that differs from the default."""
     found = next((value for kind, value in SAMPLES if kind is setting.kind), None)
     if found is not None:

@@ -13,13 +13,13 @@ from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.planning.loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.shell.control import Control
-from swarmbus.dispatcher.shell.reads import Reads
-from swarmbus.dispatcher.shell.requests import Requests
-from swarmbus.dispatcher.shell.watches import Watches
+from swarmbus.dispatcher.shell.control import ControlApi
+from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.requests import RequestProcessor
+from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.idempotency import Identity
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
@@ -108,7 +108,7 @@ class _Leader:
 
 def methods_of(swarm: Swarm, bus: Bus) -> Table:
     """Return the control API's methods, served from an in-memory cluster. Watch streams aren't supported."""
-    runtime = Runtime(
+    runtime = AppDependencies(
         process="dispatcher",
         clock=SwarmTime(swarm),
         ids=swarm.ids,
@@ -118,7 +118,7 @@ def methods_of(swarm: Swarm, bus: Bus) -> Table:
     )
     table = Table(trusted=True)
     store, reads, watches = cast("StoreClient", _Store(swarm)), cast("Reads", _Reads()), cast("Watches", None)
-    Control(Requests(table, runtime, store, swarm.state, reads, _Leader(swarm)), watches).serve()
+    ControlApi(RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm)), watches).serve()
     return table
 
 

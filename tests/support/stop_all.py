@@ -10,7 +10,7 @@ from pathlib import Path
 from swarmbus.agent.drivers.taskd_client import MAIN_FILE
 from swarmbus.agent.taskd.launch import PYTHON_OPTIONS
 from swarmbus.agent.taskd.records import Json
-from swarmbus.agent.taskd.wire import Unpacker, pack
+from swarmbus.agent.taskd.wire import FrameDecoder, encode_frame
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.waiting import scaled
 
@@ -58,9 +58,9 @@ def _start(tasks_dir: Path, path: Path) -> None:
 
 def _request_stop(connection: socket.socket, grace_s: float) -> Json:
     connection.settimeout(grace_s + WITHIN_S)
-    unpacker = Unpacker()
+    unpacker = FrameDecoder()
     with connection:
-        connection.sendall(pack({"seq": 1, "op": "stop_all", "grace_s": grace_s}))
+        connection.sendall(encode_frame({"seq": 1, "op": "stop_all", "grace_s": grace_s}))
         while data := connection.recv(1 << 16):
             for message in unpacker.feed(data):
                 return message

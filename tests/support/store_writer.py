@@ -49,11 +49,11 @@ class Writer:
 async def assert_members_have_writes(cluster: RaftProcesses, acknowledged: set[str]) -> None:
     """Assert that all members have the same state, and that it contains every acknowledged write."""
     leader = await cluster.leader()
-    version = await cluster.client(leader).barrier()
+    version = await cluster.client(leader).read_barrier()
     states = []
     for node in cluster.nodes.values():
         replica = await cluster.state(node, version)
         missing = acknowledged - set(replica.state.nodes)
         assert not missing, f"{node.name} lost {len(missing)} of {len(acknowledged)} acknowledged writes"
-        states.append(list(replica.state.full()))
+        states.append(list(replica.state.iter_objects_as_creates()))
     assert all(state == states[0] for state in states)

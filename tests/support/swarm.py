@@ -27,7 +27,7 @@ from typing import Self
 
 import msgspec
 
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.taskd.processes import all_pids
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.bus.blocking import BlockingConnection
@@ -38,7 +38,7 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.overlay.shell.cleanup import clear
+from swarmbus.overlay.shell.cleanup import remove_node_networking
 from tests.support.ports import free_remote_api
 from tests.support.waiting import scaled, wait_until
 
@@ -324,7 +324,7 @@ class Swarm:
             send(pid, signal.SIGKILL)
         wait_until(lambda: not processes_of(self._directory), "all processes are gone", GONE_S)
         for node in self.nodes.values():  # killed tasks leave their secrets in memory
-            shutil.rmtree(FileStore.of(node.state_dir).base, ignore_errors=True)
+            shutil.rmtree(TaskFileStore.of(node.state_dir).base_directory, ignore_errors=True)
             _remove_network(node.state_dir / "certificates")
         shutil.rmtree(self._directory, ignore_errors=True)
         assert not left, f"processes were left behind: {left}"
@@ -355,7 +355,7 @@ def _remove_network(certificates: Path) -> None:
     with contextlib.suppress(SwarmError, OSError):  # the node never joined, or a test damaged its files
         node = NodeId(look_at_identity(certificates).node_id)
         if Path("/run/netns", f"swarmbus-{node}").exists():
-            asyncio.run(clear(node))
+            asyncio.run(remove_node_networking(node))
 
 
 SUPERVISOR = (sys.executable, "-P", "-m", "swarmbus.cli.supervisor")

@@ -19,7 +19,7 @@ from swarmbus.agent.drivers.api import Line
 from swarmbus.agent.drivers.task_logs import LogReader
 from swarmbus.agent.drivers.taskd_client import MAIN_FILE, TaskdClient
 from swarmbus.agent.taskd.records import TaskInfo, TaskSpec
-from swarmbus.agent.taskd.subreaper import find_keepers
+from swarmbus.agent.taskd.subreaper import find_subreaper_pids
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -69,7 +69,7 @@ class TaskdHarness:
         lines: list[Line] = []
         while batch := reader.read():
             lines += batch
-        lines += reader.finish()
+        lines += reader.flush_partial_lines()
         return "\n".join(line.data.decode() for line in lines)
 
     def processes(self) -> list[int]:
@@ -88,7 +88,7 @@ class TaskdHarness:
 
     def keepers(self) -> list[int]:
         """Return the processes that keep exit statuses for the next taskd."""
-        return find_keepers(str(self.root / "tasks"))
+        return find_subreaper_pids(str(self.root / "tasks"))
 
     def start_as(self, user: int) -> None:
         """Start taskd manually as another user. The clients then find it running."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.specs import template_of
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
@@ -13,5 +13,5 @@ from tests.support.convergence import Swarm
 def store_unvalidated(swarm: Swarm, spec: ServiceSpec) -> Service:
     """Write a service directly to the store."""
     service = Service(id=ServiceId(f"id-{spec.annotations.name}"), spec=spec)
-    assert swarm.write(create(service), create(template_of(service))).conflict is None
+    assert swarm.write(create(service), create(build_spec_version(service))).conflict is None
     return service

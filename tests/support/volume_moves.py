@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from swarmbus.addons.volume_migration.receiver import Receiver
-from swarmbus.addons.volume_migration.sender import Sender, Sent
+from swarmbus.addons.volume_migration.receiver import VolumeReceiver
+from swarmbus.addons.volume_migration.sender import TransferPassStats, VolumeSender
 from swarmbus.kit.errors import SwarmError
 
 SECRET = "open sesame"
@@ -19,14 +19,14 @@ SECRET = "open sesame"
 class Connection:
     """A receiver in a thread, and a stream to it."""
 
-    def __init__(self, receiver: Receiver) -> None:
+    def __init__(self, receiver: VolumeReceiver) -> None:
         self._near, self._far = socket.socketpair()
         self.stream = cast("BinaryIO", self._near.makefile("rwb"))
         self.error: Exception | None = None
         self._thread = threading.Thread(target=self._serve, args=(receiver,))
         self._thread.start()
 
-    def _serve(self, receiver: Receiver) -> None:
+    def _serve(self, receiver: VolumeReceiver) -> None:
         try:
             with self._far, self._far.makefile("rwb") as stream:
                 receiver.serve(cast("BinaryIO", stream))
@@ -41,28 +41,28 @@ class Connection:
 
 
 @contextmanager
-def receiving(destination: Path, *, replaces: bool = False) -> Iterator[Receiver]:
-    receiver = Receiver(destination, SECRET, replaces=replaces)
-    receiver.prepare()
+def receiving(destination: Path, *, replaces: bool = False) -> Iterator[VolumeReceiver]:
+    receiver = VolumeReceiver(destination, SECRET, replaces=replaces)
+    receiver.create_staging_directory()
     try:
         yield receiver
     finally:
-        receiver.clear()
+        receiver.remove_staging_and_old_copy()
 
 
 @contextmanager
-def sending(source: Path, receiver: Receiver, *, is_last: bool) -> Iterator[Sender]:
+def sending(source: Path, receiver: VolumeReceiver, *, is_last: bool) -> Iterator[VolumeSender]:
     """Yield a sender that has completed its handshake."""
     connection = Connection(receiver)
     try:
-        sender = Sender(str(source), connection.stream)
-        sender.greet(SECRET, is_last=is_last)
+        sender = VolumeSender(str(source), connection.stream)
+        sender.perform_handshake(SECRET, is_last=is_last)
         yield sender
     finally:
         connection.close()
 
 
-def send_pass(source: Path, receiver: Receiver, *, is_last: bool) -> Sent:
+def send_pass(source: Path, receiver: VolumeReceiver, *, is_last: bool) -> TransferPassStats:
     with sending(source, receiver, is_last=is_last) as sender:
         return sender.send(is_last=is_last)
 

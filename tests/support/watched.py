@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import Transaction
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
@@ -12,7 +12,7 @@ from tests.support.convergence import Swarm
 def watch(swarm: Swarm, *checkers: Checker) -> None:
     """Notify each checker of every future transaction. A checker raises if its invariant is violated."""
 
-    def notify(events: list[Event]) -> None:
+    def notify(events: list[ObjectChangeEvent]) -> None:
         state = swarm.state
         transaction = Transaction(client="", sequence=state.version, at=swarm.now, ops=())
         commit = Commit(

@@ -13,7 +13,7 @@ from swarmbus.client.blocking import LoopThread
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.supervise import Facts, NodeReport
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
@@ -89,7 +89,7 @@ class WebHarness:
         facts = Facts(
             node_id=self._node, cluster_id=ClusterId("c"), role=Role.MANAGER, certificates_dir="", remote_addr=""
         )
-        runtime = Runtime(
+        runtime = AppDependencies(
             process="web",
             clock=SystemClock(),
             ids=SeededIds(3),

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import SwarmError
 from tests.support.netns import BridgedHosts
@@ -74,7 +74,7 @@ class WiredSwarm:
         node = self.nodes[number]
         node.kill()
         self._remove_namespaces(node)
-        shutil.rmtree(FileStore.of(node.state_dir).base, ignore_errors=True)
+        shutil.rmtree(TaskFileStore.of(node.state_dir).base_directory, ignore_errors=True)
 
     def replace(self, number: int) -> None:
         """Destroy a host with its disk, remove its node from the cluster, and join a new one with the same name."""

@@ -29,7 +29,7 @@ def swarmctl_page() -> str:
     commands = [
         (f"{group.name} {command.name}" if command.name != group.name else command.name, command.summary)
         for group in GROUPS
-        for command in group.commands()
+        for command in group.load_commands()
     ]
     return _page(
         "swarmctl",
@@ -58,7 +58,9 @@ def swarmctl_page() -> str:
 def supervisor_page() -> str:
     """Return supervisor(1), with every flag of ``up``."""
     commands = next(
-        action for action in supervisor.command_line()._actions if isinstance(action, argparse._SubParsersAction)
+        action
+        for action in supervisor.build_argument_parser()._actions
+        if isinstance(action, argparse._SubParsersAction)
     )
     flags = [
         (", ".join(action.option_strings) + (f" {action.metavar}" if action.metavar else ""), action.help or "")

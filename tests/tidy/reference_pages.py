@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from swarmbus.cli import supervisor
-from swarmbus.cli.framework.groups import GROUPS, Group, parser_of
-from swarmbus.cli.framework.help_pages import EXAMPLES, wrapped
+from swarmbus.cli.framework.groups import GROUPS, CommandGroup, build_command_parser
+from swarmbus.cli.framework.help_pages import EXAMPLES, wrap_example_command
 from swarmbus.gateway.core import discovery, redaction
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.stack_permissions import RULES
@@ -19,7 +19,7 @@ from swarmbus.kit.messages.routes import IngressStatus
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.telemetry import metrics
 from swarmbus.raft import tool
-from swarmbus.supervisor.advanced_settings import ADVANCED_OPTIONS, settings_classes
+from swarmbus.supervisor.advanced_settings import ADVANCED_OPTIONS, iter_process_settings_classes
 from swarmbus.supervisor.config import OPTIONS, SECRETS
 from swarmbus.web.core import metrics as web_metrics
 from tests.tidy.settings_text import Setting, settings_of
@@ -43,9 +43,9 @@ def swarmctl_page() -> str:
     return page(parts)
 
 
-def _commands(group: Group) -> Iterator[str]:
-    for command in group.commands():
-        parser = parser_of(group, command)
+def _commands(group: CommandGroup) -> Iterator[str]:
+    for command in group.load_commands():
+        parser = build_command_parser(group, command)
         others = [f"`{name}`" for name in command.aliases]
         if command.name != group.name:
             yield f"### {group.name} {command.name}"
@@ -61,10 +61,10 @@ def supervisor_page() -> str:
         "# supervisor CLI",
         f"{RENDERED} `up` and `doctor` also accept the flags in [Node configuration](settings.md).",
     ]
-    for name, parser in _subcommands(supervisor.command_line()):
+    for name, parser in _subcommands(supervisor.build_argument_parser()):
         if name == "raft":
             parts += ["## raft", _sentence(parser.description or "")]
-            for command, inner in _subcommands(tool.command_line()):
+            for command, inner in _subcommands(tool.build_parser()):
                 parts += [f"### raft {command}", _sentence(inner.description or ""), *_flags(inner, hidden=("--help",))]
             continue
         settings = tuple(_flag(each) for each in OPTIONS) if name in {"up", "doctor"} else ()
@@ -104,7 +104,7 @@ def settings_page() -> str:
         "These settings tune individual node processes. They have environment variables and settings file keys, but no"
         " flags. Durations are in seconds.",
     ]
-    for process, settings in settings_classes():
+    for process, settings in iter_process_settings_classes():
         own = [each for each in settings_of(settings) if each.name in ADVANCED_OPTIONS]
         own_rows = [(f"`{ENVIRONMENT_PREFIX}{each.name.upper()}`", _code(each.default), each.text) for each in own]
         parts += [
@@ -117,8 +117,10 @@ def settings_page() -> str:
 def metrics_page() -> str:
     """Return the page that lists every metric with its type and description."""
     header = ("Metric", "Type", "Description")
-    empty = web_metrics.Inventory(node_id="", cluster_id="", nodes=(), services=(), tasks=(), secrets=0, configs=0)
-    ingress = discovery.families(IngressStatus(epoch=0, workers=0), ())
+    empty = web_metrics.ClusterMetricsInput(
+        node_id="", cluster_id="", nodes=(), services=(), tasks=(), secrets=0, configs=0
+    )
+    ingress = discovery.build_metric_families(IngressStatus(epoch=0, workers=0), ())
     return page(
         [
             "# Prometheus metrics",
@@ -131,7 +133,7 @@ def metrics_page() -> str:
             table(header, _metrics(ingress)),
             "## Cluster metrics",
             "Served at `--listen-http`. The values reflect one manager's view of the cluster.",
-            table(header, _metrics(web_metrics.families(empty))),
+            table(header, _metrics(web_metrics.build_metric_families(empty))),
         ]
     )
 
@@ -198,7 +200,7 @@ def _flags(parser: argparse.ArgumentParser, *, hidden: Iterable[str]) -> Iterato
 def _examples(command: str) -> Iterator[str]:
     """Yield the examples from the command's help."""
     if command in EXAMPLES:
-        yield textwrap.indent("\n".join(map(wrapped, EXAMPLES[command])), "    ")
+        yield textwrap.indent("\n".join(map(wrap_example_command, EXAMPLES[command])), "    ")
 
 
 def table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:

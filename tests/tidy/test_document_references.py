@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.groups import GROUPS, Command, Group, Tail, parser_of
-from swarmbus.cli.framework.parser import Parser
+from swarmbus.cli.framework.groups import GROUPS, Command, CommandGroup, TrailingArgumentsMode, build_command_parser
+from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.spec.stack.service import SERVICE_KEYS
 
 ROOT = Path(__file__).parents[2]
@@ -35,21 +35,21 @@ def relative_name(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-def _find_command(arguments: list[str]) -> tuple[Group, Command] | None:
+def _find_command(arguments: list[str]) -> tuple[CommandGroup, Command] | None:
     """Return the command that the arguments start with, or None."""
     group = next((group for group in GROUPS if group.name == arguments[0]), None)
-    commands = () if group is None else group.commands()
+    commands = () if group is None else group.load_commands()
     if group is None or commands[0].name == group.name:
         return None if group is None else (group, commands[0])
     found = next((each for each in commands if arguments[1:] and arguments[1] in each.accepted_names), None)
     return None if found is None else (group, found)
 
 
-def _flags(arguments: list[str], parser: Parser, tail: Tail) -> set[str]:
+def _flags(arguments: list[str], parser: CommandParser, tail: TrailingArgumentsMode) -> set[str]:
     """Return the command's own flags, without the flags of the task's command."""
     own = (
         parser.split(arguments)[0]
-        if tail is Tail.ARGUMENTS
+        if tail is TrailingArgumentsMode.ARGUMENTS
         else arguments[: arguments.index("--") if "--" in arguments else None]
     )
     return set(_FLAG.findall(" ".join(own)))
@@ -114,7 +114,7 @@ def test_documented_commands_and_flags_exist(path: Path) -> None:
                 else []
             )
             continue
-        parser, command = parser_of(*found), found[1]
+        parser, command = build_command_parser(*found), found[1]
         rest = arguments[1 if command.name == found[0].name else 2 :]
         wrong += [f"{written}: {flag}" for flag in sorted(_flags(rest, parser, command.tail) - set(parser.flags))]
     assert wrong == []

@@ -15,8 +15,8 @@ import pytest
 import swarmbus
 from swarmbus.agent.core.driver_results import Exit
 from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING
-from swarmbus.dispatcher.core.sessions.exec_broker import cause_of
-from swarmbus.gateway.core.redaction import _redact_cause
+from swarmbus.dispatcher.core.sessions.exec_broker import describe_exec_action
+from swarmbus.gateway.core.redaction import _redact_exec_command
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
@@ -111,9 +111,9 @@ def test_frozen_text_is_unchanged(text: str, path: str) -> None:
 
 
 def test_exec_command_is_hidden_from_viewers() -> None:
-    cause = cause_of(RunCommand(argv=("mysql", "--password=secret")))
+    cause = describe_exec_action(RunCommand(argv=("mysql", "--password=secret")))
     assert cause == "exec: runs mysql --password=secret"
-    assert _redact_cause(cause) == "exec: runs a command"
+    assert _redact_exec_command(cause) == "exec: runs a command"
 
 
 def test_task_status_messages_are_recognized() -> None:
@@ -131,7 +131,9 @@ def test_conflicts_are_translated_to_docker_messages() -> None:
     network = FailedPrecondition("network 'back' is used by: web")
     assert "network back is in use by service web" in docker_errors.to_http_error(network)[1]
     secret = InvalidArgument.at("secret", "is used by services a, b")
-    assert str(docker_errors.in_use("secret", "key", secret)).endswith("in use by the following services: a, b")
+    assert str(docker_errors.make_in_use_error("secret", "key", secret)).endswith(
+        "in use by the following services: a, b"
+    )
 
 
 def test_dashboard_recognizes_finished_findings() -> None:

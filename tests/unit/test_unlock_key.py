@@ -8,7 +8,7 @@ import pytest
 
 from swarmbus.kit.errors import DataLoss, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.security.unlock_key import KEY_BYTES, format_unlock_key, parse_unlock_key
-from swarmbus.kit.runtime.sealed_key import KEYS_MAX, is_sealed, seal, split_keys, unseal
+from swarmbus.kit.runtime.sealed_key import KEYS_MAX, decrypt_keys, encrypt_keys, is_encrypted, parse_plaintext_keys
 
 KEY = bytes(range(KEY_BYTES))
 OTHER = bytes(reversed(KEY))
@@ -45,24 +45,24 @@ def test_invalid_unlock_key_is_rejected_without_echoing_it(text: str, reason: st
 @pytest.mark.parametrize("count", [1, 2, KEYS_MAX])
 def test_encrypted_keys_decrypt_only_with_correct_unlock_key(count: int) -> None:
     keys = bytes(range(32)) * count
-    sealed = seal(keys, KEY, NONCE)
-    assert is_sealed(sealed)
-    assert not is_sealed(keys)
-    assert unseal(sealed, KEY) == keys
+    sealed = encrypt_keys(keys, KEY, NONCE)
+    assert is_encrypted(sealed)
+    assert not is_encrypted(keys)
+    assert decrypt_keys(sealed, KEY) == keys
     with pytest.raises(PermissionDenied):
-        unseal(sealed, OTHER)
+        decrypt_keys(sealed, OTHER)
     with pytest.raises(PermissionDenied):
-        unseal(sealed[:-1] + bytes([sealed[-1] ^ 1]), KEY)
+        decrypt_keys(sealed[:-1] + bytes([sealed[-1] ^ 1]), KEY)
 
 
 @pytest.mark.parametrize("cut", [1, 31, 68, 69])
 def test_encrypted_key_file_with_invalid_length_is_corrupt(cut: int) -> None:
     with pytest.raises((DataLoss, PermissionDenied)) as raised:
-        unseal(seal(KEY, KEY, NONCE)[:-cut], KEY)
+        decrypt_keys(encrypt_keys(KEY, KEY, NONCE)[:-cut], KEY)
     assert isinstance(raised.value, DataLoss)
 
 
 @pytest.mark.parametrize("size", [0, 31, 33, 32 * (KEYS_MAX + 1)])
 def test_plaintext_key_file_with_invalid_length_is_corrupt(size: int) -> None:
     with pytest.raises(DataLoss):
-        split_keys(bytes(size), Path("data.key"))
+        parse_plaintext_keys(bytes(size), Path("data.key"))

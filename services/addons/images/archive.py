@@ -19,7 +19,7 @@ from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import IO, Final
 
-from swarmbus.addons.images.store import DIGEST, Store
+from swarmbus.addons.images.store import DIGEST, BlobStore
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.files import read_chunks
 
@@ -36,7 +36,7 @@ _BLOB_PATH: Final = re.compile(r"blobs/sha256/([0-9a-f]{64})")
 """Matches a blob's path in archives from Docker Engine 25 and later, which name each file after its digest."""
 
 
-def load_archive(store: Store, stream: IO[bytes], now: float) -> str:
+def load_archive(store: BlobStore, stream: IO[bytes], now: float) -> str:
     """Store an image and return the digest of its manifest.
 
     Raises InvalidArgument if the stream isn't a valid image archive, and ResourceExhausted if the store is full.
@@ -48,9 +48,9 @@ def load_archive(store: Store, stream: IO[bytes], now: float) -> str:
         with tarfile.open(fileobj=stream, mode="r|*") as archive:
             for count, member in enumerate(archive):
                 if count >= MEMBERS_MAX:
-                    raise _invalid_archive(f"the image archive has more than {MEMBERS_MAX} files")
+                    raise _invalid_archive_error(f"the image archive has more than {MEMBERS_MAX} files")
                 if member.issym() and DIGEST.fullmatch(member.linkname):
-                    digests[member.name] = member.linkname if store.find(member.linkname) else ""
+                    digests[member.name] = member.linkname if store.find_blob_path(member.linkname) else ""
                 elif member.issym():  # This link points to an identical layer that appeared earlier in the archive.
                     target = os.path.normpath(os.path.join(os.path.dirname(member.name), member.linkname))
                     digests[member.name] = digests.get(target, "")
@@ -60,21 +60,21 @@ def load_archive(store: Store, stream: IO[bytes], now: float) -> str:
                     if member.name == _CONTENTS:
                         contents = file.read(_CONTENTS_BYTES_MAX)
                         continue
-                    store.free_space(member.size, since=now)
+                    store.evict_to_free_space(member.size, since=now)
                     digests[member.name] = store.put(read_chunks(file))
     except tarfile.TarError as error:
-        raise _invalid_archive(str(error)) from error
+        raise _invalid_archive_error(str(error)) from error
     try:
         images = json.loads(contents)
         parts = [(digests[image["Config"]], [digests[name] for name in image["Layers"]]) for image in images]
     except (ValueError, KeyError, TypeError) as error:
-        raise _invalid_archive(f"the {_CONTENTS} file does not describe an image in the archive") from error
+        raise _invalid_archive_error(f"the {_CONTENTS} file does not describe an image in the archive") from error
     if len(parts) != 1:
-        raise _invalid_archive(f"the archive has {len(parts)} images; save a single image by its tag")
+        raise _invalid_archive_error(f"the archive has {len(parts)} images; save a single image by its tag")
     return _store_manifest(store, *parts[0])
 
 
-def layer_sizes(archive: IO[bytes]) -> dict[str, int]:
+def read_layer_sizes(archive: IO[bytes]) -> dict[str, int]:
     """Return the size of each layer, keyed by digest.
 
     ``archive`` must be in the format of Docker Engine 25 and later, and positioned at its start.
@@ -87,13 +87,13 @@ def layer_sizes(archive: IO[bytes]) -> dict[str, int]:
     return {name.removeprefix("blobs/").replace("/", ":"): sizes[name] for name in names}
 
 
-def find_image(store: Store, image_id: str) -> str:
+def find_image(store: BlobStore, image_id: str) -> str:
     """Return the digest of an image's manifest if the store has all of its blobs, or an empty string.
 
     Docker Engine's image ID is the digest of the image configuration, which lists the layers. With the containerd image
     store, the ID is a different digest, so the lookup finds nothing.
     """
-    path = store.find(image_id) if DIGEST.fullmatch(image_id) else None
+    path = store.find_blob_path(image_id) if DIGEST.fullmatch(image_id) else None
     if path is None or path.stat().st_size > _CONTENTS_BYTES_MAX:
         return ""
     try:
@@ -129,7 +129,7 @@ def config_digest_from_archive(archive: IO[bytes]) -> str:
     return ""
 
 
-def omit_blobs(archive: IO[bytes], held: Container[str]) -> Iterator[bytes]:
+def stream_archive_without_blobs(archive: IO[bytes], held: Container[str]) -> Iterator[bytes]:
     """Yield the archive's bytes, replacing each blob whose digest is in ``held`` with a symbolic link to that digest.
 
     A corrupt archive doesn't raise an error here, because the receiver rejects it.
@@ -142,9 +142,9 @@ def omit_blobs(archive: IO[bytes], held: Container[str]) -> Iterator[bytes]:
                 continue
             blob_match = _BLOB_PATH.fullmatch(member.name)
             if blob_match is not None and f"sha256:{blob_match[1]}" in held:
-                yield _link(member.name, f"sha256:{blob_match[1]}")
+                yield _encode_tar_symlink(member.name, f"sha256:{blob_match[1]}")
             elif blob_match is not None or member.name == _CONTENTS:
-                yield from _tar_entry(member, file)
+                yield from _encode_tar_entry(member, file)
             else:
                 yield from _entry_or_link(member, file, held)
     yield bytes(2 * tarfile.BLOCKSIZE)
@@ -161,43 +161,43 @@ def _entry_or_link(member: tarfile.TarInfo, file: IO[bytes], held: Container[str
             content.update(chunk)
             copy.write(chunk)
         if (digest := f"sha256:{content.hexdigest()}") in held:
-            yield _link(member.name, digest)
+            yield _encode_tar_symlink(member.name, digest)
             return
         copy.seek(0)
-        yield from _tar_entry(member, copy)
+        yield from _encode_tar_entry(member, copy)
 
 
-def _tar_entry(member: tarfile.TarInfo, file: IO[bytes]) -> Iterator[bytes]:
+def _encode_tar_entry(member: tarfile.TarInfo, file: IO[bytes]) -> Iterator[bytes]:
     yield member.tobuf()
     yield from read_chunks(file)
     yield bytes(-member.size % tarfile.BLOCKSIZE)
 
 
-def _link(name: str, target: str) -> bytes:
+def _encode_tar_symlink(name: str, target: str) -> bytes:
     link = tarfile.TarInfo(name)
     link.type, link.linkname = tarfile.SYMTYPE, target
     return link.tobuf()
 
 
-def _store_manifest(store: Store, config: str, layers: list[str]) -> str:
+def _store_manifest(store: BlobStore, config: str, layers: list[str]) -> str:
     manifest = {
         "schemaVersion": 2,
         "mediaType": MANIFEST,
-        "config": _descriptor(store, config, _CONFIG),
-        "layers": [_descriptor(store, layer, _LAYER) for layer in layers],
+        "config": _build_blob_descriptor(store, config, _CONFIG),
+        "layers": [_build_blob_descriptor(store, layer, _LAYER) for layer in layers],
     }
     return store.put([json.dumps(manifest, separators=(",", ":")).encode()])
 
 
-def _descriptor(store: Store, digest: str, media_type: str) -> dict[str, str | int]:
-    path = store.find(digest) if DIGEST.fullmatch(digest) else None
+def _build_blob_descriptor(store: BlobStore, digest: str, media_type: str) -> dict[str, str | int]:
+    path = store.find_blob_path(digest) if DIGEST.fullmatch(digest) else None
     if path is None:
-        raise _invalid_archive("a layer or the image configuration is missing from the archive")
+        raise _invalid_archive_error("a layer or the image configuration is missing from the archive")
     if media_type == _LAYER:
         with path.open("rb") as file:
             media_type += _COMPRESSION_SUFFIXES.get(file.read(2), "")
     return {"mediaType": media_type, "digest": digest, "size": path.stat().st_size}
 
 
-def _invalid_archive(reason: str) -> InvalidArgument:
+def _invalid_archive_error(reason: str) -> InvalidArgument:
     return InvalidArgument.at("image", f"not a valid `docker save` archive: {reason}")

@@ -29,7 +29,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from swarmbus.addons.images.store import DIGEST, FULL, Store, StoreFull
+from swarmbus.addons.images.store import DIGEST, FULL, BlobStore, StoreFull
 from swarmbus.kit.errors import Internal, InvalidArgument, NotFound, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES
@@ -56,7 +56,7 @@ On a busy host, this count is a more reliable measure of how long a node has bee
 _RANGE: Final = re.compile(r"bytes (\d+)-\d+/(\d+)")
 
 
-class Download:
+class BlobDownload:
     """A blob download in progress."""
 
     def __init__(self, path: Path) -> None:
@@ -72,7 +72,9 @@ class Download:
         self.failure: SwarmError | None = None
         self._changed = threading.Condition()
 
-    def update(self, *, size: int | None = None, bytes_received: int | None = None, is_stored: bool = False) -> None:
+    def update_progress(
+        self, *, size: int | None = None, bytes_received: int | None = None, is_stored: bool = False
+    ) -> None:
         """Notify readers of progress."""
         with self._changed:
             self.size = self.size if size is None else size
@@ -99,7 +101,7 @@ class Download:
             assert self.size is not None, "the size must be set before the download completes"
             return self.size
 
-    def chunks(self, start: int, end: int) -> Iterator[bytes]:
+    def stream_range(self, start: int, end: int) -> Iterator[bytes]:
         """Yield a byte range as it is downloaded. Raises Unavailable if the download stalls or fails."""
         while start < end:
             with self._changed:
@@ -115,10 +117,10 @@ class Download:
         return self.bytes_received > byte or self.failure is not None
 
 
-class Downloads:
+class PeerBlobDownloader:
     """Tracks a node's blob downloads."""
 
-    def __init__(self, store: Store, nodes: int, clock: Clock, rng: Random) -> None:
+    def __init__(self, store: BlobStore, nodes: int, clock: Clock, rng: Random) -> None:
         """``nodes`` is a local port.
 
         The gateway forwards each connection on it to the image registry of one of the nodes.
@@ -128,13 +130,13 @@ class Downloads:
         self.clock = clock
         self._rng = rng
         self._lock = threading.Lock()
-        self._active: dict[str, Download] = {}
+        self._active: dict[str, BlobDownload] = {}
 
-    def find(self, digest: str) -> Download | None:
+    def find_active_download(self, digest: str) -> BlobDownload | None:
         """Return the blob's download, if one is in progress."""
         return self._active.get(digest)
 
-    def get_or_start(self, digest: str) -> Download:
+    def get_or_start(self, digest: str) -> BlobDownload:
         """Start downloading a blob, or return its current download.
 
         Raises ResourceExhausted if too many are running.
@@ -148,8 +150,8 @@ class Downloads:
                     f"{DOWNLOADS_MAX} image blobs are already being downloaded, "
                     "which is the limit on concurrent downloads"
                 )
-            download = self._active[digest] = Download(self._store.create_temp_file())
-        threading.Thread(target=self._download, args=(digest, download), daemon=True).start()
+            download = self._active[digest] = BlobDownload(self._store.create_temp_file())
+        threading.Thread(target=self._download_and_store_blob, args=(digest, download), daemon=True).start()
         return download
 
     def download_image(self, digest: str) -> None:
@@ -158,26 +160,26 @@ class Downloads:
         parts = dict.fromkeys(part["digest"] for part in (manifest["config"], *manifest["layers"]))
         with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:
             list(pool.map(self._ensure_blob, parts))
-        if not all(map(self._store.find, parts)):
+        if not all(map(self._store.find_blob_path, parts)):
             raise StoreFull(f"not enough disk space for all blobs of image {digest}")
 
     def _ensure_blob(self, digest: str) -> Path:
         if not DIGEST.fullmatch(digest):
             raise InvalidArgument.at("image", "must reference each blob by its digest", digest)
-        path = self._store.find(digest)
+        path = self._store.find_blob_path(digest)
         if path is None:
             self.get_or_start(digest).wait(whole=True)
-            path = self._store.find(digest)
+            path = self._store.find_blob_path(digest)
         if path is None:
             raise ResourceExhausted(f"image blob {digest} was just evicted to free disk space")
         return path
 
-    def _download(self, digest: str, download: Download) -> None:
+    def _download_and_store_blob(self, digest: str, download: BlobDownload) -> None:
         started_at = self.clock.monotonic()
         try:
-            self._fetch(digest, download)
-            self._store.commit(download.path, digest)
-            download.update(is_stored=True)
+            self._fetch_and_verify_blob(digest, download)
+            self._store.commit_blob(download.path, digest)
+            download.update_progress(is_stored=True)
             print(
                 f"downloaded {digest}: {download.bytes_received} bytes in {self.clock.monotonic() - started_at:.1f} s",
                 flush=True,
@@ -190,22 +192,22 @@ class Downloads:
             with self._lock:
                 del self._active[digest]
 
-    def _fetch(self, digest: str, download: Download) -> None:
+    def _fetch_and_verify_blob(self, digest: str, download: BlobDownload) -> None:
         """Query peers until the blob is complete and its digest matches."""
         for _ in range(DIGEST_MISMATCHES_MAX):
-            self._fetch_all(digest, download)
+            self._fetch_until_complete(digest, download)
             with download.path.open("rb") as file:
                 if f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}" == digest:
                     return
-            download.update(bytes_received=0)
+            download.update_progress(bytes_received=0)
         raise Unavailable(f"the content that other nodes sent does not match the digest {digest}")
 
-    def _fetch_all(self, digest: str, download: Download) -> None:
+    def _fetch_until_complete(self, digest: str, download: BlobDownload) -> None:
         last_found_at = last_progress_at = self.clock.monotonic()
         pause, failed_attempts = PAUSE_FIRST_S, 0
         while download.size is None or download.bytes_received < download.size:
             before = download.bytes_received
-            is_known = self._request_remainder(digest, download, failed_attempts)
+            is_known = self._request_remaining_bytes(digest, download, failed_attempts)
             failed_attempts += 1
             now = self.clock.monotonic()
             if download.bytes_received > before:
@@ -219,7 +221,7 @@ class Downloads:
             threading.Event().wait(pause * self._rng.uniform(0.5, 1.0))
             pause = min(PAUSE_LONGEST_S, pause * 1.5)
 
-    def _request_remainder(self, digest: str, download: Download, failed_attempts: int) -> bool:
+    def _request_remaining_bytes(self, digest: str, download: BlobDownload, failed_attempts: int) -> bool:
         """Request the rest of the blob from one peer. Return whether the peer has more data, even if it is busy."""
         connection = HTTPConnection(LOOPBACK, self._nodes, timeout=READ_TIMEOUT_S)
         try:
@@ -231,13 +233,13 @@ class Downloads:
                 return response.status == 503
             size = int(content_range[2])
             if download.size is None:
-                self._store.free_space(size)
-                download.update(size=size)
+                self._store.evict_to_free_space(size)
+                download.update_progress(size=size)
             elif size != download.size:
                 return False
             while chunk := response.read1(min(READ_BYTES, size - download.bytes_received) or 1):
                 os.pwrite(download.file, chunk, download.bytes_received)
-                download.update(bytes_received=download.bytes_received + len(chunk))
+                download.update_progress(bytes_received=download.bytes_received + len(chunk))
         except (ConnectionError, TimeoutError, HTTPException):
             return False
         else:

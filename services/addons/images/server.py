@@ -23,9 +23,9 @@ from random import Random
 from typing import Final, NamedTuple
 
 from swarmbus.addons.images.archive import MANIFEST
-from swarmbus.addons.images.peer_downloads import FAILED_ATTEMPTS_HEADER, Download, Downloads
-from swarmbus.addons.images.store import DIGEST, Store, StoreFull
-from swarmbus.addons.loopback_server import USER, Handler, LoopbackServer, drop_privileges
+from swarmbus.addons.images.peer_downloads import FAILED_ATTEMPTS_HEADER, BlobDownload, PeerBlobDownloader
+from swarmbus.addons.images.store import DIGEST, BlobStore, StoreFull
+from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES, read_chunks
@@ -53,20 +53,20 @@ DIGEST_REQUIRED_MESSAGE: Final = (
 )
 
 
-class Content(NamedTuple):
+class ServableBlob(NamedTuple):
     """A blob that can be served."""
 
     size: int
     bytes_available: int
     """Number of bytes that are available now."""
-    source: Download | None
+    source: BlobDownload | None
     """The download that is still receiving the blob, or None if the blob is already in the store."""
 
 
 class ImageServer(LoopbackServer):
-    def __init__(self, port: int, store: Store, downloads: Downloads, *, for_nodes: bool) -> None:
+    def __init__(self, port: int, store: BlobStore, downloads: PeerBlobDownloader, *, for_nodes: bool) -> None:
         """If ``for_nodes`` is true, the server handles requests from other nodes instead of the local engine."""
-        super().__init__(port, _Handler)
+        super().__init__(port, _RegistryRequestHandler)
         self.for_nodes = for_nodes
         self.store = store
         self.downloads = downloads
@@ -78,7 +78,7 @@ class ImageServer(LoopbackServer):
         self._lock = threading.Lock()
 
     @contextmanager
-    def upload_slot(self, digest: str, content: Content, failed_attempts: int) -> Iterator[None]:
+    def reserve_upload_slot(self, digest: str, content: ServableBlob, failed_attempts: int) -> Iterator[None]:
         """Reserve an upload of a large blob to a peer. Raises ResourceExhausted if the peer should try another node.
 
         ``failed_attempts`` is the number of the peer's previous failed attempts.
@@ -110,19 +110,19 @@ class ImageServer(LoopbackServer):
                     del self._uploads[digest]
 
 
-def serve(store: Store, clock: Clock, *, engines: int, nodes: int, others: int) -> None:
+def serve(store: BlobStore, clock: Clock, *, engines: int, nodes: int, others: int) -> None:
     """Run a node's registry.
 
     It serves the local engine on port ``engines`` and other nodes on port ``nodes``. Port ``others`` routes to the
     registries of other nodes.
     """
     store.open()
-    store.remove_abandoned()
+    store.remove_stale_temp_files()
     if can_switch_users():
         for path in (store.directory, *store.directory.iterdir()):
             os.chown(path, USER, USER)
-    store = Store(drop_privileges(store.directory), store.share)
-    downloads = Downloads(store, others, clock, Random())
+    store = BlobStore(drop_privileges(store.directory), store.share)
+    downloads = PeerBlobDownloader(store, others, clock, Random())
     with (
         ImageServer(nodes, store, downloads, for_nodes=True) as for_nodes,
         ImageServer(engines, store, downloads, for_nodes=False) as for_engine,
@@ -131,7 +131,7 @@ def serve(store: Store, clock: Clock, *, engines: int, nodes: int, others: int) 
         for_engine.serve_forever()
 
 
-class _Handler(Handler):
+class _RegistryRequestHandler(RangeRequestHandler):
     server: ImageServer
     timeout = IDLE_S
 
@@ -157,13 +157,13 @@ class _Handler(Handler):
             if path_match is None or not DIGEST.fullmatch(path_match[3]):
                 raise NotFound(DIGEST_REQUIRED_MESSAGE)
             if self.headers.get("Cache-Control") == "only-if-cached":
-                self._local_content(path_match[3])
+                self._get_local_blob(path_match[3])
             if self.server.for_nodes:
-                self._serve_peer(path_match[3])
+                self._serve_blob_to_peer(path_match[3])
             elif path_match[2] == "manifests":
                 self._serve_manifest(path_match[3])
             else:
-                self._send(path_match[3], self._get_or_download(path_match[3], whole=False))
+                self._send_blob(path_match[3], self._get_or_download(path_match[3], whole=False))
         except NotFound as error:
             self._send_error(HTTPStatus.NOT_FOUND, "MANIFEST_UNKNOWN", error)
         except StoreFull as error:
@@ -171,65 +171,67 @@ class _Handler(Handler):
         except SwarmError as error:
             self._send_error(HTTPStatus.SERVICE_UNAVAILABLE, "UNAVAILABLE", error)
 
-    def _serve_peer(self, digest: str) -> None:
+    def _serve_blob_to_peer(self, digest: str) -> None:
         """Send the local data to another node, if it extends past the requested offset."""
-        content = self._local_content(digest)
-        start, _ = self.requested_range(content.size)
+        content = self._get_local_blob(digest)
+        start, _ = self.parse_requested_range(content.size)
         if content.bytes_available <= start:
             raise NotFound(f"this node doesn't have the requested byte range of image blob {digest}")
-        with self.server.upload_slot(
+        with self.server.reserve_upload_slot(
             digest, content, _parse_failed_attempts(self.headers.get(FAILED_ATTEMPTS_HEADER, ""))
         ):
-            self._send(digest, content)
+            self._send_blob(digest, content)
         if content.size > SMALL_BYTES:
             print(f"sent {digest} to a node, starting at byte {start}", flush=True)
 
     def _serve_manifest(self, digest: str) -> None:
         self._get_or_download(digest, whole=True)
-        path = self.server.store.find(digest)
+        path = self.server.store.find_blob_path(digest)
         if path is None or path.stat().st_size > MANIFEST_BYTES_MAX:
             raise NotFound(f"{digest} is not an image manifest")
         manifest = path.read_bytes()
         if f"sha256:{hashlib.sha256(manifest).hexdigest()}" != digest:
-            self.server.store.drop(path)
+            self.server.store.remove_corrupt_blob(path)
             raise Unavailable(f"image blob {digest} is corrupt on this node")
         self.reply(HTTPStatus.OK, manifest, {"Content-Type": MANIFEST, "Docker-Content-Digest": digest})
 
-    def _local_content(self, digest: str) -> Content:
+    def _get_local_blob(self, digest: str) -> ServableBlob:
         """Return the blob's local content. Raises NotFound if there is none."""
-        download = self.server.downloads.find(digest)
-        path = self.server.store.find(digest)
+        download = self.server.downloads.find_active_download(digest)
+        path = self.server.store.find_blob_path(digest)
         if path is not None:
             size = path.stat().st_size
-            return Content(size, size, None)
+            return ServableBlob(size, size, None)
         if download is None or download.size is None:
             raise NotFound(f"image blob {digest} is not on this node")
-        return Content(download.size, download.bytes_received, download)
+        return ServableBlob(download.size, download.bytes_received, download)
 
-    def _get_or_download(self, digest: str, *, whole: bool) -> Content:
+    def _get_or_download(self, digest: str, *, whole: bool) -> ServableBlob:
         """Return the blob, and download it from other nodes if needed. Raises SwarmError if it is unavailable."""
         try:
-            content = self._local_content(digest)
+            content = self._get_local_blob(digest)
         except NotFound:
             download = self.server.downloads.get_or_start(digest)
-            content = Content(download.wait(whole=whole), 0, download)
+            content = ServableBlob(download.wait(whole=whole), 0, download)
         if whole and content.source is not None:
             content.source.wait(whole=True)
         return content
 
-    def _send(self, digest: str, content: Content) -> None:
-        start, end = self.requested_range(content.size)
+    def _send_blob(self, digest: str, content: ServableBlob) -> None:
+        start, end = self.parse_requested_range(content.size)
         if start >= end and content.size:
             raise NotFound(f"the requested byte range is invalid: image blob {digest} has {content.size} bytes")
         # If the data becomes unavailable, end the response early. The client resumes the download from another node.
         with suppress(Unavailable):
-            self.stream(content.size, partial(self._read_chunks, digest, content), {"Docker-Content-Digest": digest})
+            self.send_requested_range(
+                content.size, partial(self._read_chunks, digest, content), {"Docker-Content-Digest": digest}
+            )
 
-    def _read_chunks(self, digest: str, content: Content, start: int, end: int) -> Iterator[bytes]:
+    def _read_chunks(self, digest: str, content: ServableBlob, start: int, end: int) -> Iterator[bytes]:
         if content.source is not None:
-            yield from content.source.chunks(start, end)
+            yield from content.source.stream_range(start, end)
             return
-        path = self.server.store.find(digest)
+        path = self.server.store.find_blob_path(digest)
         if path is None:
             raise Unavailable(f"image blob {digest} was just evicted to free disk space")
         found, is_whole = hashlib.sha256(), start == 0 and end == content.size
@@ -239,7 +241,7 @@ class _Handler(Handler):
                 start += len(chunk)
                 found.update(chunk)
                 if start >= end and is_whole and f"sha256:{found.hexdigest()}" != digest:
-                    self.server.store.drop(path)
+                    self.server.store.remove_corrupt_blob(path)
                     raise Unavailable(f"image blob {digest} is corrupt on this node")
                 yield chunk
 

@@ -43,7 +43,7 @@ class StoreFull(ResourceExhausted):
     """The node's disk, or the image store's share of it, has no space for another blob."""
 
 
-class Store:
+class BlobStore:
     """The blob store of one node."""
 
     def __init__(self, directory: Path, share: float = SHARE) -> None:
@@ -59,7 +59,7 @@ class Store:
             for each in new:
                 os.chown(each, owner.st_uid, owner.st_gid)
 
-    def remove_abandoned(self) -> None:
+    def remove_stale_temp_files(self) -> None:
         """Remove temporary files that haven't been modified for ``ABANDONED_AFTER_S``.
 
         Files in use aren't affected, because an active writer, such as ``image push``, modifies its file continuously.
@@ -71,7 +71,7 @@ class Store:
                 if leftover.stat().st_mtime < since:
                     leftover.unlink()
 
-    def find(self, digest: str) -> Path | None:
+    def find_blob_path(self, digest: str) -> Path | None:
         """Return the path of a blob and mark it as recently used, or return None if the store doesn't have it."""
         path = self.directory / digest
         try:
@@ -80,18 +80,18 @@ class Store:
             return None
         return path
 
-    def drop(self, damaged: Path) -> None:
+    def remove_corrupt_blob(self, damaged: Path) -> None:
         """Remove a blob that doesn't match its digest, so that it is downloaded again from a node with an intact copy."""
         print(f"{damaged.name} is corrupt on this node", flush=True)
         damaged.unlink(missing_ok=True)
 
     def list_digests(self) -> list[str]:
         """Return the digests of the stored blobs, most recently used first."""
-        newest = sorted(self._sizes(), key=lambda each: each[0], reverse=True)
+        newest = sorted(self._list_file_sizes(), key=lambda each: each[0], reverse=True)
         return [path.name for _, _, path in newest if DIGEST.fullmatch(path.name)][:HELD_MAX]
 
     def create_temp_file(self) -> Path:
-        """Create a temporary file for an incoming blob. Pass the completed file to ``commit``."""
+        """Create a temporary file for an incoming blob. Pass the completed file to ``commit_blob``."""
         path = self.directory / f"{_TEMP_PREFIX}{os.getpid()}-{next(_NUMBERS)}"
         descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
         if os.geteuid() == 0:
@@ -100,7 +100,7 @@ class Store:
         os.close(descriptor)
         return path
 
-    def commit(self, temp_file: Path, digest: str) -> None:
+    def commit_blob(self, temp_file: Path, digest: str) -> None:
         """Rename a complete, verified file to its digest."""
         with temp_file.open("rb") as file:
             os.fsync(file.fileno())
@@ -116,19 +116,19 @@ class Store:
                     content.update(chunk)
                     file.write(chunk)
             digest = f"sha256:{content.hexdigest()}"
-            self.commit(temp_file, digest)
+            self.commit_blob(temp_file, digest)
         finally:
             temp_file.unlink(missing_ok=True)
         return digest
 
-    def free_space(self, size: int, *, since: float = _NOW) -> None:
+    def evict_to_free_space(self, size: int, *, since: float = _NOW) -> None:
         """Evict blobs until ``size`` more bytes fit, except those used at or after ``since``.
 
         Raises ResourceExhausted if there isn't enough space. The Docker driver parses the start of that error's
         message.
         """
-        self.remove_abandoned()
-        entries = sorted((self._sizes()), key=lambda each: each[0])
+        self.remove_stale_temp_files()
+        entries = sorted((self._list_file_sizes()), key=lambda each: each[0])
         used = sum(each[1] for each in entries)
         disk = os.statvfs(self.directory)
         limit = int((disk.f_bavail * disk.f_frsize + used) * self.share)
@@ -146,7 +146,7 @@ class Store:
             path.unlink(missing_ok=True)
             used -= entry_size
 
-    def _sizes(self) -> list[tuple[float, int, Path]]:
+    def _list_file_sizes(self) -> list[tuple[float, int, Path]]:
         found = []
         for path in self.directory.iterdir():
             if not DIGEST.fullmatch(path.name) and not path.name.startswith(_TEMP_PREFIX):
@@ -161,9 +161,9 @@ class Store:
         return found
 
 
-def store_for_task(work_dir: Path) -> Store:
+def store_for_task(work_dir: Path) -> BlobStore:
     """Return the node's blob store, given the working directory of a task of the ``images`` service.
 
     The store is a volume of the native process driver, so it outlives the task and is removed with the node.
     """
-    return Store(work_dir / RELATIVE_PATH)
+    return BlobStore(work_dir / RELATIVE_PATH)

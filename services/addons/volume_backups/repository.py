@@ -30,7 +30,7 @@ from json import dumps
 from pathlib import Path
 from typing import IO, Final
 
-from swarmbus.addons.loopback_server import USER, Handler, LoopbackServer, drop_privileges
+from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.files import make_directory, read_chunks, sync_directory
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
@@ -57,14 +57,14 @@ _STATUS_BY_ERROR: Final = {
 
 class RepositoryServer(LoopbackServer):
     def __init__(self, port: int, directory: Path, password: bytes) -> None:
-        super().__init__(port, _Handler)
+        super().__init__(port, _ResticRequestHandler)
         self.directory = directory
         self.authorization = b"Basic " + b64encode(USERNAME.encode() + b":" + password)
         self.create_lock = threading.Lock()
         """Held while a repository is being created."""
 
 
-def open_directory(directory: Path) -> None:
+def prepare_backup_directory(directory: Path) -> None:
     """Create the backup directory, or adopt one that is used only for backups. Raises FailedPrecondition otherwise."""
     if not directory.exists():
         make_directory(directory)
@@ -81,7 +81,7 @@ def open_directory(directory: Path) -> None:
 def serve(port: int, directory: Path, secret: Path) -> None:
     """Serve a backup directory until the task stops. Clients authenticate with the password in the file ``secret``."""
     password = secret.read_bytes().strip()
-    open_directory(directory)
+    prepare_backup_directory(directory)
     directory = drop_privileges(directory)
     for leftover in directory.glob(f"*/{_TEMP_PREFIX}*"):
         leftover.unlink(missing_ok=True)
@@ -89,7 +89,7 @@ def serve(port: int, directory: Path, secret: Path) -> None:
         server.serve_forever()
 
 
-class _Handler(Handler):
+class _ResticRequestHandler(RangeRequestHandler):
     server: RepositoryServer
     timeout = IDLE_S
     _unread_bytes = 0
@@ -101,7 +101,7 @@ class _Handler(Handler):
         if request is None:
             return
         try:
-            {"POST": self._post, "DELETE": self._delete}.get(self.command, self._get)(*request)
+            {"POST": self._handle_post, "DELETE": self._handle_delete}.get(self.command, self._handle_get)(*request)
         except (ConnectionError, TimeoutError):
             raise
         except OSError as error:
@@ -119,15 +119,15 @@ class _Handler(Handler):
 
     do_POST = do_DELETE = do_GET  # noqa: N815
 
-    def _get(self, repository: Path, kind: str, name: str) -> None:
+    def _handle_get(self, repository: Path, kind: str, name: str) -> None:
         """Send a file, a byte range of it, or the names and sizes of all files of one kind."""
         if kind in KINDS and not name:
             found = list(_list_files(repository / kind, depth=int(kind == "data")))
             self.reply(HTTPStatus.OK, dumps(found).encode(), {"Content-Type": _LISTING_MEDIA_TYPE})
         else:
-            self._send(_file_path(repository, kind, name))
+            self._send_file(_repository_file_path(repository, kind, name))
 
-    def _post(self, repository: Path, kind: str, name: str) -> None:
+    def _handle_post(self, repository: Path, kind: str, name: str) -> None:
         """Create a repository or store a file."""
         if not kind:
             with self.server.create_lock:
@@ -140,13 +140,13 @@ class _Handler(Handler):
         else:
             self.reply(HTTPStatus.BAD_REQUEST)
 
-    def _delete(self, repository: Path, kind: str, name: str) -> None:
+    def _handle_delete(self, repository: Path, kind: str, name: str) -> None:
         if kind != "config" and not name:
             # Reject a DELETE without a file name. Clients never need to delete all files in one request.
             self.reply(HTTPStatus.BAD_REQUEST)
             return
         try:
-            _file_path(repository, kind, name).unlink()
+            _repository_file_path(repository, kind, name).unlink()
         except FileNotFoundError:
             self.reply(HTTPStatus.NOT_FOUND)
         else:
@@ -169,7 +169,7 @@ class _Handler(Handler):
     def _store_file(self, repository: Path, kind: str, name: str) -> None:
         """Receive a file, and respond once it is on disk."""
         size = self.headers.get("Content-Length", "")
-        target = _file_path(repository, kind, name)
+        target = _repository_file_path(repository, kind, name)
         if not size.isascii() or not size.isdigit() or int(size) > FILE_BYTES_MAX:
             self.close_connection = True
             self.reply(HTTPStatus.LENGTH_REQUIRED)
@@ -181,7 +181,7 @@ class _Handler(Handler):
             return
         temp_file = repository / f"{_TEMP_PREFIX}{next(_NUMBERS)}"
         try:
-            status = self._receive(temp_file, name)
+            status = self._receive_into_temp_file(temp_file, name)
             if status is HTTPStatus.OK:
                 target.parent.mkdir(mode=0o700, exist_ok=True)
                 temp_file.replace(target)
@@ -196,7 +196,7 @@ class _Handler(Handler):
             self._unread_bytes -= len(chunk)
             yield chunk
 
-    def _receive(self, temp_file: Path, name: str) -> HTTPStatus:
+    def _receive_into_temp_file(self, temp_file: Path, name: str) -> HTTPStatus:
         content = hashlib.sha256()
         with temp_file.open("wb") as file:
             for chunk in self._read_body():
@@ -207,7 +207,7 @@ class _Handler(Handler):
         is_whole = not self._unread_bytes and (not name or content.hexdigest() == name)
         return HTTPStatus.OK if is_whole else HTTPStatus.BAD_REQUEST
 
-    def _send(self, path: Path) -> None:
+    def _send_file(self, path: Path) -> None:
         try:
             file = path.open("rb")
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
@@ -215,7 +215,7 @@ class _Handler(Handler):
             return
         with file:
             try:
-                self.stream(os.fstat(file.fileno()).st_size, partial(_read_range, file))
+                self.send_requested_range(os.fstat(file.fileno()).st_size, partial(_read_range, file))
             except OSError as error:  # The status line has already been sent, so the error can only be logged.
                 print(f"failed to send {path.absolute()}: {error}", flush=True)
 
@@ -242,7 +242,7 @@ def _list_files(directory: Path, depth: int) -> Iterator[dict[str, str | int]]:
                     yield {"name": path.name, "size": status.st_size}
 
 
-def _file_path(repository: Path, kind: str, name: str) -> Path:
+def _repository_file_path(repository: Path, kind: str, name: str) -> Path:
     """Return a file's path, using the same layout as a local restic repository."""
     if kind == "data":
         return repository / kind / name[:2] / name

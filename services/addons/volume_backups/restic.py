@@ -37,8 +37,8 @@ import msgspec
 from msgspec import Struct
 
 from swarmbus.addons.volume_backups.repository import USERNAME
-from swarmbus.addons.volume_backups.restic_process import ResticProcess, parse_message
-from swarmbus.addons.volume_backups.unread_files import unread_files
+from swarmbus.addons.volume_backups.restic_process import ResticProcess, parse_json_line
+from swarmbus.addons.volume_backups.unread_files import list_unreadable_files
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.languages.time_format import size
 from swarmbus.kit.model.objects import SavedVolume
@@ -60,8 +60,8 @@ from swarmbus.spec.backup_destinations import (
     Destination,
     NodeDestination,
     SftpDestination,
+    format_restic_repository,
     parse_destination,
-    repository_of,
 )
 
 SSH_KEY: Final = "SSH_KEY"
@@ -102,7 +102,7 @@ class Snapshot(Struct, frozen=True):
         return datetime.fromisoformat(_TIME.sub(r"\1", self.time)).timestamp()
 
 
-class _Listing(Struct, frozen=True):
+class _SnapshotListing(Struct, frozen=True):
     """The snapshots of a repository, grouped into backups, leftovers, and damage markers."""
 
     backups: list[Snapshot]
@@ -114,7 +114,7 @@ class _Listing(Struct, frozen=True):
     """Whether restic skipped a snapshot that it couldn't load."""
 
 
-class _CheckRecord(Struct, frozen=True):
+class _IntegrityCheckRecord(Struct, frozen=True):
     """The result of this node's last conclusive integrity check.
 
     It is stored locally, so damage is recorded even if the repository is too damaged to store a marker snapshot.
@@ -125,7 +125,7 @@ class _CheckRecord(Struct, frozen=True):
     passed: bool = True
 
 
-class Repository:
+class ResticRepository:
     """The backups of one volume."""
 
     def __init__(
@@ -151,7 +151,7 @@ class Repository:
             "RESTIC_CACHE_DIR": str(self._cache),
             "RESTIC_PROGRESS_FPS": "1",
         }
-        self._environment["RESTIC_REPOSITORY"] = self._address(parse_destination(where), port)
+        self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
         self._seen = self._cache / f"{name}.repository"
         """A local file that stores the destination at which the repository was last opened, to detect a missing
         repository.
@@ -160,15 +160,15 @@ class Repository:
         self._marker_host = f"{name}:markers"
         self._stall_s = stall_s
 
-    def _address(self, destination: Destination, port: int | None) -> str:
+    def _build_repository_url(self, destination: Destination, port: int | None) -> str:
         if isinstance(destination, NodeDestination):
             password = (self._secrets / BACKUP_SERVER_SECRET).read_text().strip()
             return f"rest:http://{USERNAME}:{password}@{LOOPBACK}:{port}/{self.name}/"
         if isinstance(destination, SftpDestination):
-            self._options = ("-o", f"sftp.command={self._ssh(destination)}")
-        return repository_of(destination, self.name)
+            self._options = ("-o", f"sftp.command={self._build_ssh_command(destination)}")
+        return format_restic_repository(destination, self.name)
 
-    def _ssh(self, destination: SftpDestination) -> str:
+    def _build_ssh_command(self, destination: SftpDestination) -> str:
         """Return the ssh command for an SFTP server.
 
         Unless a known hosts file is provided, the server's host key is trusted on first use.
@@ -185,13 +185,13 @@ class Repository:
 
     def run(self, *arguments: str, directory: Path | None = None) -> str:
         """Run restic and return its output; raises Unavailable or FailedPrecondition with the cause."""
-        process = self._execute(*arguments, directory=directory)
+        process = self._run_until_exit_or_stall(*arguments, directory=directory)
         if process.code:
             raise self._error(arguments[0], process)
         return "\n".join(process.output)
 
     @contextmanager
-    def stream(self, *arguments: str) -> Iterator[IO[bytes]]:
+    def stream_restic_output(self, *arguments: str) -> Iterator[IO[bytes]]:
         """Run restic and yield its binary output; raises FailedPrecondition if restic fails."""
         command = ("restic", *self._options, *arguments)
         with subprocess.Popen(
@@ -203,44 +203,46 @@ class Repository:
         if process.returncode:
             raise FailedPrecondition(f"restic {arguments[0]} failed with exit code {process.returncode}")
 
-    def _execute(self, *arguments: str, directory: Path | None = None, is_urgent: bool = False) -> ResticProcess:
+    def _run_until_exit_or_stall(
+        self, *arguments: str, directory: Path | None = None, is_urgent: bool = False
+    ) -> ResticProcess:
         """Run restic until it exits, or until it makes no progress and the repository doesn't respond."""
         limit_s = self._stall_s * (1 if is_urgent else LONG_STALL_FACTOR)
 
         def may_continue(process: ResticProcess) -> bool:
             if is_urgent and process.is_retrying:
                 return False
-            return not self._execute_within(limit_s, "cat", "config", "--no-lock", "-q").code
+            return not self._run_with_timeout(limit_s, "cat", "config", "--no-lock", "-q").code
 
         process = ResticProcess(("restic", *self._options, *arguments), self._environment, directory)
         process.wait(limit_s, may_continue)
         return process
 
-    def _execute_within(self, limit_s: float, *arguments: str) -> ResticProcess:
+    def _run_with_timeout(self, limit_s: float, *arguments: str) -> ResticProcess:
         process = ResticProcess(("restic", *self._options, *arguments), self._environment, None)
         process.wait(limit_s, lambda _: False)
         return process
 
     def _error(self, command: str, process: ResticProcess) -> SwarmError:
         cause = process.summarize_errors()
-        if process.is_locked:
+        if process.is_repository_locked:
             return FailedPrecondition(f"another restic process is using the repository: {cause}")
-        if process.is_full:
+        if process.is_out_of_space:
             return FailedPrecondition(f"restic {command} ran out of disk space: {cause}")
-        if process.is_unreachable:
+        if process.is_repository_unreachable:
             return Unavailable(f"cannot reach {self._where}: {cause}")
         return FailedPrecondition(f"restic {command} failed: {cause}")
 
     def open(self) -> None:
         """Open the repository, and create it if there has never been one; raises a SwarmError."""
-        process = self._execute_within(self._stall_s, "unlock", "-q")  # `restic unlock` removes only stale locks.
-        if process.code and process.is_missing:
+        process = self._run_with_timeout(self._stall_s, "unlock", "-q")  # `restic unlock` removes only stale locks.
+        if process.code and process.is_repository_missing:
             if self._seen.exists() and self._seen.read_text() == self._where:
                 raise Unavailable(
                     f"the repository of {self.name} is missing from {self._where}: check that its disk is mounted, or"
                     f" remove {self._seen} on the volume's node to start a new repository"
                 )
-            process = self._execute("init", "-q", is_urgent=True)
+            process = self._run_until_exit_or_stall("init", "-q", is_urgent=True)
             if process.code:
                 raise self._error("init", process)
             print(f"created a new repository for {self.name}", flush=True)
@@ -248,13 +250,13 @@ class Repository:
             raise Unavailable(f"cannot open the repository at {self._where}: {process.summarize_errors()}")
         write_atomic(self._seen, self._where.encode())
 
-    def snapshots(self) -> list[Snapshot]:
+    def list_complete_snapshots(self) -> list[Snapshot]:
         """Return the snapshots that were accepted as complete backups, oldest first; raises a SwarmError."""
-        return self.list_all().backups
+        return self.list_all_snapshots().backups
 
-    def list_all(self) -> _Listing:
+    def list_all_snapshots(self) -> _SnapshotListing:
         """Return every snapshot of the volume, including incomplete snapshots and markers; raises a SwarmError."""
-        process = self._execute("snapshots", "--json", "-q", is_urgent=True)
+        process = self._run_until_exit_or_stall("snapshots", "--json", "-q", is_urgent=True)
         if process.code:
             raise self._error("snapshots", process)
         listed = msgspec.json.decode("".join(process.output), type=list[Snapshot] | None) or []
@@ -264,7 +266,7 @@ class Repository:
         backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
         in_use = {_DAMAGED, *(_COMPLETE + each.id for each in backups)}
         unused = [each for tag, each in markers if tag.startswith(_COMPLETE) and tag not in in_use]
-        return _Listing(
+        return _SnapshotListing(
             backups=backups,
             leftovers=[*(each for each in own if _COMPLETE + each.id not in in_use), *unused],
             damage_markers=[each for tag, each in markers if tag == _DAMAGED],
@@ -275,14 +277,16 @@ class Repository:
         """Store a snapshot tagged as pending, and return it with the files that couldn't be read; raises a SwarmError."""
         # Use --force to reread every file in two cases. If writers are still running, a memory-mapped file can change
         # without a new modification time. If the last check found damage, the previous snapshot isn't a reliable base.
-        force = () if is_quiesced and self.last_check().passed else ("--force",)
+        force = () if is_quiesced and self.read_last_integrity_check().passed else ("--force",)
         started_at, inode = SystemClock().wall(), directory.stat().st_ino
         arguments = ("backup", "--json", *force, "--host", self.name, "--tag", PENDING, *self.own_tag)
-        process = self._execute(*arguments, "--", directory.name, directory=directory.parent, is_urgent=is_quiesced)
-        summary = next((each for each in map(parse_message, process.output) if each.get("snapshot_id")), None)
+        process = self._run_until_exit_or_stall(
+            *arguments, "--", directory.name, directory=directory.parent, is_urgent=is_quiesced
+        )
+        summary = next((each for each in map(parse_json_line, process.output) if each.get("snapshot_id")), None)
         if summary is None or process.code not in {0, _INCOMPLETE_CODE}:
             raise self._error("backup", process)
-        unread = unread_files(process.errors, directory, started_at) if process.code else []
+        unread = list_unreadable_files(process.errors, directory, started_at) if process.code else []
         if not directory.exists() or directory.stat().st_ino != inode:
             unread = [f"{directory}: removed during the backup"]
         pending = SavedVolume(
@@ -293,15 +297,15 @@ class Repository:
         )
         return pending, unread
 
-    def accept(self, pending_id: str) -> tuple[Snapshot, _Listing]:
+    def mark_snapshot_complete(self, pending_id: str) -> tuple[Snapshot, _SnapshotListing]:
         """Accept a pending snapshot as a complete backup, and return it with the updated listing; raises a SwarmError."""
         # restic exits with code 0 even if it fails to remove the tag, so list the snapshots to verify the result.
-        self._execute("tag", "-q", "--remove", PENDING, pending_id)
-        listing = self.list_all()
+        self._run_until_exit_or_stall("tag", "-q", "--remove", PENDING, pending_id)
+        listing = self.list_all_snapshots()
         accepted = _find(listing.backups, pending_id)
         if accepted is None and (pending := _find(listing.leftovers, pending_id)) is not None:
-            self._add_marker(_COMPLETE + pending.id)
-            listing = self.list_all()
+            self._add_marker_snapshot(_COMPLETE + pending.id)
+            listing = self.list_all_snapshots()
             accepted = _find(listing.backups, pending_id)
         if accepted is None:
             raise DataLoss(
@@ -313,63 +317,67 @@ class Repository:
         if snapshots:
             self.run("forget", "-q", *(each.id for each in snapshots))
 
-    def _add_marker(self, tag: str) -> None:
+    def _add_marker_snapshot(self, tag: str) -> None:
         options = ("--force", "--host", self._marker_host, "--tag", tag, "--time", _MARKER_TIME)
         with TemporaryDirectory() as directory:
             Path(directory, "marker").touch()
             self.run("backup", "-q", *options, "marker", directory=Path(directory))
 
-    def last_check(self) -> _CheckRecord:
+    def read_last_integrity_check(self) -> _IntegrityCheckRecord:
         with suppress(FileNotFoundError, msgspec.DecodeError):
-            record = msgspec.json.decode(self._check_record.read_bytes(), type=_CheckRecord)
+            record = msgspec.json.decode(self._check_record.read_bytes(), type=_IntegrityCheckRecord)
             if record.where == self._where:
                 return record
-        return _CheckRecord()
+        return _IntegrityCheckRecord()
 
-    def is_damaged(self, listing: _Listing) -> bool:
+    def is_damaged(self, listing: _SnapshotListing) -> bool:
         """Return whether a check on any node found damage, and no check of all data has passed since."""
-        return bool(listing.damage_markers) or not self.last_check().passed
+        return bool(listing.damage_markers) or not self.read_last_integrity_check().passed
 
-    def check(self, now: float, *, read_all: bool) -> None:
+    def check_integrity(self, now: float, *, read_all: bool) -> None:
         """Check the repository's integrity and record the result.
 
         Only a check with ``read_all`` clears a record of earlier damage, because a check of a sample can miss the
         damage. Raises DataLoss for damage, and another SwarmError if the check is inconclusive.
         """
-        process = self._execute("check", "-q", _READ_ALL if read_all else f"--read-data-subset={CHECK_SAMPLE_SIZE}")
-        if process.code and not process.found_damage:
+        process = self._run_until_exit_or_stall(
+            "check", "-q", _READ_ALL if read_all else f"--read-data-subset={CHECK_SAMPLE_SIZE}"
+        )
+        if process.code and not process.found_corruption:
             raise self._error("check", process)
-        record = _CheckRecord(where=self._where, at=now, passed=not process.code)
+        record = _IntegrityCheckRecord(where=self._where, at=now, passed=not process.code)
         write_atomic(self._check_record, msgspec.json.encode(record))
         # Ignore a failure to update the damage marker, because the credentials may be read-only. A marker that isn't
         # deleted only causes another check.
         with suppress(SwarmError):
-            if process.code and not self.list_all().damage_markers:
-                self._add_marker(_DAMAGED)
+            if process.code and not self.list_all_snapshots().damage_markers:
+                self._add_marker_snapshot(_DAMAGED)
             elif not process.code and read_all:
-                self.delete_snapshots(self.list_all().damage_markers)
+                self.delete_snapshots(self.list_all_snapshots().damage_markers)
         if process.code:
             raise DataLoss(f"the backup repository is damaged: {process.summarize_errors()}")
 
 
-def preflight(repository: Repository) -> None:
+def check_repository_usable(repository: ResticRepository) -> None:
     """Verify that the repository is reachable, writable, and not locked; raises a SwarmError."""
-    with _reporting_errors():
+    with _report_errors_to_agent():
         repository.open()
-        repository.snapshots()  # Listing snapshots writes a lock file, which verifies that the repository is writable.
+        repository.list_complete_snapshots()  # Listing snapshots writes a lock file, which verifies that the repository is writable.
 
 
-def save(repository: Repository, directory: Path, keep: Sequence[str], now: float, *, is_quiesced: bool) -> SavedVolume:
+def back_up_volume(
+    repository: ResticRepository, directory: Path, keep: Sequence[str], now: float, *, is_quiesced: bool
+) -> SavedVolume:
     """Back up a volume, and record the repository's backups for the agent; raises a SwarmError.
 
     If ``is_quiesced``, the tasks that write to the volume are stopped until it has been read.
     """
     with suppress(FileNotFoundError):
-        print(_task_file(HOOK_OUTPUT_FILE).read_text(), end="", flush=True)
-    with _reporting_errors():
+        print(_task_file_path(HOOK_OUTPUT_FILE).read_text(), end="", flush=True)
+    with _report_errors_to_agent():
         repository.open()
         pending, unread = repository.back_up(directory, is_quiesced=is_quiesced)
-        _task_file(READ_FILE).touch()
+        _task_file_path(READ_FILE).touch()
         if unread:
             # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and the next successful run
             # deletes it.
@@ -377,30 +385,32 @@ def save(repository: Repository, directory: Path, keep: Sequence[str], now: floa
                 repository.run("forget", "-q", pending.id)
             more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
             raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
-        snapshot, listing = repository.accept(pending.id)
+        snapshot, listing = repository.mark_snapshot_complete(pending.id)
         saved_volume = msgspec.structs.replace(pending, id=snapshot.id[:8], at=snapshot.at)
-        _write_result(listing.backups, saved_volume)
+        _write_backup_result(listing.backups, saved_volume)
         print(
             f"snapshot {saved_volume.id}: {size(saved_volume.size_bytes)}, of which {size(saved_volume.stored_bytes)} are new",
             flush=True,
         )
-        warnings = list(_maintain(repository, listing, saved_volume, keep, now))
+        warnings = list(_check_and_prune_repository(repository, listing, saved_volume, keep, now))
     if warnings:
-        _write_message("; ".join(warnings))
+        _write_task_message("; ".join(warnings))
         print(*(f"warning: {each}" for each in warnings), sep="\n", flush=True)
     return saved_volume
 
 
-def _maintain(
-    repository: Repository, listing: _Listing, saved_volume: SavedVolume, keep: Sequence[str], now: float
+def _check_and_prune_repository(
+    repository: ResticRepository, listing: _SnapshotListing, saved_volume: SavedVolume, keep: Sequence[str], now: float
 ) -> Iterator[str]:
     """Check the repository if that is due, delete old snapshots, and yield warnings; raises DataLoss."""
     is_damaged = repository.is_damaged(listing)
     has_history = len(listing.backups) > 1
     is_checked = False
-    if is_damaged or (has_history and _week(repository.last_check().at) != _week(now)):
+    if is_damaged or (
+        has_history and _iso_year_and_week(repository.read_last_integrity_check().at) != _iso_year_and_week(now)
+    ):
         try:
-            repository.check(now, read_all=is_damaged)
+            repository.check_integrity(now, read_all=is_damaged)
             is_checked = True
         except (FailedPrecondition, Unavailable) as error:
             if is_damaged:
@@ -422,21 +432,21 @@ def _maintain(
                 scope = ("--host", repository.name, *repository.own_tag, "--group-by", "host")
                 repository.run("forget", "-q", *scope, *keep, *prune)
             finally:
-                _write_result(repository.snapshots(), saved_volume)
+                _write_backup_result(repository.list_complete_snapshots(), saved_volume)
     except (FailedPrecondition, Unavailable) as error:
         yield f"old snapshots were not deleted: {error}"
 
 
-def check(repository: Repository) -> None:
+def verify_all_backup_data(repository: ResticRepository) -> None:
     """Read all stored data; raises DataLoss for damage, and another SwarmError if the check is inconclusive."""
-    repository.check(SystemClock().wall(), read_all=True)
+    repository.check_integrity(SystemClock().wall(), read_all=True)
 
 
 def _find(snapshots: Sequence[Snapshot], prefix: str) -> Snapshot | None:
     return next((each for each in snapshots if (each.original or each.id).startswith(prefix)), None)
 
 
-def _write_result(backups: Sequence[Snapshot], saved_volume: SavedVolume) -> None:
+def _write_backup_result(backups: Sequence[Snapshot], saved_volume: SavedVolume) -> None:
     """Record the repository's backups for the agent."""
     saved = [
         saved_volume if each.id.startswith(saved_volume.id) else SavedVolume(id=each.id[:8], at=each.at)
@@ -448,23 +458,23 @@ def _write_result(backups: Sequence[Snapshot], saved_volume: SavedVolume) -> Non
 
 
 @contextmanager
-def _reporting_errors() -> Iterator[None]:
+def _report_errors_to_agent() -> Iterator[None]:
     """Pass the cause of a failure to the agent, which reports it as the task's error."""
     try:
         yield
     except (SwarmError, OSError) as error:
-        _write_message(str(error))
+        _write_task_message(str(error))
         raise
 
 
-def _write_message(message: str) -> None:
+def _write_task_message(message: str) -> None:
     with suppress(OSError):  # The write can fail if the node's disk is full. The message is also in the task's log.
-        _task_file(MESSAGE_FILE).write_text(message, errors="replace")
+        _task_file_path(MESSAGE_FILE).write_text(message, errors="replace")
 
 
-def _task_file(name: str) -> Path:
+def _task_file_path(name: str) -> Path:
     return Path(os.environ[RESULT]).with_name(name)
 
 
-def _week(at: float) -> tuple[int, int]:
+def _iso_year_and_week(at: float) -> tuple[int, int]:
     return datetime.fromtimestamp(at, UTC).isocalendar()[:2]

@@ -83,7 +83,7 @@ class ResticProcess:
         self._progress: object = None
         self._readers = [
             threading.Thread(target=_read_lines, args=each, daemon=True)
-            for each in ((self._process.stdout, self._on_output), (self._process.stderr, self._on_error))
+            for each in ((self._process.stdout, self._on_stdout_line), (self._process.stderr, self._on_stderr_line))
         ]
         for reader in self._readers:
             reader.start()
@@ -116,46 +116,48 @@ class ResticProcess:
         return self._process.returncode or int(self.is_stalled or self._is_hopeless)
 
     @property
-    def is_locked(self) -> bool:
+    def is_repository_locked(self) -> bool:
         return any(_LOCKED in line for line in self.errors)
 
     @property
-    def is_missing(self) -> bool:
+    def is_repository_missing(self) -> bool:
         """Whether the destination responded that it has no such repository."""
         return any(_MISSING.search(line) for line in self.errors)
 
     @property
-    def is_full(self) -> bool:
+    def is_out_of_space(self) -> bool:
         return any(_NO_SPACE.search(line) for line in self.errors)
 
     @property
-    def is_unreachable(self) -> bool:
+    def is_repository_unreachable(self) -> bool:
         """Whether the connection to the repository failed, and no retry restored it."""
-        return self.is_stalled or any(_UNREACHABLE.search(line) for line in self._final_errors())
+        return self.is_stalled or any(_UNREACHABLE.search(line) for line in self._iter_final_error_lines())
 
     @property
-    def found_damage(self) -> bool:
+    def found_corruption(self) -> bool:
         """Whether ``restic check`` found corrupt data.
 
         restic also reports corruption if it couldn't fetch the data, so this is false after a connection or access
         error.
         """
-        is_incomplete = self.is_unreachable or any(_DENIED.search(line) for line in self._final_errors())
+        is_incomplete = self.is_repository_unreachable or any(
+            _DENIED.search(line) for line in self._iter_final_error_lines()
+        )
         return not is_incomplete and any(_DAMAGED.search(line) for line in self.errors)
 
     def summarize_errors(self) -> str:
         """Return the first distinct errors as one line, without credentials."""
         retried = [found[1] for line in self.errors if (found := _RETRY.search(line))]
-        lines = [line.removeprefix("Fatal: ") for line in self._final_errors() if not _NOISE.match(line)]
+        lines = [line.removeprefix("Fatal: ") for line in self._iter_final_error_lines() if not _NOISE.match(line)]
         if self.is_stalled or self._is_hopeless or not lines:
             lines = retried[-1:] or lines
         summary = "; ".join(list(dict.fromkeys(lines))[:SUMMARY_LINES])
         fallback = "no response" if self.is_stalled else f"exit code {self.code}"
         return _PASSWORD.sub("", summary)[:SUMMARY_CHARACTERS] or fallback
 
-    def _final_errors(self) -> Iterator[str]:
+    def _iter_final_error_lines(self) -> Iterator[str]:
         for line in self.errors:
-            message = parse_message(line)
+            message = parse_json_line(line)
             if message.get("message_type") == "exit_error":
                 yield from str(message.get("message")).splitlines()
             elif not message and not _RETRY.search(line) and _RECOVERED not in line:
@@ -168,14 +170,14 @@ class ResticProcess:
             return False
         return True
 
-    def _on_output(self, line: str) -> None:
-        message = parse_message(line)
+    def _on_stdout_line(self, line: str) -> None:
+        message = parse_json_line(line)
         if message.get("message_type") != "status":
             self.output.append(line)
         elif (progress := (message.get("files_done"), message.get("bytes_done"))) != self._progress:
             self._progress, self.progress_at = progress, _CLOCK.monotonic()
 
-    def _on_error(self, line: str) -> None:
+    def _on_stderr_line(self, line: str) -> None:
         self.errors.append(line)
         if _RECOVERED in line:
             self.is_retrying = False
@@ -184,7 +186,7 @@ class ResticProcess:
             self._is_hopeless |= bool(_PERMANENT.search(found[1]))
 
 
-def parse_message(line: str) -> dict[str, Any]:
+def parse_json_line(line: str) -> dict[str, Any]:
     """Return the JSON object in a line of output, or an empty one if the line is plain text."""
     try:
         message = json.loads(line[line.index("{") :]) if line.lstrip("\r\x1b[2K").startswith("{") else {}

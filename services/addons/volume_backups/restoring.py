@@ -15,11 +15,11 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.addons.volume_backups.restic import Repository, Snapshot, check
-from swarmbus.addons.volume_backups.selection import SELECTION, SET_ASIDE, Selection, select
-from swarmbus.addons.volume_migration.scanning import PATH_ONLY, granted, proc_path, walk
+from swarmbus.addons.volume_backups.restic import ResticRepository, Snapshot, verify_all_backup_data
+from swarmbus.addons.volume_backups.selection import SELECTION, SET_ASIDE, SnapshotSelector, build_snapshot_selector
+from swarmbus.addons.volume_migration.scanning import PATH_ONLY, proc_fd_path, temporarily_add_permissions, walk
 from swarmbus.kit.errors import FailedPrecondition, NotFound
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_backups import RESTORING_PREFIX, RESULT, VOLUME_PATH_VARIABLE
 from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME
@@ -30,28 +30,32 @@ _KEEPS_ATTRIBUTES: Final = (0, 18)
 _ATTRIBUTE_HEADER: Final = "SCHILY.xattr."
 
 
-def run_task(repository: Repository, at: str, now: float, *, verify: bool, read_all: bool) -> None:
+def run_restore_task(repository: ResticRepository, at: str, now: float, *, verify: bool, read_all: bool) -> None:
     """Restore the snapshot that the task's environment selects; raises a SwarmError.
 
     Older clients don't set the environment variable and pass only ``at``, the value of the ``--at`` flag.
     """
     encoded = os.environ.get(SELECTION)
-    wanted = msgspec.json.decode(encoded, type=Selection) if encoded else select(at or None, repository.name, (), now)
+    wanted = (
+        msgspec.json.decode(encoded, type=SnapshotSelector)
+        if encoded
+        else build_snapshot_selector(at or None, repository.name, (), now)
+    )
     # A restore test must not pass on a repository that is known to be damaged, so check such a repository first. A
     # regular restore skips that check in order to recover as much data as possible.
-    if read_all or (TESTED_VOLUME in os.environ and repository.is_damaged(repository.list_all())):
-        check(repository)
-    restore(
+    if read_all or (TESTED_VOLUME in os.environ and repository.is_damaged(repository.list_all_snapshots())):
+        verify_all_backup_data(repository)
+    restore_snapshot(
         repository, Path(os.environ[VOLUME_PATH_VARIABLE]), wanted, verify=verify, aside=os.environ.get(SET_ASIDE, "")
     )
 
 
-def find(repository: Repository, selection: Selection) -> Snapshot:
+def find_matching_snapshot(repository: ResticRepository, selection: SnapshotSelector) -> Snapshot:
     """Return the newest snapshot that matches a selection.
 
     Raises NotFound if none matches, and FailedPrecondition if the snapshot ID is ambiguous.
     """
-    found = [each for each in repository.snapshots() if selection.accepts(each.id, each.at)]
+    found = [each for each in repository.list_complete_snapshots() if selection.matches_snapshot(each.id, each.at)]
     if not found:
         raise NotFound(f"cannot restore {selection}: repository {repository.name} has no such complete backup")
     if len(named := [each.id[:8] for each in found if selection.names(each.id)]) > 1:
@@ -59,7 +63,9 @@ def find(repository: Repository, selection: Selection) -> Snapshot:
     return found[-1]
 
 
-def restore(repository: Repository, directory: Path, selection: Selection, *, verify: bool, aside: str = "") -> None:
+def restore_snapshot(
+    repository: ResticRepository, directory: Path, selection: SnapshotSelector, *, verify: bool, aside: str = ""
+) -> None:
     """Restore a snapshot into a volume's directory; raises a SwarmError.
 
     The directory must be missing or empty, unless ``aside`` is set. In that case the directory is renamed to ``aside``
@@ -69,9 +75,9 @@ def restore(repository: Repository, directory: Path, selection: Selection, *, ve
         raise FailedPrecondition(f"cannot restore into {directory}, because it is a symbolic link: remove the link")
     if not aside and directory.exists() and any(directory.iterdir()):
         raise FailedPrecondition(f"{directory} is not empty: a backup is never restored over existing data")
-    snapshot = find(repository, selection)
+    snapshot = find_matching_snapshot(repository, selection)
     arriving = directory.with_name(f"{RESTORING_PREFIX}{directory.name}")
-    _remove(arriving)
+    _remove_directory(arriving)
     make_directory(arriving)
     try:
         # The --sparse flag exists only in restic 0.15 and later.
@@ -82,18 +88,20 @@ def restore(repository: Repository, directory: Path, selection: Selection, *, ve
         if others or top.is_symlink() or not top.is_dir():
             raise FailedPrecondition(f"snapshot {snapshot.id[:8]} doesn't contain the directory of a volume")
         if _may_lack_attributes(repository, top):
-            _restore_attributes(repository, snapshot, arriving)
+            _restore_xattrs(repository, snapshot, arriving)
         # Use lexists, because the existing volume directory can be a symbolic link to a disk that has failed.
-        _install(top, directory, directory.with_name(aside) if aside and os.path.lexists(directory) else None)
+        _swap_in_restored_directory(
+            top, directory, directory.with_name(aside) if aside and os.path.lexists(directory) else None
+        )
     except (OSError, tarfile.TarError) as error:
         raise FailedPrecondition(f"cannot restore into {directory}: {error}") from None
     finally:
-        _remove(arriving)
+        _remove_directory(arriving)
     write_atomic(Path(os.environ[RESULT]), msgspec.json.encode((SavedVolume(id=snapshot.id[:8], at=snapshot.at),)))
-    print(f"restored {repository.name} from snapshot {snapshot.id[:8]} of {timestamp(snapshot.at)}", flush=True)
+    print(f"restored {repository.name} from snapshot {snapshot.id[:8]} of {format_timestamp(snapshot.at)}", flush=True)
 
 
-def _may_lack_attributes(repository: Repository, top: Path) -> bool:
+def _may_lack_attributes(repository: ResticRepository, top: Path) -> bool:
     """Return whether restic may have failed to restore the extended attributes of read-only files.
 
     Older restic versions make a file read-only before they set its attributes, and don't report the resulting error.
@@ -106,13 +114,13 @@ def _may_lack_attributes(repository: Repository, top: Path) -> bool:
     return any(not inode.status.st_mode & stat.S_IWUSR for inode in walk(top, at_rest=True))
 
 
-def _restore_attributes(repository: Repository, snapshot: Snapshot, target: Path) -> None:
+def _restore_xattrs(repository: ResticRepository, snapshot: Snapshot, target: Path) -> None:
     """Restore the ``user.*`` extended attributes of read-only files and directories.
 
     The values are read from ``restic dump``, the only command that lists them for a whole snapshot.
     """
     with (
-        repository.stream("dump", "-q", snapshot.id, "/") as output,
+        repository.stream_restic_output("dump", "-q", snapshot.id, "/") as output,
         tarfile.open(fileobj=output, mode="r|") as archive,
     ):
         for member in archive:
@@ -121,15 +129,15 @@ def _restore_attributes(repository: Repository, snapshot: Snapshot, target: Path
                 continue
             descriptor = os.open(target / member.name.lstrip("/"), PATH_ONLY)
             try:
-                with granted(descriptor, stat.S_IWUSR):
+                with temporarily_add_permissions(descriptor, stat.S_IWUSR):
                     for header in headers:
                         value = member.pax_headers[header].encode(errors="surrogateescape")
-                        os.setxattr(proc_path(descriptor), header.removeprefix(_ATTRIBUTE_HEADER), value)
+                        os.setxattr(proc_fd_path(descriptor), header.removeprefix(_ATTRIBUTE_HEADER), value)
             finally:
                 os.close(descriptor)
 
 
-def _install(restored: Path, directory: Path, aside: Path | None) -> None:
+def _swap_in_restored_directory(restored: Path, directory: Path, aside: Path | None) -> None:
     """Move a restored directory to the volume's path with one rename, after renaming the existing one to ``aside``."""
     mode = stat.S_IMODE(restored.stat().st_mode)
     # Make the directory writable, because a non-root user can't otherwise move it to another parent directory.
@@ -149,7 +157,7 @@ def _install(restored: Path, directory: Path, aside: Path | None) -> None:
         print(f"the old copy is now {aside}", flush=True)
 
 
-def _remove(directory: Path) -> None:
+def _remove_directory(directory: Path) -> None:
     # Make the tree writable first, because a restored snapshot can contain read-only directories.
     if os.geteuid() != 0 and directory.exists():
         subprocess.run(["chmod", "-R", "u+rwX", "--", str(directory)], check=False)

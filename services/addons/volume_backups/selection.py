@@ -1,7 +1,7 @@
 """Decides which snapshot a restore uses. This module does no I/O.
 
 The client parses ``--at`` and resolves it against the snapshots that ``swarmctl volume backups`` lists. The restore
-task then applies the resulting ``Selection`` to the repository.
+task then applies the resulting ``SnapshotSelector`` to the repository.
 
 Afterward, the client verifies that the restored snapshot matches the selection. This is necessary because a node that
 runs an older release restores a different snapshot if it doesn't find the requested ID.
@@ -16,14 +16,14 @@ from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.languages.cron import parse_zone
-from swarmbus.kit.model.languages.time_format import timestamp
-from swarmbus.kit.model.languages.value_parsing import duration_s
+from swarmbus.kit.model.languages.time_format import format_timestamp
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_backups import REPORTED_BACKUPS_MAX
 from swarmbus.kit.model.value import Value
 
 SELECTION: Final = "SWARMBUS_RESTORE_SELECTION"
-"""Environment variable that passes the ``Selection`` to a restore task as JSON.
+"""Environment variable that passes the ``SnapshotSelector`` to a restore task as JSON.
 
 It is a variable instead of a flag because older releases ignore unknown variables but reject unknown flags.
 """
@@ -52,7 +52,7 @@ _AGE: Final = re.compile(r"(\d{1,9}) (second|minute|hour|day|week)s?")
 _UNIT_S: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 7 * 86400}
 
 
-class Selection(Value, frozen=True, kw_only=True):
+class SnapshotSelector(Value, frozen=True, kw_only=True):
     """Describes the snapshots that a restore request accepts: the one with ``id``, and any in a time range.
 
     The newest matching snapshot is restored. The time range covers backups that the cluster has no record of, for
@@ -64,7 +64,7 @@ class Selection(Value, frozen=True, kw_only=True):
     after: float = 0.0
     until: float = _LAST_TIME
 
-    def accepts(self, snapshot_id: str, at: float) -> bool:
+    def matches_snapshot(self, snapshot_id: str, at: float) -> bool:
         """Return whether a snapshot satisfies the request; its ID may be shortened."""
         return self.names(snapshot_id) or self.after < at <= self.until
 
@@ -83,10 +83,14 @@ class Selection(Value, frozen=True, kw_only=True):
     def __str__(self) -> str:
         if self.id:
             return f"snapshot {self.id}"
-        return "the newest backup" + ("" if self.until >= _LAST_TIME else f" at or before {timestamp(self.until)}")
+        return "the newest backup" + (
+            "" if self.until >= _LAST_TIME else f" at or before {format_timestamp(self.until)}"
+        )
 
 
-def select(text: str | None, volume: str, listed: Sequence[SavedVolume], now: float) -> Selection:
+def build_snapshot_selector(
+    text: str | None, volume: str, listed: Sequence[SavedVolume], now: float
+) -> SnapshotSelector:
     """Return the selection for the value of ``--at``, or for the newest backup if ``text`` is None.
 
     ``listed`` contains the snapshots that the cluster has recorded, oldest first. It is empty if the snapshots are
@@ -94,11 +98,11 @@ def select(text: str | None, volume: str, listed: Sequence[SavedVolume], now: fl
     no listed snapshot matches.
     """
     if text is None:
-        return Selection(id=listed[-1].id, after=listed[-1].at) if listed else Selection()
+        return SnapshotSelector(id=listed[-1].id, after=listed[-1].at) if listed else SnapshotSelector()
     text = text.strip()
     is_whole_list = 0 < len(listed) < REPORTED_BACKUPS_MAX
     until = _parse_time(text, now)
-    by_id = Selection(id=text.lower(), until=0.0) if _ID.fullmatch(text.lower()) else None
+    by_id = SnapshotSelector(id=text.lower(), until=0.0) if _ID.fullmatch(text.lower()) else None
     named = [each.id for each in listed if by_id is not None and by_id.names(each.id)]
     if len(named) + (until is not None) > 1:
         meanings = [f"snapshot {each}" for each in named] + ([] if until is None else ["a time"])
@@ -106,19 +110,19 @@ def select(text: str | None, volume: str, listed: Sequence[SavedVolume], now: fl
     if until is not None:
         earlier = [each for each in listed if each.at <= until]
         if earlier:
-            return Selection(id=earlier[-1].id, after=earlier[-1].at, until=until)
+            return SnapshotSelector(id=earlier[-1].id, after=earlier[-1].at, until=until)
         if is_whole_list:
-            oldest = f"the oldest is from {timestamp(listed[0].at)}"
-            raise _no_match(f"there is no backup of {volume} at or before {text}: {oldest}", volume)
-        return Selection(until=until)
+            oldest = f"the oldest is from {format_timestamp(listed[0].at)}"
+            raise _no_matching_backup_error(f"there is no backup of {volume} at or before {text}: {oldest}", volume)
+        return SnapshotSelector(until=until)
     if by_id is None:
         raise InvalidArgument.at("--at", "must be a time or a snapshot ID", text, _HINT)
     if is_whole_list and not named:
-        raise _no_match(f"volume {volume} has no snapshot with the ID {text!r}", volume)
-    return Selection(id=named[0], until=0.0) if named and len(text) < _SHORT_ID else by_id
+        raise _no_matching_backup_error(f"volume {volume} has no snapshot with the ID {text!r}", volume)
+    return SnapshotSelector(id=named[0], until=0.0) if named and len(text) < _SHORT_ID else by_id
 
 
-def _no_match(message: str, volume: str) -> FailedPrecondition:
+def _no_matching_backup_error(message: str, volume: str) -> FailedPrecondition:
     error = FailedPrecondition(message)
     error.add_note(f"`swarmctl volume backups {volume}` lists the backups; write a date as 2026-12-21, an age as 3h")
     return error
@@ -148,7 +152,7 @@ def _parse_time(text: str, now: float) -> float | None:
     if re.fullmatch(r"[\d.]+|\d{4,}d", age):
         return None
     try:
-        return max(0.0, now - duration_s(age, "--at"))
+        return max(0.0, now - parse_duration_s(age, "--at"))
     except InvalidArgument:
         return None
 
@@ -158,7 +162,9 @@ def _end_of_period(found: re.Match[str]) -> datetime:
     year, month, day = (int(found[name] or 1) for name in ("year", "month", "day"))
     hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
     fraction = (found["fraction"] or "")[:6]
-    start = datetime(year, month, day, hour, minute, second, int(fraction.ljust(6, "0")), tzinfo=_zone(found))
+    start = datetime(
+        year, month, day, hour, minute, second, int(fraction.ljust(6, "0")), tzinfo=_parse_time_zone(found)
+    )
     if found["month"] is None:
         end = start.replace(year=year + 1)
     elif found["day"] is None:
@@ -171,7 +177,7 @@ def _end_of_period(found: re.Match[str]) -> datetime:
     return end - timedelta(microseconds=1)
 
 
-def _zone(found: re.Match[str]) -> tzinfo:
+def _parse_time_zone(found: re.Match[str]) -> tzinfo:
     if found["zone_name"]:
         return parse_zone(found["zone_name"])
     if (found["zone"] or "Z").upper() in {"Z", "UTC"}:

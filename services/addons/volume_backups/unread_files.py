@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from swarmbus.addons.volume_backups.restic_process import parse_message
+from swarmbus.addons.volume_backups.restic_process import parse_json_line
 from swarmbus.kit.runtime.files import READ_BYTES
 
 _GONE: Final = (errno.ENOENT, errno.ENOTDIR)
@@ -23,18 +23,18 @@ _GONE_MESSAGES: Final = ("no such file or directory", "not a directory")
 _REPLACEMENT_CHARACTER: Final = "\ufffd"
 
 
-def unread_files(errors: Iterable[str], volume: Path, started_at: float) -> list[str]:
+def list_unreadable_files(errors: Iterable[str], volume: Path, started_at: float) -> list[str]:
     """Return the path and error for each file that is missing from a snapshot although it wasn't deleted.
 
     ``errors`` is the standard error of a ``restic backup --json`` that exited with code 3.
     """
-    causes = list(_causes(errors, volume, started_at))
+    causes = list(_describe_read_errors(errors, volume, started_at))
     return list(dict.fromkeys(filter(None, causes))) if causes else ["restic did not name the files"]
 
 
-def _causes(errors: Iterable[str], volume: Path, started_at: float) -> Iterator[str]:
+def _describe_read_errors(errors: Iterable[str], volume: Path, started_at: float) -> Iterator[str]:
     """Yield a description of each error, or an empty string if its file was deleted."""
-    for message in map(parse_message, errors):
+    for message in map(parse_json_line, errors):
         # Ignore errors from restic's scan phase, which only estimates the backup's size and doesn't affect the
         # snapshot.
         if message.get("message_type") != "error" or message.get("during") == "scan":
@@ -47,11 +47,11 @@ def _causes(errors: Iterable[str], volume: Path, started_at: float) -> Iterator[
         elif text := str(details.get("message", "")):
             cause = "" if text.endswith(_GONE_MESSAGES) else text
         else:
-            cause = _find_cause(path, volume, started_at)
+            cause = _find_read_failure_cause(path, volume, started_at)
         yield cause and f"{path}: {cause}"
 
 
-def _find_cause(path: Path, volume: Path, started_at: float) -> str:
+def _find_read_failure_cause(path: Path, volume: Path, started_at: float) -> str:
     """Determine why restic couldn't read a file by inspecting the file. Returns an empty string if it was deleted.
 
     This is needed because restic versions before 0.17 print many errors as an empty JSON object.

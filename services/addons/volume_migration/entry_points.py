@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import BinaryIO, Final, cast
 
 from swarmbus.addons.volume_migration.protocol import STREAM_BYTES
-from swarmbus.addons.volume_migration.receiver import Receiver
-from swarmbus.addons.volume_migration.sender import Sender, Sent
+from swarmbus.addons.volume_migration.receiver import VolumeReceiver
+from swarmbus.addons.volume_migration.sender import TransferPassStats, VolumeSender
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.languages.time_format import size
 from swarmbus.kit.model.storage.volume_backups import MOVE_SECRET, VOLUME_PATH_VARIABLE
@@ -64,7 +64,7 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
     clock = SystemClock()
     started_at = clock.monotonic()
 
-    def report_progress(sent: Sent) -> None:
+    def report_progress(sent: TransferPassStats) -> None:
         took = clock.monotonic() - started_at
         print(
             f"sent {size(sent.sent_bytes)} of {size(sent.read_bytes)} in changed files after {took:.1f} s", flush=True
@@ -75,13 +75,13 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
         sender = None
         try:
             link = socket.create_connection((LOOPBACK, port), timeout=LAST_PASS_TIMEOUT_S if is_last else IDLE_S)
-            with link, _stream(link) as stream:
-                sender = Sender(top, stream)
-                sender.greet(secret, is_last=is_last)
+            with link, _open_buffered_stream(link) as stream:
+                sender = VolumeSender(top, stream)
+                sender.perform_handshake(secret, is_last=is_last)
                 if is_last:
                     report_progress(sender.send(is_last=True))
                 else:
-                    sender.send_changes(report_progress)
+                    sender.send_precopy_passes(report_progress)
         except ConnectionError as error:
             if sender is not None and sender.is_authenticated:
                 reconnects += 1
@@ -98,7 +98,7 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
 
 
 @contextmanager
-def _stream(link: socket.socket) -> Iterator[BinaryIO]:
+def _open_buffered_stream(link: socket.socket) -> Iterator[BinaryIO]:
     """Yield a buffered stream. Unflushed data is discarded at the end, so that closing can't block or hide an error."""
     stream = link.makefile("rwb", buffering=STREAM_BYTES)
     try:
@@ -110,11 +110,11 @@ def _stream(link: socket.socket) -> Iterator[BinaryIO]:
             stream.close()
 
 
-def serve_connection(receiver: Receiver, link: socket.socket) -> None:
+def serve_connection(receiver: VolumeReceiver, link: socket.socket) -> None:
     """Serve one sender, and log the reason if that fails."""
     link.settimeout(IDLE_S)
     try:
-        with _stream(link) as stream:
+        with _open_buffered_stream(link) as stream:
             receiver.serve(stream)
     except (SwarmError, OSError) as error:
         print(f"transfer failed: {error}", flush=True)
@@ -128,14 +128,14 @@ def serve_connection(receiver: Receiver, link: socket.socket) -> None:
                 pass
 
 
-def receive(port: int, *, replaces: bool) -> None:
+def run_receiver_task(port: int, *, replaces: bool) -> None:
     """Receive a complete volume from a sender that authenticates with the secret created for this volume move.
 
     If the move fails, remove the partial copy.
     """
-    receiver = Receiver(Path(os.environ[VOLUME_PATH_VARIABLE]), _read_secret(), replaces=replaces)
+    receiver = VolumeReceiver(Path(os.environ[VOLUME_PATH_VARIABLE]), _read_secret(), replaces=replaces)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    receiver.prepare()
+    receiver.create_staging_directory()
     try:
         with socket.create_server((LOOPBACK, port)) as listener:
             listener.settimeout(ACCEPT_TIMEOUT_S)
@@ -149,7 +149,7 @@ def receive(port: int, *, replaces: bool) -> None:
     finally:
         # Ignore SIGTERM so that the cleanup can finish while the receiver's service is being removed.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        receiver.clear()
+        receiver.remove_staging_and_old_copy()
 
 
 def _read_secret() -> str:

@@ -57,7 +57,7 @@ Timestamp = tuple[int, int]
 """Seconds and nanoseconds, stored separately because a single count of nanoseconds can exceed 64 bits."""
 
 
-class Entry(Struct, frozen=True, array_like=True):
+class VolumeDirectoryEntry(Struct, frozen=True, array_like=True):
     """A directory entry in a volume, with all the metadata that must match on the source and the destination."""
 
     depth: Count
@@ -79,7 +79,7 @@ class Entry(Struct, frozen=True, array_like=True):
     """Digest of a regular file."""
 
 
-class FileState(Struct):
+class ReceivedFileState(Struct):
     """Describes the receiver's copy of a file.
 
     It determines which blocks are sent, and is never used for verification.
@@ -114,7 +114,7 @@ class Known(Struct, frozen=True, tag=True):
     """Describes a file that the receiver already has. The checksums of a large file are spread over several frames."""
 
     id: FileId
-    state: FileState
+    state: ReceivedFileState
 
 
 class File(Struct, frozen=True, tag=True):
@@ -128,7 +128,7 @@ class File(Struct, frozen=True, tag=True):
 class Chunk(Struct, frozen=True, tag=True):
     """The new block checksums for one chunk of a file.
 
-    The content of each changed block (see ``changed_blocks``) follows the frame, except for blocks that contain only
+    The content of each changed block (see ``find_changed_blocks``) follows the frame, except for blocks that contain only
     zeros.
     """
 
@@ -150,7 +150,7 @@ class Drop(Struct, frozen=True, tag=True):
 class Create(Struct, frozen=True, tag=True):
     """Adds an entry to the tree that the receiver builds."""
 
-    entry: Entry
+    entry: VolumeDirectoryEntry
     file: FileId | None = None
     """The ID of a regular file's previously sent content. If None, the file is empty."""
     has_links: bool = False
@@ -220,7 +220,7 @@ def receive_frame(stream: BinaryIO) -> Frame:
     return frame
 
 
-def receive_message(stream: BinaryIO) -> Frame:
+def receive_non_heartbeat_frame(stream: BinaryIO) -> Frame:
     """Return the next frame that isn't a heartbeat."""
     while isinstance(frame := receive_frame(stream), Present):
         pass
@@ -234,26 +234,26 @@ def read_exactly(stream: BinaryIO, size: int) -> bytes:
     return data
 
 
-def compute_proof(secret: str, side: str, *salts: bytes) -> bytes:
+def compute_auth_hmac(secret: str, side: str, *salts: bytes) -> bytes:
     """Return the HMAC that proves knowledge of the secret for one side of one connection."""
     return hmac.digest(secret.encode(), b"|".join((side.encode(), *(salt.hex().encode() for salt in salts))), "sha256")
 
 
-def block_sum(sums: bytes, offset: int) -> bytes:
+def get_block_checksum(sums: bytes, offset: int) -> bytes:
     """Return the checksum of the block at an offset in a chunk."""
     start = offset // BLOCK_BYTES * SUM_BYTES
     return sums[start : start + SUM_BYTES] or ZERO_SUM
 
 
-def changed_blocks(old_sums: bytes, chunk: Chunk, file_size: int) -> Iterator[tuple[int, int, bool]]:
+def find_changed_blocks(old_sums: bytes, chunk: Chunk, file_size: int) -> Iterator[tuple[int, int, bool]]:
     """Yield the offset in the chunk and the length of each changed block, and whether the block has only zeros now."""
     chunk_size = min(CHUNK_BYTES, file_size - chunk.index * CHUNK_BYTES)
     for offset in range(0, chunk_size, BLOCK_BYTES):
-        if (new := block_sum(chunk.sums, offset)) != block_sum(old_sums, offset):
+        if (new := get_block_checksum(chunk.sums, offset)) != get_block_checksum(old_sums, offset):
             yield offset, min(BLOCK_BYTES, chunk_size - offset), new == ZERO_SUM
 
 
-def protocol_mismatch(peer: str, version: int) -> str:
+def format_version_mismatch(peer: str, version: int) -> str:
     """Return the error message for a peer with another protocol version."""
     if version > VERSION:
         return f"the {peer} node runs a newer release with a different move protocol: upgrade both nodes, then retry"

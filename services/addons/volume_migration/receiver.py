@@ -39,7 +39,6 @@ from swarmbus.addons.volume_migration.protocol import (
     Commit,
     Create,
     Drop,
-    Entry,
     File,
     FileEnd,
     Frame,
@@ -50,14 +49,15 @@ from swarmbus.addons.volume_migration.protocol import (
     Present,
     Ready,
     Refused,
-    compute_proof,
-    protocol_mismatch,
+    VolumeDirectoryEntry,
+    compute_auth_hmac,
+    format_version_mismatch,
     read_exactly,
     receive_frame,
-    receive_message,
+    receive_non_heartbeat_frame,
     send_frame,
 )
-from swarmbus.addons.volume_migration.scanning import PATH_ONLY, granted
+from swarmbus.addons.volume_migration.scanning import PATH_ONLY, temporarily_add_permissions
 from swarmbus.addons.volume_migration.staging import Staging, find_difference, remove_tree
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError
 from swarmbus.kit.model.storage.volume_backups import REMOVED, RESTORING_PREFIX
@@ -67,7 +67,7 @@ SPACE_FACTOR: Final = 1.1
 """The destination needs this multiple of the disk space that the volume takes on the source."""
 
 
-class Receiver:
+class VolumeReceiver:
     def __init__(self, destination: Path, secret: str, *, replaces: bool = False) -> None:
         """``destination`` is the volume's final path. If ``replaces`` is true, the volume may replace an existing copy."""
         self._destination = destination
@@ -78,11 +78,11 @@ class Receiver:
         self._staging: Staging | None = None
         self.is_done = False
 
-    def prepare(self) -> None:
+    def create_staging_directory(self) -> None:
         """Create an empty staging directory, removing any files left by an earlier attempt."""
         self._staging = Staging(self._destination.with_name(f"{RESTORING_PREFIX}{self._destination.name}"))
 
-    def clear(self) -> None:
+    def remove_staging_and_old_copy(self) -> None:
         """Remove the staging directory, and the node's previous copy of the volume if it was replaced."""
         staging, self._staging = self._staging, None
         if staging is not None:
@@ -96,35 +96,36 @@ class Receiver:
         if not isinstance(greeting, Greeting):
             return
         salt = secrets.token_bytes(SALT_BYTES)
-        _reply(
-            stream, Answer(salt=salt, proof=compute_proof(self._secret, RECEIVER, greeting.salt, salt), version=VERSION)
+        _send_and_flush_frame(
+            stream,
+            Answer(salt=salt, proof=compute_auth_hmac(self._secret, RECEIVER, greeting.salt, salt), version=VERSION),
         )
-        offer, proof = receive_frame(stream), compute_proof(self._secret, SENDER, greeting.salt, salt)
+        offer, proof = receive_frame(stream), compute_auth_hmac(self._secret, SENDER, greeting.salt, salt)
         if not isinstance(offer, Offer) or not hmac.compare_digest(offer.proof, proof):
             return  # Send nothing more to a peer that failed to authenticate.
         if offer.version != VERSION:
-            _reply(stream, Refused(reason := protocol_mismatch("source", offer.version)))
+            _send_and_flush_frame(stream, Refused(reason := format_version_mismatch("source", offer.version)))
             raise FailedPrecondition(reason)
         try:
-            with _heartbeats(stream):
-                self._receive(stream, is_last=offer.is_last)
+            with _send_heartbeats_in_background(stream):
+                self._receive_volume(stream, is_last=offer.is_last)
         except (SwarmError, OSError) as error:
             if not isinstance(error, ConnectionError | TimeoutError):
-                _reply(stream, Refused(f"on the destination node: {error}"))
+                _send_and_flush_frame(stream, Refused(f"on the destination node: {error}"))
             raise
 
-    def _receive(self, stream: BinaryIO, *, is_last: bool) -> None:
+    def _receive_volume(self, stream: BinaryIO, *, is_last: bool) -> None:
         staging = self._staging
         assert staging is not None, "prepare() must be called first"
         self._check_destination()
-        _send_known(stream, staging)
+        _send_known_file_checksums(stream, staging)
         while True:
-            _reply(stream, Ready())
-            entries, needed_bytes = _receive_pass(stream, staging)
+            _send_and_flush_frame(stream, Ready())
+            entries, needed_bytes = _receive_transfer_pass(stream, staging)
             if is_last:
                 break
             if entries:
-                self._check_rehearsal(staging, entries, needed_bytes)
+                self._verify_dry_run(staging, entries, needed_bytes)
             else:
                 # Flush now, so that less data remains to be flushed while the volume's tasks are stopped.
                 staging.sync()
@@ -133,11 +134,11 @@ class Receiver:
         staging.sync()
         if difference := find_difference(staging.tree, entries, with_content=True):
             raise DataLoss(f"volume copy verification failed: {difference}")
-        _reply(stream, Ready())
-        if not isinstance(frame := receive_message(stream), Commit):
-            raise _unexpected(frame)
-        self._commit(staging)
-        _reply(stream, Ready())
+        _send_and_flush_frame(stream, Ready())
+        if not isinstance(frame := receive_non_heartbeat_frame(stream), Commit):
+            raise _unexpected_frame_error(frame)
+        self._install_staged_copy(staging)
+        _send_and_flush_frame(stream, Ready())
 
     def _check_destination(self) -> None:
         destination = self._destination
@@ -150,7 +151,7 @@ class Receiver:
         if not stat.S_ISDIR(destination.lstat().st_mode) or any(destination.iterdir()):
             raise FailedPrecondition(f"volume {destination.name} already exists on the destination node")
 
-    def _check_rehearsal(self, staging: Staging, entries: list[Entry], needed_bytes: int) -> None:
+    def _verify_dry_run(self, staging: Staging, entries: list[VolumeDirectoryEntry], needed_bytes: int) -> None:
         difference = find_difference(staging.tree, entries, with_content=False)
         staging.remove_tree()
         if difference:
@@ -162,7 +163,7 @@ class Receiver:
                 f"the volume needs {needed_bytes >> 20} MiB, and {available_bytes >> 20} MiB are free{hint}"
             )
 
-    def _commit(self, staging: Staging) -> None:
+    def _install_staged_copy(self, staging: Staging) -> None:
         """Durably rename the staged copy to the volume's path.
 
         If that fails, any previous copy remains at that path.
@@ -171,30 +172,30 @@ class Receiver:
         if self._replaces and os.path.lexists(self._destination):
             make_directory(self._destination.parent / REMOVED)
             old = Path(mkdtemp(dir=self._destination.parent / REMOVED), self._destination.name)
-            _rename(self._destination, old)
+            _move_directory(self._destination, old)
         try:
-            _rename(staging.tree, self._destination)
+            _move_directory(staging.tree, self._destination)
         except OSError as error:
             if error.errno in {errno.ENOTEMPTY, errno.EEXIST}:
                 raise FailedPrecondition(
                     f"another volume {self._destination.name} was created during the move"
                 ) from None
             if old is not None:
-                _rename(old, self._destination)
+                _move_directory(old, self._destination)
             raise
         self._old = None if old is None else old.parent
         staging.sync()
         self.is_done = True
 
 
-def _send_known(stream: BinaryIO, staging: Staging) -> None:
+def _send_known_file_checksums(stream: BinaryIO, staging: Staging) -> None:
     for file_id, state in staging.files.items():
         sums = iter(state.sums.items())
         for _ in range(len(state.sums) // CHUNKS_PER_FRAME + 1):
             send_frame(stream, Known(file_id, structs.replace(state, sums=dict(islice(sums, CHUNKS_PER_FRAME)))))
 
 
-def _receive_pass(stream: BinaryIO, staging: Staging) -> tuple[list[Entry], int]:
+def _receive_transfer_pass(stream: BinaryIO, staging: Staging) -> tuple[list[VolumeDirectoryEntry], int]:
     """Receive and apply one transfer pass.
 
     Returns the directory entries that the pass created, if any, and the number of bytes of disk space that the volume
@@ -202,35 +203,35 @@ def _receive_pass(stream: BinaryIO, staging: Staging) -> tuple[list[Entry], int]
     """
     with staging.build_tree() as builder:
         while True:
-            match receive_message(stream):
+            match receive_non_heartbeat_frame(stream):
                 case File() as file:
                     _receive_file(stream, staging, file)
                 case Drop(file_id):
-                    staging.drop_file(file_id)
+                    staging.remove_file(file_id)
                 case Create() as create:
-                    builder.add(create)
+                    builder.create_entry(create)
                 case PassEnd(needed_bytes):
                     return builder.entries, needed_bytes
                 case other:
-                    raise _unexpected(other)
+                    raise _unexpected_frame_error(other)
 
 
 def _receive_file(stream: BinaryIO, staging: Staging, file: File) -> None:
     stamp = ""
 
-    def chunks() -> Iterator[Chunk]:
+    def receive_chunks() -> Iterator[Chunk]:
         nonlocal stamp
-        while isinstance(frame := receive_message(stream), Chunk):
+        while isinstance(frame := receive_non_heartbeat_frame(stream), Chunk):
             yield frame
         if not isinstance(frame, FileEnd):
-            raise _unexpected(frame)
+            raise _unexpected_frame_error(frame)
         stamp = frame.stamp
 
-    state = staging.write_file(file, chunks(), partial(read_exactly, stream))
+    state = staging.write_file(file, receive_chunks(), partial(read_exactly, stream))
     state.stamp = stamp
 
 
-def _rename(source: Path, target: Path) -> None:
+def _move_directory(source: Path, target: Path) -> None:
     """Move a directory to another parent. Without root, that requires write permission on the directory itself."""
     try:
         source.rename(target)
@@ -239,32 +240,32 @@ def _rename(source: Path, target: Path) -> None:
             raise
         descriptor = os.open(source, PATH_ONLY)
         try:
-            with granted(descriptor, stat.S_IWUSR):
+            with temporarily_add_permissions(descriptor, stat.S_IWUSR):
                 source.rename(target)
         finally:
             os.close(descriptor)
 
 
-def _reply(stream: BinaryIO, frame: Frame) -> None:
+def _send_and_flush_frame(stream: BinaryIO, frame: Frame) -> None:
     send_frame(stream, frame)
     stream.flush()
 
 
-def _unexpected(frame: Frame) -> DataLoss:
+def _unexpected_frame_error(frame: Frame) -> DataLoss:
     return DataLoss(f"the volume's source node sent an unexpected {type(frame).__name__} frame")
 
 
 @contextmanager
-def _heartbeats(stream: BinaryIO) -> Iterator[None]:
+def _send_heartbeats_in_background(stream: BinaryIO) -> Iterator[None]:
     """Send heartbeats from a thread, so that the sender can distinguish a slow disk from a broken connection."""
     is_over = threading.Event()
 
-    def beat() -> None:
+    def send_until_stopped() -> None:
         with suppress(OSError):  # Ignore a broken connection here, because the main thread detects it too.
             while not is_over.wait(HEARTBEAT_INTERVAL_S):
-                _reply(stream, Present())
+                _send_and_flush_frame(stream, Present())
 
-    thread = threading.Thread(target=beat, daemon=True)
+    thread = threading.Thread(target=send_until_stopped, daemon=True)
     thread.start()
     try:
         yield

@@ -25,8 +25,8 @@ from swarmbus.addons.volume_migration.protocol import (
     SUM_BYTES,
     ZERO_SUM,
     Chunk,
-    Entry,
     FileId,
+    VolumeDirectoryEntry,
 )
 from swarmbus.kit.errors import FailedPrecondition
 
@@ -64,33 +64,33 @@ class Inode:
         return self.status.st_dev, self.status.st_ino
 
     @property
-    def has_content(self) -> bool:
+    def is_first_link_to_regular_file(self) -> bool:
         """Whether this is a regular file, and not an additional hard link to a file that was already visited."""
         return stat.S_ISREG(self.status.st_mode) and not self.same_as
 
     @property
-    def has_links(self) -> bool:
+    def has_multiple_hard_links(self) -> bool:
         return self.status.st_nlink > 1 and not stat.S_ISDIR(self.status.st_mode)
 
     @property
     def is_sparse(self) -> bool:
         return self.status.st_blocks * 512 < self.status.st_size
 
-    def describe(self) -> Entry:
+    def to_directory_entry(self) -> VolumeDirectoryEntry:
         """Return the name and metadata, without size and content."""
         name, status = self.path.rpartition(b"/")[2], self.status
         if self.same_as:
-            return Entry(self.depth, name, same_as=self.same_as)
-        with file_errors("read", self.path):
+            return VolumeDirectoryEntry(self.depth, name, same_as=self.same_as)
+        with translate_file_errors("read", self.path):
             attributes = {}
-            for attribute in attribute_names(self.descriptor):
-                if (value := self._read_attribute(attribute)) is not None:
+            for attribute in list_portable_xattr_names(self.descriptor):
+                if (value := self._read_xattr(attribute)) is not None:
                     attributes[attribute] = value
             if attributes and os.fstat(self.descriptor).st_mode != status.st_mode:
                 # A task changed the mode while the attributes were being read. Drop them, because an ACL could
                 # contradict the recorded mode.
                 attributes = {}
-            return Entry(
+            return VolumeDirectoryEntry(
                 self.depth,
                 name,
                 mode=status.st_mode,
@@ -110,19 +110,19 @@ class Inode:
         def reopen() -> int:
             # Only the file's owner and root may use O_NOATIME, so fall back to a normal open.
             with suppress(PermissionError):
-                return os.open(proc_path(self.descriptor), os.O_RDONLY | os.O_NOATIME)
-            return os.open(proc_path(self.descriptor), os.O_RDONLY)
+                return os.open(proc_fd_path(self.descriptor), os.O_RDONLY | os.O_NOATIME)
+            return os.open(proc_fd_path(self.descriptor), os.O_RDONLY)
 
-        with file_errors("read", self.path):
-            return self._with_access(reopen)
+        with translate_file_errors("read", self.path):
+            return self._call_with_owner_permissions(reopen)
 
-    def children(self) -> Iterator[Inode]:
+    def open_children(self) -> Iterator[Inode]:
         """Open the entries of a directory in sorted order, skipping deleted ones. The caller closes them."""
         if (listing := self.open()) is None:
             return
         names: list[str] = []
         try:
-            with file_errors("read", self.path), suppress(FileNotFoundError):
+            with translate_file_errors("read", self.path), suppress(FileNotFoundError):
                 names = os.listdir(listing)
         finally:
             os.close(listing)
@@ -133,21 +133,21 @@ class Inode:
 
     def _open_child(self, name: bytes) -> Inode | None:
         path = os.path.join(self.path, name)
-        with file_errors("read", path), suppress(FileNotFoundError):
-            descriptor = self._with_access(lambda: os.open(name, PATH_ONLY, dir_fd=self.descriptor))
+        with translate_file_errors("read", path), suppress(FileNotFoundError):
+            descriptor = self._call_with_owner_permissions(lambda: os.open(name, PATH_ONLY, dir_fd=self.descriptor))
             if descriptor is not None:
                 return Inode(descriptor, path, self.depth + 1, at_rest=self._at_rest)
         return None
 
-    def _read_attribute(self, name: bytes) -> bytes | None:
+    def _read_xattr(self, name: bytes) -> bytes | None:
         try:
-            return self._with_access(lambda: os.getxattr(proc_path(self.descriptor), name))
+            return self._call_with_owner_permissions(lambda: os.getxattr(proc_fd_path(self.descriptor), name))
         except OSError as error:
             if error.errno == errno.ENODATA:
                 return None
             raise
 
-    def _with_access(self, action: Callable[[], T]) -> T | None:
+    def _call_with_owner_permissions(self, action: Callable[[], T]) -> T | None:
         """Run one system call, temporarily adding permissions if the inode's mode denies access to its own owner.
 
         Changing the mode could race with a chmod by a running task. Therefore, if access is denied while tasks may
@@ -162,7 +162,7 @@ class Inode:
                 raise
         if not self._at_rest:
             return None
-        with granted(self.descriptor, stat.S_IRUSR | stat.S_IXUSR):
+        with temporarily_add_permissions(self.descriptor, stat.S_IRUSR | stat.S_IXUSR):
             return action()
 
 
@@ -172,9 +172,9 @@ def walk(top: str | Path, *, at_rest: bool) -> Iterator[Inode]:
     ``at_rest`` means that no task is using the tree. If it is false, the contents of directories that their owner can't
     read are omitted.
     """
-    with file_errors("read", b""):
+    with translate_file_errors("read", b""):
         root = Inode(os.open(top, os.O_PATH | os.O_DIRECTORY), b"", 0, at_rest=at_rest)
-    stack = [(root, root.children())]
+    stack = [(root, root.open_children())]
     first_links: dict[FileId, int] = {}
     position = 0
     try:
@@ -184,10 +184,10 @@ def walk(top: str | Path, *, at_rest: bool) -> Iterator[Inode]:
             if inode is None:
                 os.close(stack.pop()[0].descriptor)
                 continue
-            stack.append((inode, inode.children() if stat.S_ISDIR(inode.status.st_mode) else iter(())))
+            stack.append((inode, inode.open_children() if stat.S_ISDIR(inode.status.st_mode) else iter(())))
             position += 1
-            check_limits(position, inode.depth)
-            if inode.has_links and first_links.setdefault(inode.id, position) != position:
+            check_entry_and_depth_limits(position, inode.depth)
+            if inode.has_multiple_hard_links and first_links.setdefault(inode.id, position) != position:
                 inode.same_as = first_links[inode.id]
             yield inode
     finally:
@@ -195,14 +195,14 @@ def walk(top: str | Path, *, at_rest: bool) -> Iterator[Inode]:
             os.close(inode.descriptor)
 
 
-def check_limits(position: int, depth: int) -> None:
+def check_entry_and_depth_limits(position: int, depth: int) -> None:
     if position >= ENTRIES_MAX:
         raise FailedPrecondition(f"cannot move a volume with more than {ENTRIES_MAX} files and directories")
     if depth > DEPTH_MAX:
         raise FailedPrecondition(f"cannot move a volume with more than {DEPTH_MAX} levels of directories")
 
 
-class Content:
+class FileContentReader:
     """Reads a regular file and computes its digest. Sparse holes and explicit zeros produce the same digest."""
 
     def __init__(self, descriptor: int, inode: Inode) -> None:
@@ -210,13 +210,13 @@ class Content:
         self._path, self._size, self._is_sparse = inode.path, inode.status.st_size, inode.is_sparse
         self._hash = hashlib.sha256()
 
-    def chunks(self) -> Generator[tuple[Chunk, bytes], None, None]:
+    def read_chunks(self) -> Generator[tuple[Chunk, bytes], None, None]:
         """Yield each chunk with its bytes, skipping sparse holes.
 
         A file that shrinks during the read is padded with zeros.
         """
-        with file_errors("read", self._path):
-            for chunk, data in self._read_chunks():
+        with translate_file_errors("read", self._path):
+            for chunk, data in self._read_chunks_concurrently():
                 if chunk.sums:
                     self._hash.update(chunk.index.to_bytes(8, "big") + chunk.sums)
                 yield chunk, data
@@ -225,7 +225,7 @@ class Content:
         """Return the digest of the chunks that were read."""
         return self._hash.digest()
 
-    def _data_indexes(self) -> Iterator[int]:
+    def _non_sparse_chunk_indexes(self) -> Iterator[int]:
         index = 0
         while (offset := index * CHUNK_BYTES) < self._size:
             if self._is_sparse:
@@ -239,8 +239,8 @@ class Content:
                 yield offset // CHUNK_BYTES
             index = offset // CHUNK_BYTES + 1
 
-    def _read_chunks(self) -> Iterator[tuple[Chunk, bytes]]:
-        indexes = self._data_indexes()
+    def _read_chunks_concurrently(self) -> Iterator[tuple[Chunk, bytes]]:
+        indexes = self._non_sparse_chunk_indexes()
         if self._size <= CHUNK_BYTES:
             yield from map(self._read, indexes)
             return
@@ -269,15 +269,15 @@ class Content:
         return Chunk(index, sums if any(sums) else b""), data
 
 
-def proc_path(descriptor: int) -> str:
+def proc_fd_path(descriptor: int) -> str:
     """Return a path to the inode behind a descriptor. If that is a symbolic link, the kernel doesn't follow it."""
     return f"/proc/self/fd/{descriptor}"
 
 
-def attribute_names(descriptor: int) -> list[bytes]:
+def list_portable_xattr_names(descriptor: int) -> list[bytes]:
     """Return the names of the extended attributes that belong to the data rather than to this host."""
     try:
-        names = os.listxattr(proc_path(descriptor))
+        names = os.listxattr(proc_fd_path(descriptor))
     except OSError as error:
         if error.errno == errno.ENOTSUP:
             return []
@@ -290,18 +290,18 @@ def attribute_names(descriptor: int) -> list[bytes]:
 
 
 @contextmanager
-def granted(descriptor: int, permissions: int) -> Iterator[None]:
+def temporarily_add_permissions(descriptor: int, permissions: int) -> Iterator[None]:
     """Add permission bits to a file or directory temporarily."""
     mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
     try:
-        os.chmod(proc_path(descriptor), mode | permissions)
+        os.chmod(proc_fd_path(descriptor), mode | permissions)
         yield
     finally:
-        os.chmod(proc_path(descriptor), mode)
+        os.chmod(proc_fd_path(descriptor), mode)
 
 
 @contextmanager
-def file_errors(action: str, path: bytes) -> Iterator[None]:
+def translate_file_errors(action: str, path: bytes) -> Iterator[None]:
     """Turn an OSError into a FailedPrecondition that names the file."""
     try:
         yield

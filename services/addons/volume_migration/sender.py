@@ -33,11 +33,9 @@ from swarmbus.addons.volume_migration.protocol import (
     Commit,
     Create,
     Drop,
-    Entry,
     File,
     FileEnd,
     FileId,
-    FileState,
     Frame,
     Greeting,
     Known,
@@ -45,15 +43,17 @@ from swarmbus.addons.volume_migration.protocol import (
     PassEnd,
     Present,
     Ready,
+    ReceivedFileState,
     Refused,
-    changed_blocks,
-    compute_proof,
-    protocol_mismatch,
+    VolumeDirectoryEntry,
+    compute_auth_hmac,
+    find_changed_blocks,
+    format_version_mismatch,
     receive_frame,
-    receive_message,
+    receive_non_heartbeat_frame,
     send_frame,
 )
-from swarmbus.addons.volume_migration.scanning import NANOSECONDS, Content, Inode, walk
+from swarmbus.addons.volume_migration.scanning import NANOSECONDS, FileContentReader, Inode, walk
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.runtime.clock import SystemClock
 
@@ -67,36 +67,36 @@ The remaining changes then take negligible time to send.
 """
 
 
-class Sent(Struct):
+class TransferPassStats(Struct):
     """The number of bytes that a pass read and sent."""
 
     read_bytes: int = 0
     sent_bytes: int = 0
 
 
-class Sender:
+class VolumeSender:
     def __init__(self, top: str, stream: BinaryIO) -> None:
         self._top = top
         self._stream = stream
         self._clock = SystemClock()
         self._heartbeat_at = self._clock.monotonic()
-        self._files: dict[FileId, FileState] = {}
-        self._sent = Sent()
+        self._files: dict[FileId, ReceivedFileState] = {}
+        self._sent = TransferPassStats()
         self.is_authenticated = False
         """Whether the receiver has responded and proved that it belongs to this move."""
 
-    def greet(self, secret: str, *, is_last: bool) -> None:
+    def perform_handshake(self, secret: str, *, is_last: bool) -> None:
         """Authenticate, and receive the list of files that the receiver already has.
 
         Raises FailedPrecondition if the move can't succeed.
         """
         proof = self._authenticate(secret)
-        with self._receiver_errors():
+        with self._surface_receiver_errors():
             self._request(Offer(proof=proof, is_last=is_last, version=VERSION))
             if not is_last:
-                self._rehearse()
+                self._perform_dry_run()
 
-    def send_changes(self, on_progress: Callable[[Sent], None]) -> None:
+    def send_precopy_passes(self, on_progress: Callable[[TransferPassStats], None]) -> None:
         """Send passes while the volume is in use, until the amount of data per pass is small or stops shrinking."""
         before = 0
         for number in range(PASSES_MAX):
@@ -106,17 +106,17 @@ class Sender:
                 return
             before = sent.sent_bytes
 
-    def send(self, *, is_last: bool) -> Sent:
+    def send(self, *, is_last: bool) -> TransferPassStats:
         """Send one pass over the volume.
 
         After the last pass, the receiver has a verified copy at the volume's final path.
         """
-        self._sent = Sent()
-        with self._receiver_errors():
+        self._sent = TransferPassStats()
+        with self._surface_receiver_errors():
             if is_last:
                 self._send_last_pass()
             else:
-                self._send_early_pass()
+                self._send_precopy_pass()
         return self._sent
 
     def _authenticate(self, secret: str) -> bytes:
@@ -129,39 +129,39 @@ class Sender:
         except DataLoss:
             frame = None
         if not isinstance(frame, Answer) or not hmac.compare_digest(
-            frame.proof, compute_proof(secret, RECEIVER, salt, frame.salt)
+            frame.proof, compute_auth_hmac(secret, RECEIVER, salt, frame.salt)
         ):
             raise FailedPrecondition(
                 "another process on this node is listening on the volume move's port: stop it or change its port"
             )
         if frame.version != VERSION:
-            raise FailedPrecondition(protocol_mismatch("destination", frame.version))
+            raise FailedPrecondition(format_version_mismatch("destination", frame.version))
         self.is_authenticated = True
-        return compute_proof(secret, SENDER, salt, frame.salt)
+        return compute_auth_hmac(secret, SENDER, salt, frame.salt)
 
     # -- copy passes
 
-    def _rehearse(self) -> None:
+    def _perform_dry_run(self) -> None:
         """Do a dry run in which the receiver builds the directory tree with empty files.
 
         If the destination can't store an entry, the move then fails before any tasks are stopped.
         """
         needed_bytes = 0
-        for inode in self._walk(at_rest=False):
-            if inode.has_content:
+        for inode in self._walk_with_heartbeats(at_rest=False):
+            if inode.is_first_link_to_regular_file:
                 needed_bytes += min(inode.status.st_blocks * 512, inode.status.st_size)
                 # Open each file, so that the move fails early if this node's user can't read it.
                 if (descriptor := inode.open()) is not None:
                     os.close(descriptor)
-            self._create(inode, inode.describe(), None)
+            self._send_create_frame(inode, inode.to_directory_entry(), None)
         self._request(PassEnd(needed_bytes))
 
-    def _send_early_pass(self) -> None:
+    def _send_precopy_pass(self) -> None:
         deleted = set(self._files)
-        for inode in self._walk(at_rest=False):
-            if inode.has_content:
+        for inode in self._walk_with_heartbeats(at_rest=False):
+            if inode.is_first_link_to_regular_file:
                 deleted.discard(inode.id)
-                if inode.id not in self._files or self._files[inode.id].stamp != _stamp(inode):
+                if inode.id not in self._files or self._files[inode.id].stamp != _format_size_and_times(inode):
                     self._send_file(inode)
         for file_id in sorted(deleted):
             send_frame(self._stream, Drop(file_id))
@@ -170,31 +170,34 @@ class Sender:
 
     def _send_last_pass(self) -> None:
         before, after = hashlib.sha256(), hashlib.sha256()
-        for inode in self._walk(at_rest=True):
-            before.update(_fingerprint(inode))
-            entry = inode.describe()
-            if inode.has_content:
+        for inode in self._walk_with_heartbeats(at_rest=True):
+            before.update(_compute_change_fingerprint(inode))
+            entry = inode.to_directory_entry()
+            if inode.is_first_link_to_regular_file:
                 entry = structs.replace(entry, size=inode.status.st_size, content=self._send_file(inode))
-                self._create(inode, entry, inode.id)
+                self._send_create_frame(inode, entry, inode.id)
                 del self._files[inode.id]
             else:
-                self._create(inode, entry, None)
+                self._send_create_frame(inode, entry, None)
         self._request(PassEnd())
-        for inode in self._walk(at_rest=True):
-            after.update(_fingerprint(inode))
+        for inode in self._walk_with_heartbeats(at_rest=True):
+            after.update(_compute_change_fingerprint(inode))
         if before.digest() != after.digest():
             raise FailedPrecondition(
                 "the volume changed after its tasks stopped: stop the other process that writes to it, then retry"
             )
         self._request(Commit())
 
-    def _walk(self, *, at_rest: bool) -> Iterator[Inode]:
+    def _walk_with_heartbeats(self, *, at_rest: bool) -> Iterator[Inode]:
         for inode in walk(self._top, at_rest=at_rest):
             self._send_heartbeat()
             yield inode
 
-    def _create(self, inode: Inode, entry: Entry, file_id: FileId | None) -> None:
-        send_frame(self._stream, Create(entry, file_id, inode.has_links, divmod(inode.status.st_atime_ns, NANOSECONDS)))
+    def _send_create_frame(self, inode: Inode, entry: VolumeDirectoryEntry, file_id: FileId | None) -> None:
+        send_frame(
+            self._stream,
+            Create(entry, file_id, inode.has_multiple_hard_links, divmod(inode.status.st_atime_ns, NANOSECONDS)),
+        )
 
     def _send_file(self, inode: Inode) -> bytes:
         """Send the blocks of a file that the receiver doesn't have, and return the file's digest.
@@ -203,11 +206,14 @@ class Sender:
         """
         if (descriptor := inode.open()) is None:
             return b""
-        size, old_sums = inode.status.st_size, self._files.pop(inode.id, FileState()).sums
-        state, content = FileState(_stamp(inode), inode.is_sparse), Content(descriptor, inode)
+        size, old_sums = inode.status.st_size, self._files.pop(inode.id, ReceivedFileState()).sums
+        state, content = (
+            ReceivedFileState(_format_size_and_times(inode), inode.is_sparse),
+            FileContentReader(descriptor, inode),
+        )
         try:
             send_frame(self._stream, File(inode.id, size, inode.is_sparse))
-            with closing(content.chunks()) as chunks:
+            with closing(content.read_chunks()) as chunks:
                 for chunk, data in chunks:
                     self._sent.read_bytes += len(data)
                     self._send_chunk(old_sums.pop(chunk.index, b""), chunk, data, size)
@@ -228,7 +234,7 @@ class Sender:
         if chunk.sums == old_sums:
             return
         send_frame(self._stream, chunk)
-        for offset, length, is_zero in changed_blocks(old_sums, chunk, file_size):
+        for offset, length, is_zero in find_changed_blocks(old_sums, chunk, file_size):
             if not is_zero:
                 self._stream.write(memoryview(data)[offset : offset + length])
                 self._sent.sent_bytes += length
@@ -247,7 +253,7 @@ class Sender:
         send_frame(self._stream, request)
         self._stream.flush()
         while True:
-            match receive_message(self._stream):
+            match receive_non_heartbeat_frame(self._stream):
                 case Ready():
                     return
                 case Known(file_id, state):
@@ -258,22 +264,22 @@ class Sender:
                     raise DataLoss(f"the node that receives the volume sent an unexpected {type(other).__name__} frame")
 
     @contextmanager
-    def _receiver_errors(self) -> Iterator[None]:
+    def _surface_receiver_errors(self) -> Iterator[None]:
         """If the receiver disconnects during a pass, raise the error message that it sent before disconnecting, if any."""
         try:
             yield
         except ConnectionError:
             with suppress(OSError, DataLoss):
-                if isinstance(frame := receive_message(self._stream), Refused):
+                if isinstance(frame := receive_non_heartbeat_frame(self._stream), Refused):
                     raise FailedPrecondition(frame.reason) from None
             raise
 
 
-def _stamp(inode: Inode) -> str:
+def _format_size_and_times(inode: Inode) -> str:
     return f"{inode.status.st_size} {inode.status.st_mtime_ns} {inode.status.st_ctime_ns}"
 
 
-def _fingerprint(inode: Inode) -> bytes:
+def _compute_change_fingerprint(inode: Inode) -> bytes:
     """Return a value that changes when a process modifies an entry."""
     status = inode.status
     needed = stat.S_IRUSR | (stat.S_IXUSR if stat.S_ISDIR(status.st_mode) else 0)

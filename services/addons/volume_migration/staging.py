@@ -39,24 +39,24 @@ from swarmbus.addons.volume_migration.protocol import (
     ZERO_SUM,
     Chunk,
     Create,
-    Entry,
     File,
     FileId,
-    FileState,
-    block_sum,
-    changed_blocks,
+    ReceivedFileState,
+    VolumeDirectoryEntry,
+    find_changed_blocks,
+    get_block_checksum,
 )
 from swarmbus.addons.volume_migration.scanning import (
     NANOSECONDS,
     PATH_ONLY,
     ZEROS,
-    Content,
+    FileContentReader,
     Inode,
-    attribute_names,
-    check_limits,
-    file_errors,
-    proc_path,
+    check_entry_and_depth_limits,
+    list_portable_xattr_names,
+    proc_fd_path,
     quote_path,
+    translate_file_errors,
     walk,
 )
 from swarmbus.kit.errors import DataLoss
@@ -78,7 +78,7 @@ class Staging:
         """Create the directory, removing what an earlier attempt left. Waits while another receiver uses it."""
         self._path = path
         self.tree = path / "tree"
-        self.files: dict[FileId, FileState] = {}
+        self.files: dict[FileId, ReceivedFileState] = {}
         self._descriptor = _lock_empty_directory(path)
         os.mkdir("files", 0o700, dir_fd=self._descriptor)
 
@@ -98,17 +98,17 @@ class Staging:
 
     def available_bytes(self) -> int:
         """Return the free disk space plus the space that the received content already takes."""
-        used = sum(os.stat(_content_path(each), dir_fd=self._descriptor).st_blocks for each in self.files)
+        used = sum(os.stat(_staged_file_path(each), dir_fd=self._descriptor).st_blocks for each in self.files)
         return shutil.disk_usage(self._path).free + used * 512
 
-    def write_file(self, file: File, chunks: Iterable[Chunk], read: Callable[[int], bytes]) -> FileState:
+    def write_file(self, file: File, chunks: Iterable[Chunk], read: Callable[[int], bytes]) -> ReceivedFileState:
         """Apply changes to a file's content. If this is interrupted, the file is sent again in full."""
         old = self.files.pop(file.id, None)
         flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | (os.O_TRUNC if old is None else 0)
-        descriptor = os.open(_content_path(file.id), flags, 0o600, dir_fd=self._descriptor)
+        descriptor = os.open(_staged_file_path(file.id), flags, 0o600, dir_fd=self._descriptor)
         try:
-            state = old or FileState()
-            _resize(descriptor, file, state)
+            state = old or ReceivedFileState()
+            _resize_file(descriptor, file, state)
             for chunk in chunks:
                 _write_chunk(descriptor, file, state.sums.pop(chunk.index, b""), chunk, read)
                 if chunk.sums:
@@ -118,9 +118,9 @@ class Staging:
         self.files[file.id] = state
         return state
 
-    def drop_file(self, file_id: FileId) -> None:
+    def remove_file(self, file_id: FileId) -> None:
         if self.files.pop(file_id, None) is not None:
-            os.unlink(_content_path(file_id), dir_fd=self._descriptor)
+            os.unlink(_staged_file_path(file_id), dir_fd=self._descriptor)
 
     @contextmanager
     def build_tree(self) -> Iterator[TreeBuilder]:
@@ -130,7 +130,7 @@ class Staging:
         builder = TreeBuilder(self._descriptor, self.files)
         try:
             yield builder
-            builder.leave_directories(0)
+            builder.finalize_directories(0)
         finally:
             builder.close()
             remove_tree(self._path / "links")
@@ -142,38 +142,38 @@ class Staging:
 class TreeBuilder:
     """Creates entries in depth-first order. A directory gets its metadata last, so that it is writable until then."""
 
-    def __init__(self, staging: int, files: dict[FileId, FileState]) -> None:
+    def __init__(self, staging: int, files: dict[FileId, ReceivedFileState]) -> None:
         self._staging = staging
         self._files = files
         self._directories: list[tuple[int, bytes, Create]] = []
         """The descriptor, path, and ``Create`` frame of each directory from the root of the tree to the current
         directory.
         """
-        self.entries: list[Entry] = []
+        self.entries: list[VolumeDirectoryEntry] = []
 
-    def add(self, create: Create) -> None:
+    def create_entry(self, create: Create) -> None:
         entry = create.entry
-        self._check_position(entry)
-        self.leave_directories(entry.depth)
+        self._validate_entry_name_and_depth(entry)
+        self.finalize_directories(entry.depth)
         parent, name, path = self._staging, b"tree", b""
         if self._directories:
             parent, name = self._directories[-1][0], entry.name
             path = os.path.join(self._directories[-1][1], name)
         if entry.same_as:
-            with file_errors("create the hard link", path):
+            with translate_file_errors("create the hard link", path):
                 first = f"links/{entry.same_as}"
                 os.link(first, name, src_dir_fd=self._staging, dst_dir_fd=parent, follow_symlinks=False)
         elif stat.S_ISDIR(entry.mode):
-            with file_errors("create", path):
+            with translate_file_errors("create", path):
                 os.mkdir(name, 0o700, dir_fd=parent)
                 self._directories.append((os.open(name, _DIRECTORY, dir_fd=parent), path, create))
         else:
-            with file_errors("create", path):
-                descriptor = self._create_leaf(parent, create)
+            with translate_file_errors("create", path):
+                descriptor = self._create_non_directory(parent, create)
             _apply_metadata_and_close(descriptor, path, create)
         self.entries.append(entry)
 
-    def leave_directories(self, depth: int) -> None:
+    def finalize_directories(self, depth: int) -> None:
         """Apply the metadata of the open directories at this depth and deeper, and close them."""
         while len(self._directories) > depth:
             _apply_metadata_and_close(*self._directories.pop())
@@ -182,8 +182,8 @@ class TreeBuilder:
         while self._directories:
             os.close(self._directories.pop()[0])
 
-    def _check_position(self, entry: Entry) -> None:
-        check_limits(len(self.entries), entry.depth)
+    def _validate_entry_name_and_depth(self, entry: VolumeDirectoryEntry) -> None:
+        check_entry_and_depth_limits(len(self.entries), entry.depth)
         if self.entries:
             is_name = entry.name not in {b"", b".", b".."} and b"/" not in entry.name and b"\0" not in entry.name
             is_valid = is_name and 0 < entry.depth <= len(self._directories) and entry.same_as < len(self.entries)
@@ -192,13 +192,13 @@ class TreeBuilder:
         if not is_valid:
             raise DataLoss(f"the source node named a path outside the volume: {quote_path(entry.name)}")
 
-    def _create_leaf(self, parent: int, create: Create) -> int:
+    def _create_non_directory(self, parent: int, create: Create) -> int:
         """Create anything but a directory, and return an O_PATH descriptor for it."""
         entry, kind = create.entry, stat.S_IFMT(create.entry.mode)
         if create.file is not None:
             if kind != stat.S_IFREG or self._files.pop(create.file, None) is None:
                 raise DataLoss(f"the volume's source node didn't send the content of {quote_path(entry.name)}")
-            os.rename(_content_path(create.file), entry.name, src_dir_fd=self._staging, dst_dir_fd=parent)
+            os.rename(_staged_file_path(create.file), entry.name, src_dir_fd=self._staging, dst_dir_fd=parent)
         elif kind == stat.S_IFLNK:
             os.symlink(entry.link_target, entry.name, dir_fd=parent)
         elif kind in _NODE_TYPES:
@@ -213,19 +213,19 @@ class TreeBuilder:
 
 def _apply_metadata_and_close(descriptor: int, path: bytes, create: Create) -> None:
     """Set owner, attributes, mode, and times, in that order: chown clears setuid bits and file capabilities."""
-    entry, target = create.entry, proc_path(descriptor)
+    entry, target = create.entry, proc_fd_path(descriptor)
     try:
         status = os.fstat(descriptor)
         if (status.st_uid, status.st_gid) != entry.owner:
-            with file_errors("set the owner {}:{} of".format(*entry.owner), path):
+            with translate_file_errors("set the owner {}:{} of".format(*entry.owner), path):
                 os.chown(target, *entry.owner)
-        with file_errors("set the metadata of", path):
+        with translate_file_errors("set the metadata of", path):
             # Remove existing attributes, which were inherited from a default ACL above the staging directory.
-            for name in attribute_names(descriptor):
+            for name in list_portable_xattr_names(descriptor):
                 os.removexattr(target, name)
             # An ACL can remove the write permission that setting other attributes requires, so ACLs go last.
             for name in sorted(entry.extended_attributes, key=lambda each: each.startswith(b"system.")):
-                with file_errors(f"set the extended attribute {quote_path(name)} of", path):
+                with translate_file_errors(f"set the extended attribute {quote_path(name)} of", path):
                     os.setxattr(target, name, entry.extended_attributes[name])
             if not stat.S_ISLNK(status.st_mode):
                 os.chmod(target, stat.S_IMODE(entry.mode))
@@ -238,9 +238,13 @@ def _apply_metadata_and_close(descriptor: int, path: bytes, create: Create) -> N
 # -- verification
 
 
-def find_difference(tree: Path, expected: Sequence[Entry], *, with_content: bool) -> str:
+def find_difference(tree: Path, expected: Sequence[VolumeDirectoryEntry], *, with_content: bool) -> str:
     """Read a tree from disk and return its first difference from the source's entries, or an empty string."""
-    actual = _read_back(tree) if with_content else ((each.path, each.describe()) for each in walk(tree, at_rest=True))
+    actual = (
+        _read_entries_from_disk(tree)
+        if with_content
+        else ((each.path, each.to_directory_entry()) for each in walk(tree, at_rest=True))
+    )
     for wanted, found in zip_longest(expected, actual):
         if found is None:
             return f"{quote_path(wanted.name)} is missing"
@@ -248,40 +252,48 @@ def find_difference(tree: Path, expected: Sequence[Entry], *, with_content: bool
         if wanted is None or (wanted.depth, wanted.name) != (entry.depth, entry.name):
             return f"the directory listing differs from the source at {quote_path(path)}"
         if wanted != entry:
-            field = next(name for name in Entry.__struct_fields__ if getattr(wanted, name) != getattr(entry, name))
+            field = next(
+                name for name in VolumeDirectoryEntry.__struct_fields__ if getattr(wanted, name) != getattr(entry, name)
+            )
             label = "hard links" if field == "same_as" else field.replace("_", " ")
             return f"{quote_path(path)} differs from the source in its {label}"
     return ""
 
 
-def _read_back(tree: Path) -> Iterator[tuple[bytes, Entry]]:
+def _read_entries_from_disk(tree: Path) -> Iterator[tuple[bytes, VolumeDirectoryEntry]]:
     """Yield each path with its entry, including the size and digest of a file as read from disk.
 
     Each file is evicted from the page cache before it is read, so the tree must already be synced.
     """
-    pending: deque[tuple[Inode, Entry, int | None]] = deque()
+    pending: deque[tuple[Inode, VolumeDirectoryEntry, int | None]] = deque()
 
-    def complete() -> tuple[bytes, Entry]:
+    def finish_next_entry() -> tuple[bytes, VolumeDirectoryEntry]:
         inode, entry, descriptor = pending.popleft()
         if descriptor is None:
             return inode.path, entry
         try:
-            content = Content(descriptor, inode)
-            deque(content.chunks(), maxlen=0)
+            content = FileContentReader(descriptor, inode)
+            deque(content.read_chunks(), maxlen=0)
         finally:
             os.close(descriptor)
         return inode.path, structs.replace(entry, size=inode.status.st_size, content=content.digest())
 
     try:
         for inode in walk(tree, at_rest=True):
-            pending.append((inode, inode.describe(), descriptor := inode.open() if inode.has_content else None))
+            pending.append(
+                (
+                    inode,
+                    inode.to_directory_entry(),
+                    descriptor := inode.open() if inode.is_first_link_to_regular_file else None,
+                )
+            )
             if descriptor is not None:
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
                 os.posix_fadvise(descriptor, 0, CHUNK_BYTES, os.POSIX_FADV_WILLNEED)
             if len(pending) > FILES_READ_AHEAD:
-                yield complete()
+                yield finish_next_entry()
         while pending:
-            yield complete()
+            yield finish_next_entry()
     finally:
         for _, _, descriptor in pending:
             if descriptor is not None:
@@ -291,11 +303,11 @@ def _read_back(tree: Path) -> Iterator[tuple[bytes, Entry]]:
 # -- file content
 
 
-def _content_path(file_id: FileId) -> str:
+def _staged_file_path(file_id: FileId) -> str:
     return "files/{}-{}".format(*file_id)
 
 
-def _resize(descriptor: int, file: File, state: FileState) -> None:
+def _resize_file(descriptor: int, file: File, state: ReceivedFileState) -> None:
     """Set a file's size. Disk space is allocated in full for a non-sparse file, so that preallocated logs stay that
     way.
     """
@@ -309,23 +321,23 @@ def _resize(descriptor: int, file: File, state: FileState) -> None:
         _fallocate(descriptor, 0, old_size, file.size - old_size)
     if file.is_sparse and not state.is_sparse:
         for offset in range(0, min(old_size, file.size), BLOCK_BYTES):
-            if block_sum(state.sums.get(offset // CHUNK_BYTES, b""), offset % CHUNK_BYTES) == ZERO_SUM:
+            if get_block_checksum(state.sums.get(offset // CHUNK_BYTES, b""), offset % CHUNK_BYTES) == ZERO_SUM:
                 _fallocate(descriptor, _PUNCH_HOLE, offset, BLOCK_BYTES)
     state.is_sparse = file.is_sparse
 
 
 def _write_chunk(descriptor: int, file: File, old_sums: bytes, chunk: Chunk, read: Callable[[int], bytes]) -> None:
-    for offset, length, is_zero in changed_blocks(old_sums, chunk, file.size):
+    for offset, length, is_zero in find_changed_blocks(old_sums, chunk, file.size):
         data, position = ZEROS[:length] if is_zero else read(length), chunk.index * CHUNK_BYTES + offset
-        was_zero = block_sum(old_sums, offset) == ZERO_SUM
+        was_zero = get_block_checksum(old_sums, offset) == ZERO_SUM
         if file.is_sparse and (was_zero or _fallocate(descriptor, _PUNCH_HOLE, position, BLOCK_BYTES)):
-            for start, stop in _data_ranges(data):
-                _write(descriptor, data[start:stop], position + start)
+            for start, stop in _find_nonzero_ranges(data):
+                _write_all_at_offset(descriptor, data[start:stop], position + start)
         else:
-            _write(descriptor, data, position)
+            _write_all_at_offset(descriptor, data, position)
 
 
-def _data_ranges(block: bytes) -> Iterator[tuple[int, int]]:
+def _find_nonzero_ranges(block: bytes) -> Iterator[tuple[int, int]]:
     """Yield the ranges of pages that aren't all zeros."""
     pages = range(0, len(block), PAGE_BYTES)
     for has_data, group in groupby(pages, lambda start: not ZEROS.startswith(block[start : start + PAGE_BYTES])):
@@ -334,7 +346,7 @@ def _data_ranges(block: bytes) -> Iterator[tuple[int, int]]:
             yield starts[0], starts[-1] + PAGE_BYTES
 
 
-def _write(descriptor: int, data: bytes, position: int) -> None:
+def _write_all_at_offset(descriptor: int, data: bytes, position: int) -> None:
     written = 0
     while written < len(data):
         written += os.pwrite(descriptor, data[written:], position + written)
@@ -380,5 +392,5 @@ def remove_tree(path: Path) -> None:
     except PermissionError:
         for inode in walk(path, at_rest=True):
             if stat.S_ISDIR(inode.status.st_mode):
-                os.chmod(proc_path(inode.descriptor), 0o700)
+                os.chmod(proc_fd_path(inode.descriptor), 0o700)
         shutil.rmtree(path)

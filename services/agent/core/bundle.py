@@ -12,18 +12,18 @@ from types import MappingProxyType
 
 import msgspec
 
-from swarmbus.agent.core.ports import PortNeed, port_needs
+from swarmbus.agent.core.ports import PortNeed, get_required_ports
 from swarmbus.agent.core.resources import DeviceMap, allocated_devices
 from swarmbus.agent.core.templates import (
-    PayloadScope,
-    Scope,
+    EnvVarTemplateScope,
+    FileTemplateScope,
+    SpecTemplateScope,
     TemplateError,
-    VariableScope,
-    expand,
+    expand_spec_templates,
     render,
-    render_payload,
-    render_source,
-    render_variable,
+    render_env_variable,
+    render_mount_source,
+    render_secret_or_config,
 )
 from swarmbus.kit.messages.overlay import JoinedNetwork, JoinNetworks, JoinNetworksReply, to_overlay_network
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -32,14 +32,14 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task
 from swarmbus.kit.model.specs import ConfigSpec, ContainerSpec, FileTarget, Mount, Platform, SecretSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import own_name
-from swarmbus.kit.model.validation.secret_variables import secret_variables
+from swarmbus.kit.model.storage.local_volumes import get_volume_base_name
+from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.validation.template_limits import (
     PATH_LENGTH_MAX,
     PAYLOADS_BYTES_MAX,
-    payloads_budget,
-    sources_budget,
-    spec_budget,
+    mount_source_template_limits,
+    secret_config_template_limits,
+    spec_template_limits,
 )
 
 
@@ -96,7 +96,7 @@ class TaskBundle:
     """
     container: ContainerSpec
     """``spec.task.container`` with its templates expanded, except for port placeholders (see
-    ``core.ports.fill_ports``).
+    ``core.ports.substitute_ports_in_spec``).
     """
     name: str
     """Display name: ``service.slot.task-id``, or ``service.node-id.task-id`` for a task without a slot."""
@@ -105,7 +105,7 @@ class TaskBundle:
     payloads: tuple[Payload, ...] = field(default=(), repr=False)
     """The secrets and configs that the task sees as files, with templates expanded.
 
-    They can still contain port placeholders, which ``fill_marks`` replaces with port numbers.
+    They can still contain port placeholders, which ``substitute_ports_in_bytes`` replaces with port numbers.
     """
 
     secret_env: tuple[bytes, ...] = field(default=(), repr=False)
@@ -151,15 +151,15 @@ def overlay_join_request(
     )
 
 
-def display_name(task: Task, spec: SpecVersion) -> str:
+def format_task_name(task: Task, spec: SpecVersion) -> str:
     return f"{spec.annotations.name}.{task.slot or task.node_id}.{task.id}"
 
 
-def template_scope(task: Task, spec: SpecVersion, node: NodeFacts) -> Scope:
+def build_template_scope(task: Task, spec: SpecVersion, node: NodeFacts) -> SpecTemplateScope:
     """Return the values that a task's templates can reference."""
-    scope = Scope(
+    scope = SpecTemplateScope(
         task_id=task.id,
-        task_name=display_name(task, spec),
+        task_name=format_task_name(task, spec),
         task_slot=str(task.slot or node.id),
         service_id=task.service_id,
         service_name=spec.annotations.name,
@@ -169,21 +169,21 @@ def template_scope(task: Task, spec: SpecVersion, node: NodeFacts) -> Scope:
         node_platform=node.platform,
         port_names=frozenset(port.name for port in spec.endpoint.ports if port.name),
     )
-    return replace(scope, volumes=_volumes(spec, scope, node)) if spec.task.container.mounts else scope
+    return replace(scope, volumes=_resolve_volume_paths(spec, scope, node)) if spec.task.container.mounts else scope
 
 
-def _volumes(spec: SpecVersion, scope: Scope, node: NodeFacts) -> dict[str, str]:
+def _resolve_volume_paths(spec: SpecVersion, scope: SpecTemplateScope, node: NodeFacts) -> dict[str, str]:
     """Return the path of each of a task's volumes: the host path for a native process, and otherwise the mount target."""
     found: dict[str, str] = {}
-    sources, targets = sources_budget(), spec_budget()
+    sources, targets = mount_source_template_limits(), spec_template_limits()
     for mount in spec.task.container.mounts:
-        name = own_name(mount.source, scope.service_labels)
+        name = get_volume_base_name(mount.source, scope.service_labels)
         if not name or mount.type not in {MountType.VOLUME, MountType.CLUSTER}:
             continue
         with suppress(TemplateError):
             is_native = spec.task.driver == "process" and mount.type is MountType.VOLUME and node.volumes_dir
             if is_native:
-                path = f"{node.volumes_dir}/{render_source(mount, scope, sources)}"
+                path = f"{node.volumes_dir}/{render_mount_source(mount, scope, sources)}"
             else:
                 path = render(mount.target, scope, budget=targets, length_max=PATH_LENGTH_MAX)
             found.setdefault(name, path)
@@ -206,29 +206,29 @@ def build_bundle(
     ``volume_paths`` maps the mount target of each cluster volume to its path on this node. Drivers see these volumes as
     bind mounts. A ``partial`` bundle omits secrets and configs, and the variables that reference them.
     """
-    scope = template_scope(task, spec, node)
-    variables = secret_variables(spec.task)
+    scope = build_template_scope(task, spec, node)
+    variables = find_secret_env_templates(spec.task)
     plain = tuple(entry for entry in spec.task.container.env if entry.partition("=")[0] not in variables)
-    budget = spec_budget()
-    expanded = expand(msgspec.structs.replace(spec.task.container, env=plain), scope, budget)
-    container = _with_volumes(expanded, volume_paths)
-    payloads = _payloads(container, scope, secrets, configs, variables)
+    budget = spec_template_limits()
+    expanded = expand_spec_templates(msgspec.structs.replace(spec.task.container, env=plain), scope, budget)
+    container = _replace_volumes_with_binds(expanded, volume_paths)
+    payloads = _render_secrets_and_configs(container, scope, secrets, configs, variables)
     return TaskBundle(
         task=task,
         spec=spec,
         container=container,
         name=scope.task_name,
         node=node,
-        ports=port_needs(spec),
-        attachments=_attachments(task, spec, networks),
+        ports=get_required_ports(spec),
+        attachments=_build_network_attachments(task, spec, networks),
         devices=allocated_devices(task.generic, node.devices),
         volumes=scope.volumes,
         payloads=payloads,
-        secret_env=() if partial else _secret_env(variables, scope, payloads, budget),
+        secret_env=() if partial else _render_secret_env_vars(variables, scope, payloads, budget),
     )
 
 
-def _with_volumes(container: ContainerSpec, paths: Mapping[str, str]) -> ContainerSpec:
+def _replace_volumes_with_binds(container: ContainerSpec, paths: Mapping[str, str]) -> ContainerSpec:
     if not paths:
         return container
     mounts = tuple(
@@ -240,14 +240,14 @@ def _with_volumes(container: ContainerSpec, paths: Mapping[str, str]) -> Contain
     return msgspec.structs.replace(container, mounts=mounts)
 
 
-def _attachments(task: Task, spec: SpecVersion, networks: tuple[Network, ...]) -> tuple[Attachment, ...]:
+def _build_network_attachments(task: Task, spec: SpecVersion, networks: tuple[Network, ...]) -> tuple[Attachment, ...]:
     known = {network.id: network for network in networks}
     allocated = {each.network_id: each.addresses for each in task.networks}
     return tuple(
         Attachment(
             network=known[attachment.target],
             addresses=allocated.get(attachment.target, ()),
-            aliases=_aliases(spec.annotations.name, attachment.aliases, task.slot),
+            aliases=_build_dns_aliases(spec.annotations.name, attachment.aliases, task.slot),
             options=attachment.driver_options,
         )
         for attachment in spec.task.networks
@@ -255,24 +255,24 @@ def _attachments(task: Task, spec: SpecVersion, networks: tuple[Network, ...]) -
     )
 
 
-def _aliases(service: str, aliases: Iterable[str], slot: int) -> tuple[str, ...]:
+def _build_dns_aliases(service: str, aliases: Iterable[str], slot: int) -> tuple[str, ...]:
     names = (service, *aliases)
     return tuple(dict.fromkeys((service, f"tasks.{service}", *aliases, *(f"{name}.{slot}" for name in names if slot))))
 
 
-def _secret_env(
-    variables: Mapping[str, str], scope: Scope, payloads: Iterable[Payload], budget: Budget
+def _render_secret_env_vars(
+    variables: Mapping[str, str], scope: SpecTemplateScope, payloads: Iterable[Payload], budget: Budget
 ) -> tuple[bytes, ...]:
     files: dict[str, dict[str, bytes]] = {kind: {} for kind in PayloadKind}
     for payload in payloads:
         files[payload.kind][payload.target.name] = payload.data
-    names = VariableScope(scope=scope, files=files)
-    return tuple(render_variable(name, text, names, budget) for name, text in variables.items())
+    names = EnvVarTemplateScope(scope=scope, files=files)
+    return tuple(render_env_variable(name, text, names, budget) for name, text in variables.items())
 
 
-def _payloads(
+def _render_secrets_and_configs(
     container: ContainerSpec,
-    scope: Scope,
+    scope: SpecTemplateScope,
     secrets: tuple[Secret, ...],
     configs: tuple[Config, ...],
     variables: Mapping[str, str],
@@ -292,16 +292,16 @@ def _payloads(
         raise TemplateError(
             f"the task's secrets and configs have {size:,} bytes, and the limit is {PAYLOADS_BYTES_MAX:,}"
         )
-    budget = payloads_budget()
+    budget = secret_config_template_limits()
     env = dict(entry.partition("=")[::2] for entry in container.env)
     secret_data = {use.target.name: spec.data for use, spec in wanted_secrets}
     config_data = {target.name: spec.data for _, target, spec in wanted_configs}
 
-    def rendered(kind: PayloadKind, name: str, target: FileTarget, spec: SecretSpec | ConfigSpec) -> Payload:
-        payload_scope = PayloadScope(
+    def render_file(kind: PayloadKind, name: str, target: FileTarget, spec: SecretSpec | ConfigSpec) -> Payload:
+        payload_scope = FileTemplateScope(
             scope=scope, env=env, secrets=secret_data, configs=config_data, variables=variables, budget=budget
         )
-        data = render_payload(spec.data, spec.templating, payload_scope, f"{kind} {name}")
+        data = render_secret_or_config(spec.data, spec.templating, payload_scope, f"{kind} {name}")
         return Payload(
             kind=kind,
             target=target,
@@ -310,6 +310,6 @@ def _payloads(
         )
 
     return (
-        *(rendered(PayloadKind.SECRET, use.secret_name, use.target, spec) for use, spec in wanted_secrets),
-        *(rendered(PayloadKind.CONFIG, name, target, spec) for name, target, spec in wanted_configs),
+        *(render_file(PayloadKind.SECRET, use.secret_name, use.target, spec) for use, spec in wanted_secrets),
+        *(render_file(PayloadKind.CONFIG, name, target, spec) for name, target, spec in wanted_configs),
     )

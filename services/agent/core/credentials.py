@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmbus.kit.messages.session import RegistryAuth
-from swarmbus.kit.model.languages.image_names import host_of
+from swarmbus.kit.model.languages.image_names import parse_registry_host
 
 HUB = "docker.io"
 
 
-def registry_of(image: str) -> str:
+def parse_image_registry(image: str) -> str:
     """Return an image's registry: the first component of its name if that looks like a host name, or else Docker Hub."""
-    return host_of(image) or HUB
+    return parse_registry_host(image) or HUB
 
 
 class Credentials:
@@ -27,4 +27,4 @@ class Credentials:
 
     def find(self, image: str) -> str:
         """Return the credentials for an image in the format of ``container.registry_auth``, or an empty string."""
-        return self._auths.get(registry_of(image), "")
+        return self._auths.get(parse_image_registry(image), "")

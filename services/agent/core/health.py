@@ -25,7 +25,7 @@ REASON_CHARS_MAX = 200
 _DEFAULT = HealthCheck()
 
 
-class BadCheck(SwarmError):
+class InvalidHealthCheck(SwarmError):
     """An invalid health check."""
 
     code = Code.INVALID_ARGUMENT
@@ -72,7 +72,7 @@ def parse_probe(container: ContainerSpec) -> Probe | None:
         case ("HTTP", target):
             return _parse_http_probe(target)
         case test:
-            raise BadCheck(
+            raise InvalidHealthCheck(
                 f"invalid health check {test[0]!r}: use CMD with a command, CMD-SHELL with a command line, TCP "
                 "with a port, or HTTP with :port/path"
             )
@@ -87,11 +87,11 @@ def _parse_http_probe(target: str) -> HttpProbe:
             break
     port, slash, path = rest.partition("/")
     if port and not port.startswith(":"):
-        raise BadCheck(
+        raise InvalidHealthCheck(
             "the HTTP health check names a host, but it always probes the task itself: use :port/path or /path"
         )
     if any(character <= " " for character in target):
-        raise BadCheck("the HTTP health check target contains whitespace or a control character")
+        raise InvalidHealthCheck("the HTTP health check target contains whitespace or a control character")
     return HttpProbe(port.removeprefix(":"), f"{slash or '/'}{path}")
 
 
@@ -110,7 +110,7 @@ def find_port(port: str, observed: Observed, node_addr: str) -> TaskPort:
     """Return a task's TCP port by name or number, or its first one. Raises BadCheck if there is no such port."""
     if not observed.has_network:
         missing = f"port {port!r}" if port else "ports"
-        raise BadCheck(f"the task has no {missing}: it has no network")
+        raise InvalidHealthCheck(f"the task has no {missing}: it has no network")
     matches = [known for known in observed.ports if port in {known.name, str(known.target_port), ""}]
     for known in matches:
         if known.protocol == Protocol.TCP:
@@ -122,7 +122,7 @@ def find_port(port: str, observed: Observed, node_addr: str) -> TaskPort:
     elif port.isdecimal() and len(port) <= len(str(PORT_MAX)) and 0 < int(port) <= PORT_MAX:
         number = int(port)
     else:
-        raise BadCheck(f"the task has no port {port!r}" if port else "the task publishes no port")
+        raise InvalidHealthCheck(f"the task has no port {port!r}" if port else "the task publishes no port")
     return TaskPort(observed.address or node_addr, number, is_assigned=bool(observed.address))
 
 
@@ -140,7 +140,7 @@ def truncate_reason(text: str) -> str:
 # -- scheduling and results
 
 
-class Due(Struct, frozen=True):
+class ProbeTimerExpired(Struct, frozen=True):
     """Timer event: the time returned by ``deadline()`` has been reached."""
 
 
@@ -153,7 +153,7 @@ class ProbeSkipped(Struct, frozen=True):
     """The probe couldn't run because the container engine was unavailable. This doesn't affect the task's health."""
 
 
-Event = Due | ProbeResult | ProbeSkipped
+Event = ProbeTimerExpired | ProbeResult | ProbeSkipped
 
 
 class RunProbe(Struct, frozen=True):
@@ -173,7 +173,7 @@ class Unhealthy(Struct, frozen=True):
 Action = RunProbe | Healthy | Unhealthy
 
 
-class HealthMachine:
+class HealthCheckStateMachine:
     """The health check state machine of one task.
 
     Pass ``healthy=True`` for a task that was already running and healthy when this agent process took it over.
@@ -193,7 +193,7 @@ class HealthMachine:
         self._next_probe_at: float | None = now
 
     def deadline(self) -> float | None:
-        """Return the monotonic time at which the caller must send a ``Due`` event, or None while a probe is in
+        """Return the monotonic time at which the caller must send a ``ProbeTimerExpired`` event, or None while a probe is in
         progress.
         """
         return self._next_probe_at
@@ -201,7 +201,7 @@ class HealthMachine:
     def step(self, now: float, event: Event) -> list[Action]:
         """Process one event. ``now`` is monotonic time."""
         match event:
-            case Due():
+            case ProbeTimerExpired():
                 if self._next_probe_at is None or now < self._next_probe_at:
                     return []
                 self._next_probe_at, self._probe_started_at = None, now
@@ -209,19 +209,19 @@ class HealthMachine:
             case ProbeResult(reason):
                 assert self._probe_started_at is not None, "a result must follow a probe"
                 started_at, self._probe_started_at = self._probe_started_at, None
-                return self._failed(now, started_at, reason) if reason else self._succeeded(now)
+                return self._on_probe_failed(now, started_at, reason) if reason else self._on_probe_succeeded(now)
             case ProbeSkipped():
                 self._probe_started_at = None
                 self._next_probe_at = now + self._early_max_s
                 return []
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         assert (self._next_probe_at is None) == (self._probe_started_at is not None), (
             "exactly one probe must be running or scheduled"
         )
         assert self._failures <= self._retries, "failures must not exceed the retry limit"
 
-    def _succeeded(self, now: float) -> list[Action]:
+    def _on_probe_succeeded(self, now: float) -> list[Action]:
         self._next_probe_at = now + self._interval_s
         self._failures = 0
         if self.healthy:
@@ -229,7 +229,7 @@ class HealthMachine:
         self.healthy = True
         return [Healthy()]
 
-    def _failed(self, now: float, started_at: float, reason: str) -> list[Action]:
+    def _on_probe_failed(self, now: float, started_at: float, reason: str) -> list[Action]:
         if not self.healthy and started_at < self._counts_from:
             self._next_probe_at = now + self._early_s
             self._early_s = min(2 * self._early_s, self._early_max_s)

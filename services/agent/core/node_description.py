@@ -35,7 +35,7 @@ class DriverFacts(Struct, frozen=True, kw_only=True):
     engine: EngineDescription | None = None
 
 
-def platform_of(host: HostFacts) -> Platform:
+def get_host_platform(host: HostFacts) -> Platform:
     """Return the platform using SwarmKit's names, such as x86_64, aarch64, and linux."""
     return Platform(architecture=normalize_architecture(host.architecture), os=host.os.lower())
 
@@ -53,25 +53,25 @@ def describe_node(
     engines = [facts.engine for _, facts in ordered if facts.engine is not None]
     return NodeDescription(
         hostname=host.hostname,
-        platform=platform_of(host),
+        platform=get_host_platform(host),
         resources=Resources(
             nano_cpus=host.nano_cpus,
             memory_bytes=host.memory_bytes,
             generic=_merge_resources((generic, *(facts.generic for _, facts in ordered))),
         ),
-        engine=_with_overlay(engines[0] if engines else BUILTIN_ENGINE, has_overlay=has_overlay),
+        engine=_add_overlay_plugin(engines[0] if engines else BUILTIN_ENGINE, has_overlay=has_overlay),
         drivers=tuple(name for name, facts in ordered if facts.is_available),
         unenforced=tuple(f"{name}.{limit}" for name, facts in ordered for limit in sorted(facts.unenforced)),
         volume_drivers=volume_drivers,
     )
 
 
-def _with_overlay(engine: EngineDescription, *, has_overlay: bool) -> EngineDescription:
+def _add_overlay_plugin(engine: EngineDescription, *, has_overlay: bool) -> EngineDescription:
     """Add the overlay network plugin to the engine description if the node supports overlay networks."""
     return replace(engine, plugins=(*engine.plugins, OVERLAY_PLUGIN)) if has_overlay else engine
 
 
-def parse_generic(entries: Iterable[str]) -> tuple[GenericResource, ...]:
+def parse_generic_resources(entries: Iterable[str]) -> tuple[GenericResource, ...]:
     """Parse ``KIND=AMOUNT`` and ``KIND=name`` entries. Raises InvalidArgument, which lists every error."""
     counts: dict[str, int] = {}
     names: dict[str, list[str]] = {}

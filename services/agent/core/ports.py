@@ -34,7 +34,7 @@ class PortNeed(Value, frozen=True, kw_only=True):
     """The required host port in host publishing mode. If 0, the driver chooses the port."""
 
 
-def port_needs(spec: SpecVersion) -> tuple[PortNeed, ...]:
+def get_required_ports(spec: SpecVersion) -> tuple[PortNeed, ...]:
     """Return the ports that a task with this spec must listen on, in endpoint order."""
     return tuple(
         PortNeed(
@@ -48,57 +48,57 @@ def port_needs(spec: SpecVersion) -> tuple[PortNeed, ...]:
     )
 
 
-def port_mark(name: str) -> str:
+def format_port_placeholder(name: str) -> str:
     """Return the placeholder for a port whose number isn't known yet. An empty name means the task's first port."""
     return f"\0port:{name}\0"
 
 
-def marked_ports(container: ContainerSpec) -> frozenset[str]:
+def find_port_placeholders(container: ContainerSpec) -> frozenset[str]:
     """Return the names of the ports that have placeholders in a spec."""
     names: set[str] = set()
 
-    def note(match: re.Match[str]) -> str:
+    def collect_name(match: re.Match[str]) -> str:
         names.add(match[1])
         return match[0]
 
-    _map_text(container, lambda text: _MARK.sub(note, text))
+    _transform_spec_strings(container, lambda text: _MARK.sub(collect_name, text))
     return frozenset(names)
 
 
-def fill_ports(container: ContainerSpec, numbers: Mapping[str, int]) -> ContainerSpec:
+def substitute_ports_in_spec(container: ContainerSpec, numbers: Mapping[str, int]) -> ContainerSpec:
     """Replace port placeholders with numbers. ``numbers`` maps names to ports, and the key "" is the first port."""
-    return _map_text(container, lambda text: _MARK.sub(lambda match: str(numbers[match[1]]), text))
+    return _transform_spec_strings(container, lambda text: _MARK.sub(lambda match: str(numbers[match[1]]), text))
 
 
-def fill_marks(data: bytes, numbers: Mapping[str, int]) -> bytes:
+def substitute_ports_in_bytes(data: bytes, numbers: Mapping[str, int]) -> bytes:
     """Replace the port placeholders in the content of a secret or config.
 
     Placeholders for unknown ports are unchanged.
     """
 
-    def number(match: re.Match[bytes]) -> bytes:
+    def replace_placeholder(match: re.Match[bytes]) -> bytes:
         found = numbers.get(match[1].decode(errors="replace"))
         return match[0] if found is None else str(found).encode()
 
-    return _MARK_BYTES.sub(number, data)
+    return _MARK_BYTES.sub(replace_placeholder, data)
 
 
-def has_marks(data: bytes) -> bool:
+def has_port_placeholders(data: bytes) -> bool:
     """Return whether the content of a secret or config contains a port placeholder."""
     return _MARK_BYTES.search(data) is not None
 
 
-def _map_text(container: ContainerSpec, change: _Change) -> ContainerSpec:
-    def values(texts: dict[str, str]) -> dict[str, str]:
+def _transform_spec_strings(container: ContainerSpec, change: _Change) -> ContainerSpec:
+    def transform_values(texts: dict[str, str]) -> dict[str, str]:
         return {key: change(text) for key, text in texts.items()}
 
-    def mount(value: Mount) -> Mount:
+    def transform_mount(value: Mount) -> Mount:
         return msgspec.structs.replace(
             value,
             source=change(value.source),
             target=change(value.target),
-            labels=values(value.labels),
-            volume_driver_options=values(value.volume_driver_options),
+            labels=transform_values(value.labels),
+            volume_driver_options=transform_values(value.volume_driver_options),
         )
 
     return msgspec.structs.replace(
@@ -107,5 +107,5 @@ def _map_text(container: ContainerSpec, change: _Change) -> ContainerSpec:
         args=tuple(map(change, container.args)),
         env=tuple(map(change, container.env)),
         hostname=change(container.hostname),
-        mounts=tuple(map(mount, container.mounts)),
+        mounts=tuple(map(transform_mount, container.mounts)),
     )

@@ -20,7 +20,7 @@ DeviceMap = Mapping[tuple[str, str], tuple[str, ...]]
 """Devices by resource kind and name. An empty name applies to every task that is allocated that kind."""
 
 
-def resource_environment(allocated: Iterable[GenericResource]) -> dict[str, str]:
+def build_resource_env_vars(allocated: Iterable[GenericResource]) -> dict[str, str]:
     """Return the environment variables that describe a task's allocated generic resources.
 
     There is one variable for each resource kind and prefix. Its value is the comma-separated resource names, or the

@@ -51,7 +51,7 @@ class Stage(StrEnum):
 # -- events -----------------------------------------------------------------------------------------------------------
 
 
-class Start(Struct, frozen=True):
+class StartSession(Struct, frozen=True):
     """Open a session, and reopen it whenever it is lost."""
 
 
@@ -71,11 +71,11 @@ class HeartbeatAcknowledged(Struct, frozen=True):
     period_s: float
 
 
-class Gap(Struct, frozen=True):
+class AssignmentMessageMissed(Struct, frozen=True):
     """A message in the dispatcher's task assignment stream was missed."""
 
 
-class Lost(Struct, frozen=True):
+class SessionLost(Struct, frozen=True):
     """A part of the session failed."""
 
     reason: str
@@ -90,28 +90,36 @@ class Lost(Struct, frozen=True):
     """Whether a manager on another node didn't recognize this node or rejected its certificate."""
 
 
-class Due(Struct, frozen=True):
+class SessionTimerExpired(Struct, frozen=True):
     """Timer event: the time returned by ``deadline()`` has been reached."""
 
 
-Event = Start | Connected | Registered | HeartbeatAcknowledged | Gap | Lost | Due
+Event = (
+    StartSession
+    | Connected
+    | Registered
+    | HeartbeatAcknowledged
+    | AssignmentMessageMissed
+    | SessionLost
+    | SessionTimerExpired
+)
 
 # -- actions ----------------------------------------------------------------------------------------------------------
 
 
-class Open(Struct, frozen=True):
+class OpenSession(Struct, frozen=True):
     """Find a manager and register with it, requesting to resume the session that has this ID."""
 
     session_id: SessionId
 
 
-class Close(Struct, frozen=True):
+class CloseSession(Struct, frozen=True):
     """Close all parts of the current session."""
 
     reason: str
 
 
-class OpenAssignments(Struct, frozen=True):
+class OpenAssignmentsStream(Struct, frozen=True):
     """Open the assignments stream, replacing any existing one."""
 
     session_id: SessionId
@@ -123,7 +131,7 @@ class SendHeartbeat(Struct, frozen=True):
     session_id: SessionId
 
 
-class ReportAll(Struct, frozen=True):
+class ResendAllTaskStatuses(Struct, frozen=True):
     """Report the status of every task again."""
 
 
@@ -131,18 +139,26 @@ class SignalReady(Struct, frozen=True):
     """Signal readiness, because the first session has been registered."""
 
 
-class GiveUp(Struct, frozen=True):
+class StopReconnecting(Struct, frozen=True):
     """Stop reconnecting, because this node isn't a member of the cluster."""
 
     reason: str
 
 
-Action = Open | Close | OpenAssignments | SendHeartbeat | ReportAll | SignalReady | GiveUp
+Action = (
+    OpenSession
+    | CloseSession
+    | OpenAssignmentsStream
+    | SendHeartbeat
+    | ResendAllTaskStatuses
+    | SignalReady
+    | StopReconnecting
+)
 
 # -- state machine
 
 
-class SessionMachine:
+class SessionStateMachine:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self.stage = Stage.IDLE
@@ -170,26 +186,26 @@ class SessionMachine:
     def step(self, now: float, event: Event) -> list[Action]:
         """Process one event at monotonic time ``now``. The caller must run the returned actions in order."""
         match event:
-            case Start():
+            case StartSession():
                 assert self.stage is Stage.IDLE, "the state machine must be started only once"
-                return self._open()
+                return self._open_session()
             case Connected():
                 if self.stage is Stage.SEARCHING:
                     self.stage = Stage.REGISTERING
                     self._register_deadline = now + REGISTER_TIMEOUT_S
                 return []
             case Registered(session_id):
-                return self._registered(now, session_id)
+                return self._on_registered(now, session_id)
             case HeartbeatAcknowledged(period_s):
                 if self.stage is Stage.REGISTERED:
                     self._heartbeat_at = now + period_s
                 return []
-            case Gap():
-                return self._gap(now)
-            case Lost():
-                return self._lost(now, event)
-            case Due():
-                return self._due(now)
+            case AssignmentMessageMissed():
+                return self._on_assignment_missed(now)
+            case SessionLost():
+                return self._on_session_lost(now, event)
+            case SessionTimerExpired():
+                return self._on_timer_expired(now)
             case _:
                 assert_never(event)
 
@@ -204,12 +220,12 @@ class SessionMachine:
             assert self._heartbeat_at is None, "heartbeats require a registered session"
             assert self._assign_at is None, "assignments require a registered session"
 
-    def _open(self) -> list[Action]:
+    def _open_session(self) -> list[Action]:
         self.stage = Stage.SEARCHING
         self._open_at = None
-        return [Open(self._session_id)]
+        return [OpenSession(self._session_id)]
 
-    def _registered(self, now: float, session_id: SessionId) -> list[Action]:
+    def _on_registered(self, now: float, session_id: SessionId) -> list[Action]:
         if self.stage is not Stage.REGISTERING:
             return []
         self.stage = Stage.REGISTERED
@@ -219,22 +235,22 @@ class SessionMachine:
         self._retried_immediately = False
         self._rejections = 0
         self._gaps = 0
-        actions: list[Action] = [SendHeartbeat(session_id), OpenAssignments(session_id), ReportAll()]
+        actions: list[Action] = [SendHeartbeat(session_id), OpenAssignmentsStream(session_id), ResendAllTaskStatuses()]
         if not self._ready_signaled:
             self._ready_signaled = True
             actions.append(SignalReady())
         return actions
 
-    def _gap(self, now: float) -> list[Action]:
+    def _on_assignment_missed(self, now: float) -> list[Action]:
         if self.stage is not Stage.REGISTERED:
             return []
         self._gaps += 1
         if self._gaps == 1:
-            return [OpenAssignments(self._session_id)]
+            return [OpenAssignmentsStream(self._session_id)]
         self._assign_at = now + back_off_s(self._gaps + 1, first_s=BACK_OFF_FIRST_S, max_s=BACK_OFF_MAX_S)
         return []
 
-    def _lost(self, now: float, event: Lost) -> list[Action]:
+    def _on_session_lost(self, now: float, event: SessionLost) -> list[Action]:
         if self.stage in {Stage.IDLE, Stage.WAITING}:
             return []
         if self.stage is Stage.REGISTERED and now - self._registered_at >= STABLE_S:
@@ -250,19 +266,19 @@ class SessionMachine:
         if event.session_unknown:
             self._session_id = SessionId("")
         if self._rejections >= REJECTIONS_MAX:
-            return [Close(event.reason), GiveUp(event.reason)]
-        return [Close(event.reason)]
+            return [CloseSession(event.reason), StopReconnecting(event.reason)]
+        return [CloseSession(event.reason)]
 
-    def _due(self, now: float) -> list[Action]:
+    def _on_timer_expired(self, now: float) -> list[Action]:
         if self._open_at is not None and now >= self._open_at:
-            return self._open()
+            return self._open_session()
         if self._register_deadline is not None and now >= self._register_deadline:
-            return self._lost(now, Lost("session initiation timed out"))
+            return self._on_session_lost(now, SessionLost("session initiation timed out"))
         actions: list[Action] = []
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._heartbeat_at = None
             actions.append(SendHeartbeat(self._session_id))
         if self._assign_at is not None and now >= self._assign_at:
             self._assign_at = None
-            actions.append(OpenAssignments(self._session_id))
+            actions.append(OpenAssignmentsStream(self._session_id))
         return actions

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
-from swarmbus.kit.messages.input_limits import fitted
+from swarmbus.kit.messages.input_limits import truncate_to_size_limit
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import TaskStatus
@@ -29,7 +29,7 @@ Other statuses wait for the next batch.
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Reports:
+class StatusReportQueue:
     def __init__(self) -> None:
         self._waiting: dict[TaskId, TaskStatus] = {}
         self._in_flight: dict[TaskId, TaskStatus] = {}
@@ -40,13 +40,13 @@ class Reports:
 
         It replaces an older status of the same task, and is ignored if it isn't newer.
         """
-        status = fitted(status)
+        status = truncate_to_size_limit(status)
         known = self._waiting.get(task_id) or self._in_flight.get(task_id)
         if known is not None and (status == known or status.state < known.state):
             return
         self._waiting[task_id] = status
 
-    def deadline(self) -> float | None:
+    def next_send_time(self) -> float | None:
         """Return the monotonic time at which the next batch may be sent, or None if the queue is empty or a batch is in
         flight.
         """
@@ -54,7 +54,7 @@ class Reports:
 
     def next_batch(self, now: float) -> tuple[StatusUpdate, ...]:
         """Return the next batch and mark it as in flight. The batch is empty if nothing may be sent now."""
-        deadline = self.deadline()
+        deadline = self.next_send_time()
         if deadline is None or now < deadline:
             return ()
         size = 0
@@ -70,7 +70,7 @@ class Reports:
         self._in_flight.clear()
         self._next_at = now + COALESCE_S
 
-    def late(self, now: float) -> None:
+    def on_batch_timed_out(self, now: float) -> None:
         """Record that the leader didn't store the in-flight batch in time.
 
         The batch is resent after ``RETRY_DELAY_S``, together with any newer statuses.

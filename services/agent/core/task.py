@@ -1,15 +1,15 @@
 """State machine for a task's lifecycle on its node. It makes the same transitions as SwarmKit's agent and does no I/O.
 
-``advance`` computes the next transition from a task's desired and observed states, and ``TaskMachine`` applies it. The
+``next_state_or_operation`` computes the next transition from a task's desired and observed states, and ``TaskStateMachine`` applies it. The
 input events are a change of the desired state, the result of a driver operation, a retry timer, and the task's
 unassignment from this node. The output actions run or cancel a driver operation, report a status, or drop the task from
-the agent (``Drop``). The agent's I/O layer (``agent/shell``) runs the operations, at most one at a time per task.
+the agent (``StopTrackingTask``). The agent's I/O layer (``agent/shell``) runs the operations, at most one at a time per task.
 
 Invariants:
 
 - The observed state never moves backward.
 - After the task reaches a terminal state, REMOVE is the only operation that runs.
-- An unassigned task produces exactly one ``Drop``.
+- An unassigned task produces exactly one ``StopTrackingTask``.
 - A task that writes to data that its replacement also uses (``writes``) never reaches a terminal state while it may
   still be running.
 """
@@ -37,7 +37,7 @@ It cleans up the task's resources on its next start.
 """
 
 
-class Now(Struct, frozen=True):
+class EventTime(Struct, frozen=True):
     """The time of an event on both the monotonic clock and the wall clock."""
 
     monotonic: float
@@ -46,7 +46,7 @@ class Now(Struct, frozen=True):
     """Wall-clock time in seconds, used for timestamps shown to users."""
 
 
-class Operation(StrEnum):
+class DriverOperation(StrEnum):
     """An operation that the agent runs on a task's controller, the driver object that manages the task."""
 
     PREPARE = "prepare"
@@ -61,19 +61,19 @@ class Operation(StrEnum):
 # -- transition rule
 
 
-def advance(desired: TaskState, state: TaskState) -> tuple[TaskState, str] | Operation | None:
+def next_state_or_operation(desired: TaskState, state: TaskState) -> tuple[TaskState, str] | DriverOperation | None:
     """Return the next state and its message, the operation that reaches it, or None if there is nothing to do."""
     if desired >= TaskState.SHUTDOWN:
-        return Operation.SHUTDOWN if state < TaskState.COMPLETE else None
+        return DriverOperation.SHUTDOWN if state < TaskState.COMPLETE else None
     if state > desired:
         return None
     match state:
         case TaskState.PREPARING:
-            return Operation.PREPARE
+            return DriverOperation.PREPARE
         case TaskState.STARTING:
-            return Operation.START
+            return DriverOperation.START
         case TaskState.RUNNING:
-            return Operation.WAIT
+            return DriverOperation.WAIT
         case _ if state == desired:
             return None
         case TaskState.NEW | TaskState.PENDING | TaskState.ASSIGNED:
@@ -89,7 +89,7 @@ def advance(desired: TaskState, state: TaskState) -> tuple[TaskState, str] | Ope
 # -- events -----------------------------------------------------------------------------------------------------------
 
 
-class Start(Struct, frozen=True):
+class StartManagingTask(Struct, frozen=True):
     """The agent has started managing the task, which was either newly assigned or restored after an agent restart."""
 
 
@@ -154,7 +154,7 @@ class Progress(Struct, frozen=True):
     message: str
 
 
-class Due(Struct, frozen=True):
+class RetryTimerExpired(Struct, frozen=True):
     """Timer event: the time to retry the failed operation has been reached."""
 
 
@@ -167,7 +167,7 @@ class Unassigned(Struct, frozen=True):
 
 
 Event = (
-    Start
+    StartManagingTask
     | DesiredStateChanged
     | Prepared
     | Started
@@ -177,7 +177,7 @@ Event = (
     | Removed
     | OperationFailed
     | Progress
-    | Due
+    | RetryTimerExpired
     | RetryNow
     | Unassigned
 )
@@ -185,36 +185,36 @@ Event = (
 # -- actions ----------------------------------------------------------------------------------------------------------
 
 
-class Run(Struct, frozen=True):
+class RunOperation(Struct, frozen=True):
     """Run this operation once any canceled operations have finished."""
 
-    operation: Operation
+    operation: DriverOperation
 
 
-class Cancel(Struct, frozen=True):
+class CancelOperation(Struct, frozen=True):
     """Cancel the current operation and discard its result."""
 
 
-class Report(Struct, frozen=True):
+class ReportTaskStatus(Struct, frozen=True):
     """Store this status and report it to the dispatcher."""
 
     status: TaskStatus
     handle: Handle | None
 
 
-class Drop(Struct, frozen=True):
+class StopTrackingTask(Struct, frozen=True):
     """Stop tracking the task, because the agent has nothing left to do for it."""
 
     left_behind: str = ""
     """Why the task couldn't be removed, or empty if it was removed."""
 
 
-Action = Run | Cancel | Report | Drop
+Action = RunOperation | CancelOperation | ReportTaskStatus | StopTrackingTask
 
 # -- state machine
 
 
-class TaskMachine:
+class TaskStateMachine:
     """The state machine of one task. ``step`` takes an event and returns the actions to run, in order."""
 
     __slots__ = (
@@ -260,7 +260,7 @@ class TaskMachine:
         self._desired = desired
         self.status = status
         self.handle = handle
-        self._operation: Operation | None = None
+        self._operation: DriverOperation | None = None
         self._attempts = 0
         self._retry_at: float | None = None
         self._unassigned = False
@@ -268,32 +268,34 @@ class TaskMachine:
     def deadline(self) -> float | None:
         return self._retry_at
 
-    def step(self, now: Now, event: Event) -> list[Action]:
+    def step(self, now: EventTime, event: Event) -> list[Action]:
         match event:
-            case Start():
-                return self._proceed(now)
+            case StartManagingTask():
+                return self._advance_toward_desired_state(now)
             case DesiredStateChanged(state):
                 return self._set_desired_state(now, state)
             case Unassigned():
-                return self._unassign(now)
-            case Due() | RetryNow():
-                return self._try_again(now, event)
+                return self._on_unassigned(now)
+            case RetryTimerExpired() | RetryNow():
+                return self._retry_operation_if_due(now, event)
             case OperationFailed():
-                return self._failed(now, event)
+                return self._on_operation_failed(now, event)
             case Progress(message):
                 return self._update_status(now, message=message, error=self.status.error) if self._operation else []
             case Removed():
                 self._operation = None
-                return [Drop()]
+                return [StopTrackingTask()]
             case Prepared() | Started() | BecameReady() | Exited() | Stopped():
-                return self._succeeded(now, event)
+                return self._on_operation_succeeded(now, event)
             case _:
                 assert_never(event)
 
     def check(self) -> None:
         assert self._operation is None or self._retry_at is None, "an operation and its retry cannot both be pending"
         if self.status.state.terminal:
-            assert self._operation in {None, Operation.REMOVE}, f"{self._operation} must not run in a terminal state"
+            assert self._operation in {None, DriverOperation.REMOVE}, (
+                f"{self._operation} must not run in a terminal state"
+            )
 
     def describe(self) -> dict[str, str | int]:
         return {
@@ -308,39 +310,41 @@ class TaskMachine:
 
     # -- external events --
 
-    def _try_again(self, now: Now, event: Due | RetryNow) -> list[Action]:
+    def _retry_operation_if_due(self, now: EventTime, event: RetryTimerExpired | RetryNow) -> list[Action]:
         immediately = isinstance(event, RetryNow)
         if self._retry_at is None or (now.monotonic < self._retry_at and not immediately):
             return []
         self._retry_at = None
-        return [*(self._update_status(now) if immediately else ()), *self._proceed(now)]
+        return [*(self._update_status(now) if immediately else ()), *self._advance_toward_desired_state(now)]
 
-    def _set_desired_state(self, now: Now, state: TaskState) -> list[Action]:
+    def _set_desired_state(self, now: EventTime, state: TaskState) -> list[Action]:
         if state <= self._desired or self._unassigned:
             return []
         self._desired = state
-        if state >= TaskState.SHUTDOWN and self._operation is not Operation.SHUTDOWN:
-            return self._interrupt(now)
+        if state >= TaskState.SHUTDOWN and self._operation is not DriverOperation.SHUTDOWN:
+            return self._cancel_operation_and_advance(now)
         if self._operation is None and self._retry_at is None:
-            return self._proceed(now)
+            return self._advance_toward_desired_state(now)
         return []
 
-    def _unassign(self, now: Now) -> list[Action]:
+    def _on_unassigned(self, now: EventTime) -> list[Action]:
         if self._unassigned:
             return []
         self._unassigned = True
-        return self._interrupt(now)
+        return self._cancel_operation_and_advance(now)
 
-    def _interrupt(self, now: Now) -> list[Action]:
-        actions: list[Action] = [Cancel()] if self._operation else []
+    def _cancel_operation_and_advance(self, now: EventTime) -> list[Action]:
+        actions: list[Action] = [CancelOperation()] if self._operation else []
         self._operation = None
         self._retry_at = None
         self._attempts = 0
-        return actions + self._proceed(now)
+        return actions + self._advance_toward_desired_state(now)
 
     # -- operation results --
 
-    def _succeeded(self, now: Now, event: Prepared | Started | BecameReady | Exited | Stopped) -> list[Action]:
+    def _on_operation_succeeded(
+        self, now: EventTime, event: Prepared | Started | BecameReady | Exited | Stopped
+    ) -> list[Action]:
         self._operation = None
         self._attempts = 0
         match event:
@@ -349,8 +353,8 @@ class TaskMachine:
             case Started():
                 self.handle = event.handle
                 if event.gated:
-                    self._operation = Operation.READY
-                    return [*self._update_status(now, observed=event.observed), Run(Operation.READY)]
+                    self._operation = DriverOperation.READY
+                    return [*self._update_status(now, observed=event.observed), RunOperation(DriverOperation.READY)]
                 report = self._mark_running(now, event.observed)
             case BecameReady():
                 report = self._mark_running(now, event.observed)
@@ -365,80 +369,83 @@ class TaskMachine:
                 report = self._transition(now, TaskState.SHUTDOWN, "shutdown", end=end)
             case _:
                 assert_never(event)
-        return [report, *self._proceed(now)]
+        return [report, *self._advance_toward_desired_state(now)]
 
-    def _mark_running(self, now: Now, observed: Observed) -> Report:
+    def _mark_running(self, now: EventTime, observed: Observed) -> ReportTaskStatus:
         message = f"started, {observed.word}" if observed.word else "started"
         return self._transition(now, TaskState.RUNNING, message, observed=observed)
 
-    def _failed(self, now: Now, event: OperationFailed) -> list[Action]:
+    def _on_operation_failed(self, now: EventTime, event: OperationFailed) -> list[Action]:
         operation, self._operation = self._operation, None
         self._attempts += 1
-        if operation is Operation.REMOVE:
+        if operation is DriverOperation.REMOVE:
             if self._attempts >= REMOVE_ATTEMPTS_MAX:
-                return [Drop(left_behind=event.message)]
-            self._retry_later(now, event.retry_after_s or 0.0)
+                return [StopTrackingTask(left_behind=event.message)]
+            self._schedule_retry(now, event.retry_after_s or 0.0)
             return []
         if event.retry_after_s is not None:
-            self._retry_later(now, event.retry_after_s)
+            self._schedule_retry(now, event.retry_after_s)
             return self._update_status(now, error=event.message)
         if not self._writes or event.exit is not None or event.is_stopped:
-            return [self._fail(now, event.message, event.exit, is_disk_full=event.is_disk_full), *self._proceed(now)]
-        if operation is Operation.SHUTDOWN:
-            self._retry_later(now, 0.0)
+            return [
+                self._fail(now, event.message, event.exit, is_disk_full=event.is_disk_full),
+                *self._advance_toward_desired_state(now),
+            ]
+        if operation is DriverOperation.SHUTDOWN:
+            self._schedule_retry(now, 0.0)
             return self._update_status(now, error=event.message)
         self._fault, self._attempts = event.message, 0
-        return [*self._update_status(now, error=event.message), *self._proceed(now)]
+        return [*self._update_status(now, error=event.message), *self._advance_toward_desired_state(now)]
 
-    def _fail(self, now: Now, error: str, end: Exit | None, *, is_disk_full: bool = False) -> Report:
+    def _fail(self, now: EventTime, error: str, end: Exit | None, *, is_disk_full: bool = False) -> ReportTaskStatus:
         state = TaskState.REJECTED if self.status.state < TaskState.STARTING else TaskState.FAILED
         return self._transition(
             now, state, NO_DISK_SPACE_MESSAGE if is_disk_full else state.name.lower(), end=end, error=error
         )
 
-    def _retry_later(self, now: Now, at_least_s: float) -> None:
+    def _schedule_retry(self, now: EventTime, at_least_s: float) -> None:
         delay_s = back_off_s(self._attempts, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S)
         self._retry_at = now.monotonic + max(delay_s, at_least_s)
 
     # -- transitions --
 
-    def _proceed(self, now: Now) -> list[Action]:
+    def _advance_toward_desired_state(self, now: EventTime) -> list[Action]:
         """Advance the state until an operation starts or there is nothing left to do."""
         if self._fault or (self._unassigned and self._writes and not self.status.state.terminal):
-            return [self._run(Operation.SHUTDOWN)]
+            return [self._start_operation(DriverOperation.SHUTDOWN)]
         if self._unassigned:
-            return [self._run(Operation.REMOVE)]
+            return [self._start_operation(DriverOperation.REMOVE)]
         actions: list[Action] = []
         is_held = self._prepares_late and self._desired is TaskState.READY
         while True:
-            match advance(TaskState.ACCEPTED if is_held else self._desired, self.status.state):
+            match next_state_or_operation(TaskState.ACCEPTED if is_held else self._desired, self.status.state):
                 case None:
                     return actions
-                case Operation() as operation:
-                    return [*actions, self._run(operation)]
+                case DriverOperation() as operation:
+                    return [*actions, self._start_operation(operation)]
                 case state, message:
                     actions.append(self._transition(now, state, message))
 
-    def _run(self, operation: Operation) -> Run:
+    def _start_operation(self, operation: DriverOperation) -> RunOperation:
         assert self._operation is None, f"cannot run {operation} while {self._operation} is running"
         self._operation = operation
         self._retry_at = None
-        return Run(operation)
+        return RunOperation(operation)
 
     def _transition(
         self,
-        now: Now,
+        now: EventTime,
         state: TaskState,
         message: str,
         *,
         observed: Observed = NOT_OBSERVED,
         end: Exit | None = None,
         error: str = "",
-    ) -> Report:
+    ) -> ReportTaskStatus:
         assert state > self.status.state, (
             f"{self.task_id}: cannot move from {self.status.state.name} back to {state.name}"
         )
-        status = _with_observed(self.status, observed)
+        status = _add_runtime_info_to_status(self.status, observed)
         self.status = msgspec.structs.replace(
             status,
             state=state,
@@ -448,21 +455,21 @@ class TaskMachine:
             exit_code=status.exit_code if end is None else end.status,
             saved=status.saved if end is None else end.saved,
         )
-        return Report(self.status, self.handle)
+        return ReportTaskStatus(self.status, self.handle)
 
     def _update_status(
-        self, now: Now, *, observed: Observed = NOT_OBSERVED, message: str = "", error: str = ""
+        self, now: EventTime, *, observed: Observed = NOT_OBSERVED, message: str = "", error: str = ""
     ) -> list[Action]:
         """Update the status without a state transition, and report it only if it changed."""
-        status = _with_observed(self.status, observed)
+        status = _add_runtime_info_to_status(self.status, observed)
         status = msgspec.structs.replace(status, message=message or status.message, error=error)
         if status == self.status and observed is NOT_OBSERVED:
             return []
         self.status = msgspec.structs.replace(status, timestamp=max(now.wall, status.timestamp))
-        return [Report(self.status, self.handle)]
+        return [ReportTaskStatus(self.status, self.handle)]
 
 
-def _with_observed(status: TaskStatus, observed: Observed) -> TaskStatus:
+def _add_runtime_info_to_status(status: TaskStatus, observed: Observed) -> TaskStatus:
     if observed is NOT_OBSERVED:
         return status
     return msgspec.structs.replace(status, container_id=observed.container_id, pid=observed.pid, ports=observed.ports)

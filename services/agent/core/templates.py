@@ -28,21 +28,21 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from swarmbus.agent.core.ports import port_mark
+from swarmbus.agent.core.ports import format_port_placeholder
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX
-from swarmbus.kit.model.languages.template_language import Names, fill, fill_known
-from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget, TemplateTooLarge, action_at
+from swarmbus.kit.model.languages.template_language import Names, expand_template, expand_valid_templates
+from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget, TemplateTooLarge, find_action_at_position
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Platform
 from swarmbus.kit.model.storage.local_volumes import NAME_MAX
 from swarmbus.kit.model.validation.template_limits import (
     GOLANG,
     PATH_LENGTH_MAX,
-    hostname_budget,
-    payloads_budget,
+    hostname_template_limits,
+    mount_source_template_limits,
+    secret_config_template_limits,
     source_length_max,
-    sources_budget,
-    spec_budget,
+    spec_template_limits,
 )
 
 BYTES = "surrogateescape"
@@ -56,7 +56,7 @@ class TemplateError(SwarmError):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scope(Names):
+class SpecTemplateScope(Names):
     """The values that templates can reference."""
 
     task_id: str
@@ -84,7 +84,7 @@ class Scope(Names):
             ".Task.ID": self.task_id,
             ".Task.Name": self.task_name,
             ".Task.Slot": self.task_slot,
-            ".Task.Port": port_mark(""),
+            ".Task.Port": format_port_placeholder(""),
             ".Service.ID": self.service_id,
             ".Service.Name": self.service_name,
             ".Node.ID": self.node_id,
@@ -93,13 +93,13 @@ class Scope(Names):
             ".Node.Platform.OS": self.node_platform.os,
         }[name]
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         """Evaluate a template function. A spec can only look up ports and volumes by name."""
         match name, arguments:
             case ".Task.Port", (str() as port,):
                 if port not in self.port_names:
                     raise BadTemplate(f"the service publishes no port named {port!r}")
-                return port_mark(port)
+                return format_port_placeholder(port)
             case ".Task.Volume", (str() as volume,):
                 if volume not in self.volumes:
                     known = ", ".join(self.volumes) or "none"
@@ -110,17 +110,17 @@ class Scope(Names):
 
 
 @dataclass(slots=True, kw_only=True)
-class PayloadScope(Names):
+class FileTemplateScope(Names):
     """The values that a template in the content of a secret or config can reference."""
 
-    scope: Scope
+    scope: SpecTemplateScope
     env: Mapping[str, str]
     secrets: Mapping[str, bytes] = field(repr=False)
     """The content of the task's secrets, keyed by the file name that the task sees."""
     configs: Mapping[str, bytes] = field(repr=False)
     variables: Mapping[str, str] = field(default_factory=dict)
     """Templates of the variables that reference secrets or configs. These variables aren't in ``env``."""
-    budget: Budget = field(default_factory=payloads_budget)
+    budget: Budget = field(default_factory=secret_config_template_limits)
     """The template expansion limits, which all of the task's secrets and configs share."""
     used_secret: bool = False
     """Whether a secret was inserted into the payload, which makes the payload sensitive too."""
@@ -128,35 +128,37 @@ class PayloadScope(Names):
     def field(self, name: str) -> object:
         return self.scope.field(name)
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         match name, arguments:
             case "env", (str() as variable,) if variable in self.variables:
                 self.used_secret = True
                 files = {"secret": self.secrets, "config": self.configs}
-                return fill(self.variables[variable], VariableScope(scope=self.scope, files=files), self.budget)
+                return expand_template(
+                    self.variables[variable], EnvVarTemplateScope(scope=self.scope, files=files), self.budget
+                )
             case "env", (str() as variable,):
                 return self.env.get(variable, "")
             case "secret", (str() as file,):
                 self.used_secret = True
-                return _payload("secret", file, self.secrets)
+                return _get_secret_or_config_text("secret", file, self.secrets)
             case "config", (str() as file,):
-                return _payload("config", file, self.configs)
+                return _get_secret_or_config_text("config", file, self.configs)
             case _:
-                return self.scope.call(name, arguments)
+                return self.scope.call_function(name, arguments)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VariableScope(Names):
+class EnvVarTemplateScope(Names):
     """The values available to the template of an environment variable that references secrets or configs."""
 
-    scope: Scope
+    scope: SpecTemplateScope
     files: Mapping[str, Mapping[str, bytes]] = field(repr=False)
     """Secrets and configs by object type and file name."""
 
     def field(self, name: str) -> object:
         return self.scope.field(name)
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         match name, arguments:
             case (("secret" | "config"), (str() as file,)):
                 data = self.files[name].get(file)
@@ -166,16 +168,18 @@ class VariableScope(Names):
                 # address.
                 return data.decode(errors=BYTES).removesuffix("\n")
             case _:
-                return self.scope.call(name, arguments)
+                return self.scope.call_function(name, arguments)
 
 
-def expand(container: ContainerSpec, scope: Scope, budget: Budget | None = None) -> ContainerSpec:
+def expand_spec_templates(
+    container: ContainerSpec, scope: SpecTemplateScope, budget: Budget | None = None
+) -> ContainerSpec:
     """Return the spec with its templates expanded. Raises TemplateError."""
-    sources, others = sources_budget(), budget or spec_budget()
+    sources, others = mount_source_template_limits(), budget or spec_template_limits()
 
     def expand_argument(text: str) -> str:
         try:
-            return fill_known(text, scope, others)
+            return expand_valid_templates(text, scope, others)
         except TemplateTooLarge as error:
             raise TemplateError(f"invalid template in the command: {error.reason}") from None
 
@@ -188,7 +192,7 @@ def expand(container: ContainerSpec, scope: Scope, budget: Budget | None = None)
     def expand_mount(mount: Mount) -> Mount:
         return msgspec.structs.replace(
             mount,
-            source=render_source(mount, scope, sources),
+            source=render_mount_source(mount, scope, sources),
             target=render(mount.target, scope, "a mount's target", others, PATH_LENGTH_MAX),
             labels=expand_map(mount.labels, "a volume's label"),
             volume_driver_options=expand_map(mount.volume_driver_options, "a volume's option"),
@@ -196,7 +200,7 @@ def expand(container: ContainerSpec, scope: Scope, budget: Budget | None = None)
 
     # Skip the HOSTNAME_MAX check if the name contains a port placeholder (marked by NUL), because the placeholder is
     # longer than the port number that replaces it.
-    hostname = render(container.hostname, scope, "the host name", hostname_budget(), NAME_MAX)
+    hostname = render(container.hostname, scope, "the host name", hostname_template_limits(), NAME_MAX)
     if len(hostname) > HOSTNAME_MAX and "\0" not in hostname:
         raise TemplateError(
             f"the host name {hostname!r} has {len(hostname)} characters, and the limit is {HOSTNAME_MAX}"
@@ -211,16 +215,20 @@ def expand(container: ContainerSpec, scope: Scope, budget: Budget | None = None)
     )
 
 
-def render_source(mount: Mount, scope: Scope, budget: Budget) -> str:
+def render_mount_source(mount: Mount, scope: SpecTemplateScope, budget: Budget) -> str:
     """Expand the templates in a mount's source; raises TemplateError.
 
-    ``budget`` tracks the expansion limits. All mounts of a task share one, created by ``sources_budget``.
+    ``budget`` tracks the expansion limits. All mounts of a task share one, created by ``mount_source_template_limits``.
     """
     return render(mount.source, scope, "a mount's source", budget, source_length_max(mount))
 
 
 def render(
-    text: str, scope: Scope, description: str = "", budget: Budget | None = None, length_max: int = sys.maxsize
+    text: str,
+    scope: SpecTemplateScope,
+    description: str = "",
+    budget: Budget | None = None,
+    length_max: int = sys.maxsize,
 ) -> str:
     """Expand the templates in one string of a spec.
 
@@ -228,26 +236,26 @@ def render(
     surrounding text is omitted because it may be a password, and anyone who can view the task can read the error.
     """
     try:
-        return fill(text, scope, budget or spec_budget(), length_max)
+        return expand_template(text, scope, budget or spec_template_limits(), length_max)
     except TemplateTooLarge as error:
         raise TemplateError(f"{description or 'template'}: {error.reason}") from None
     except BadTemplate as error:
-        where = " in ".join(filter(None, (action_at(text, error.location), description))) or "template"
+        where = " in ".join(filter(None, (find_action_at_position(text, error.location), description))) or "template"
         raise TemplateError(f"{where}: {error.reason}") from None
 
 
-def render_variable(name: str, text: str, scope: VariableScope, budget: Budget) -> bytes:
+def render_env_variable(name: str, text: str, scope: EnvVarTemplateScope, budget: Budget) -> bytes:
     """Expand a variable that references secrets or configs. Raises TemplateError, which quotes no expanded values."""
     try:
-        return f"{name}={fill(text, scope, budget)}".encode(errors=BYTES)
+        return f"{name}={expand_template(text, scope, budget)}".encode(errors=BYTES)
     except TemplateTooLarge as error:
         raise TemplateError(f"variable {name}: {error.reason}") from None
     except BadTemplate as error:
-        description = action_at(text, error.location) or "its template"
+        description = find_action_at_position(text, error.location) or "its template"
         raise TemplateError(f"variable {name}: {description} cannot be expanded") from None
 
 
-def render_payload(data: bytes, templating: str, scope: PayloadScope, description: str) -> bytes:
+def render_secret_or_config(data: bytes, templating: str, scope: FileTemplateScope, description: str) -> bytes:
     """Return the content of a secret or config as the task sees it, with any templates expanded.
 
     Raises TemplateError, whose message includes ``description`` and a line number, but none of the content.
@@ -257,7 +265,7 @@ def render_payload(data: bytes, templating: str, scope: PayloadScope, descriptio
     if templating != GOLANG:
         raise TemplateError(f"{description}: unsupported template driver {templating!r}: only {GOLANG} is supported")
     try:
-        return fill(data.decode(), scope, scope.budget).encode(errors=BYTES)
+        return expand_template(data.decode(), scope, scope.budget).encode(errors=BYTES)
     except TemplateTooLarge as error:
         raise TemplateError(f"{description}: {error.reason}") from None
     except UnicodeDecodeError:
@@ -266,7 +274,7 @@ def render_payload(data: bytes, templating: str, scope: PayloadScope, descriptio
         raise TemplateError(f"{description}: cannot expand its template at line {error.location.line}") from None
 
 
-def _payload(kind: str, file: str, known: Mapping[str, bytes]) -> str:
+def _get_secret_or_config_text(kind: str, file: str, known: Mapping[str, bytes]) -> str:
     data = known.get(file)
     if data is None:
         raise BadTemplate(f"the task has no {kind} {file!r}")

@@ -1,7 +1,7 @@
 """Tracks the local volumes to report to the leader: those found on the node, and those removed from it. Does no I/O.
 
 Volumes are stored in locations: the node's own volume directory, or a container engine. Each scan lists all volumes in
-one location (``Listing``), along with an ID for the underlying disk or engine instance. A volume that disappears counts
+one location (``VolumeScanResult``), along with an ID for the underlying disk or engine instance. A volume that disappears counts
 as removed only if that ID is unchanged. If the ID has changed, the volume's disk may merely be unmounted.
 
 Invariant: small changes to a volume's size or last write time aren't reported, because each report is a write to the
@@ -15,8 +15,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import NodeFacts, template_scope
-from swarmbus.agent.core.templates import TemplateError, render_source
+from swarmbus.agent.core.bundle import NodeFacts, build_template_scope
+from swarmbus.agent.core.templates import TemplateError, render_mount_source
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.objects import SpecVersion, Task
@@ -24,11 +24,11 @@ from swarmbus.kit.model.storage.local_volumes import (
     VOLUMES_MAX,
     HeldVolume,
     VolumeKey,
-    engine_of,
-    key_of,
-    local_mounts,
+    find_local_volume_mounts,
+    get_volume_engine,
+    get_volume_key,
 )
-from swarmbus.kit.model.validation.template_limits import sources_budget
+from swarmbus.kit.model.validation.template_limits import mount_source_template_limits
 from swarmbus.kit.model.value import Value
 
 SIZE_STEP_BYTES = 1 << 20
@@ -37,7 +37,7 @@ TIME_STEP_S = 86_400.0
 NOTES_MAX = 2 * VOLUMES_MAX
 
 
-class Found(Value, frozen=True, kw_only=True):
+class ScannedVolume(Value, frozen=True, kw_only=True):
     """A volume that a scan found."""
 
     name: str
@@ -48,18 +48,18 @@ class Found(Value, frozen=True, kw_only=True):
     """Whether a dedicated disk is mounted at the volume's path."""
 
 
-class Listing(Value, frozen=True, kw_only=True):
+class VolumeScanResult(Value, frozen=True, kw_only=True):
     """The result of scanning one storage location: the node's volume directory or a container engine."""
 
     engine: str = ""
     location_id: str = ""
     """Identifies the disk, or the running instance of the container engine. Empty if the scan failed."""
-    found: tuple[Found, ...] = ()
+    found: tuple[ScannedVolume, ...] = ()
     unreadable: tuple[str, ...] = ()
     """Names of volumes that exist but can't be read."""
 
 
-class Note(Value, frozen=True, kw_only=True):
+class LocalVolumeRecord(Value, frozen=True, kw_only=True):
     """The recorded state of a volume. It is stored on disk so that it survives a restart."""
 
     held: HeldVolume
@@ -67,13 +67,13 @@ class Note(Value, frozen=True, kw_only=True):
     on_own_disk: bool = False
 
 
-class Inventory:
-    def __init__(self, notes: Iterable[Note] = ()) -> None:
+class LocalVolumeInventory:
+    def __init__(self, notes: Iterable[LocalVolumeRecord] = ()) -> None:
         """``notes`` are the volume records that a previous agent process saved.
 
         They provide each volume's age and size, but don't prove that the volume still exists.
         """
-        self._notes = {key_of(note.held): note for note in notes}
+        self._notes = {get_volume_key(note.held): note for note in notes}
         self._present: dict[VolumeKey, None] = {}
         self._location_ids: dict[str, str] = {}
         """The ``Listing.location_id`` from the last successful scan, keyed by engine."""
@@ -81,7 +81,7 @@ class Inventory:
         """Engines whose last scan succeeded."""
         self._removed: dict[VolumeKey, HeldVolume] = {}
 
-    def apply(self, listing: Listing) -> None:
+    def apply(self, listing: VolumeScanResult) -> None:
         """Apply the result of a scan."""
         before = [key for key in self._present if key.engine == listing.engine]
         if not listing.location_id:
@@ -102,7 +102,7 @@ class Inventory:
                 continue
             if note is None or note.mark != found.mark:
                 held = HeldVolume(name=found.name, engine=listing.engine, made_at=found.made_at)
-                self._notes[key] = Note(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
+                self._notes[key] = LocalVolumeRecord(held=held, mark=found.mark, on_own_disk=found.on_own_disk)
             self._present[key] = None
             self._removed.pop(key, None)
         for key in before if is_same else ():
@@ -120,12 +120,12 @@ class Inventory:
         """Return a volume if it is present."""
         return self._notes[key].held if key in self._present else None
 
-    def removal_blocker(self, volume: HeldVolume, mounted: Collection[VolumeKey]) -> str:
+    def find_removal_blocker(self, volume: HeldVolume, mounted: Collection[VolumeKey]) -> str:
         """Return the reason that a volume can't be deleted as the leader requested.
 
         Returns an empty string if the volume can be deleted or is already gone.
         """
-        key = key_of(volume)
+        key = get_volume_key(volume)
         if key in mounted:
             return "a task has it mounted"
         if key.engine not in self._scanned_engines:
@@ -137,7 +137,7 @@ class Inventory:
             else ""
         )
 
-    def measure(self, key: VolumeKey, *, size_bytes: int, written_at: float) -> None:
+    def record_usage(self, key: VolumeKey, *, size_bytes: int, written_at: float) -> None:
         """Record a volume's size and last write time, if they changed enough to report."""
         if key not in self._present:
             return
@@ -151,7 +151,7 @@ class Inventory:
         self._notes[key] = replace(note, held=held)
 
     @property
-    def notes(self) -> tuple[Note, ...]:
+    def records_to_persist(self) -> tuple[LocalVolumeRecord, ...]:
         """The volume records to save for the next agent process, including those of volumes whose disk is unmounted."""
         known = sorted(self._notes.items(), key=lambda item: (item[0] not in self._present, item[0]))
         return tuple(note for _, note in known[:NOTES_MAX])
@@ -164,18 +164,18 @@ class Inventory:
         """Return the report for the leader. If there are too many volumes, the ``mounted`` ones take priority."""
         volumes, engines = self.volumes, sorted(self._scanned_engines)
         if len(volumes) > VOLUMES_MAX:
-            volumes = tuple(sorted(volumes, key=lambda held: key_of(held) not in mounted)[:VOLUMES_MAX])
-            reported = {key_of(held) for held in volumes}
+            volumes = tuple(sorted(volumes, key=lambda held: get_volume_key(held) not in mounted)[:VOLUMES_MAX])
+            reported = {get_volume_key(held) for held in volumes}
             truncated = {key.engine for key in self._present if key not in reported}
             engines = [engine for engine in engines if engine not in truncated]
         removed = tuple(held for _, held in sorted(self._removed.items())[:VOLUMES_MAX])
         return ReportVolumes(session_id=SessionId(""), engines=tuple(engines), volumes=volumes, removed=removed)
 
-    def acknowledged(self, report: ReportVolumes) -> None:
+    def on_report_acknowledged(self, report: ReportVolumes) -> None:
         """Record that the leader has received this report."""
         for held in report.removed:
-            if self._removed.get(key_of(held)) == held:
-                del self._removed[key_of(held)]
+            if self._removed.get(get_volume_key(held)) == held:
+                del self._removed[get_volume_key(held)]
 
 
 def needs_report(report: ReportVolumes, reported: ReportVolumes | None) -> bool:
@@ -190,8 +190,8 @@ def mounted_volumes(task: Task, spec: SpecVersion, node: NodeFacts) -> Iterator[
     copied = spec.task.copies
     if copied is not None:
         yield VolumeKey(engine=copied.engine, name=copied.name)
-    engine = engine_of(spec.task.driver)
-    scope, budget = template_scope(task, spec, node), sources_budget()
-    for mount in local_mounts(spec.task):
+    engine = get_volume_engine(spec.task.driver)
+    scope, budget = build_template_scope(task, spec, node), mount_source_template_limits()
+    for mount in find_local_volume_mounts(spec.task):
         with suppress(TemplateError):
-            yield VolumeKey(engine=engine, name=render_source(mount, scope, budget))
+            yield VolumeKey(engine=engine, name=render_mount_source(mount, scope, budget))

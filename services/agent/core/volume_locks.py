@@ -21,16 +21,16 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmbus.agent.core.bundle import NodeFacts, template_scope
-from swarmbus.agent.core.templates import TemplateError, render_source
+from swarmbus.agent.core.bundle import NodeFacts, build_template_scope
+from swarmbus.agent.core.templates import TemplateError, render_mount_source
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.states import MountType, TaskState
-from swarmbus.kit.model.storage.local_volumes import engine_of
-from swarmbus.kit.model.validation.template_limits import sources_budget
+from swarmbus.kit.model.storage.local_volumes import get_volume_engine
+from swarmbus.kit.model.validation.template_limits import mount_source_template_limits
 
 
-class WriteTarget(NamedTuple):
+class WritableLocation(NamedTuple):
     """A volume or host directory that a task writes to and that the task's replacement also uses."""
 
     engine: str
@@ -44,13 +44,13 @@ class WriteTarget(NamedTuple):
         return self.name if self.name.startswith("/") else f"volume {self.name}"
 
 
-class Writer(Struct, frozen=True, kw_only=True):
+class VolumeWriterTask(Struct, frozen=True, kw_only=True):
     """A task that this node has accepted and that hasn't exited."""
 
     task_id: TaskId
     slot: tuple[ServiceId, int]
     """The service ID and the task's slot number. Global services have one slot on each node."""
-    targets: frozenset[WriteTarget]
+    targets: frozenset[WritableLocation]
     desired: TaskState
     """The last desired state that this node received, or REMOVE once the task is unassigned."""
     has_started: bool = False
@@ -59,33 +59,37 @@ class Writer(Struct, frozen=True, kw_only=True):
     """Whether the task only reads the volume, as a backup does, and requires that no other task writes to it meanwhile."""
 
 
-def write_targets(task: Task, spec: SpecVersion, node: NodeFacts) -> frozenset[WriteTarget]:
+def get_writable_locations(task: Task, spec: SpecVersion, node: NodeFacts) -> frozenset[WritableLocation]:
     """Return the locations where a task writes persistent data.
 
     A task with invalid templates never starts, so it has none.
     """
     copied = spec.task.copies
     if copied is not None:
-        return frozenset({WriteTarget(copied.engine, copied.name)} if copied.stop or copied.is_new else ())
-    engine, found = engine_of(spec.task.driver), set[WriteTarget]()
+        return frozenset({WritableLocation(copied.engine, copied.name)} if copied.stop or copied.is_new else ())
+    engine, found = get_volume_engine(spec.task.driver), set[WritableLocation]()
     mounts = [mount for mount in spec.task.container.mounts if mount.source and not mount.read_only]
-    scope = template_scope(task, spec, node) if mounts else None
-    budget = sources_budget()
+    scope = build_template_scope(task, spec, node) if mounts else None
+    budget = mount_source_template_limits()
     for mount in mounts:
         assert scope is not None, "the scope must exist if there are mounts"
         try:
-            source = render_source(mount, scope, budget)
+            source = render_mount_source(mount, scope, budget)
         except TemplateError:
             return frozenset()
         if mount.type is MountType.VOLUME:
-            found.add(WriteTarget(engine, source))
+            found.add(WritableLocation(engine, source))
         elif mount.type is MountType.BIND and not source.endswith(".sock"):
-            found.add(WriteTarget("", source.rstrip("/") or "/"))
+            found.add(WritableLocation("", source.rstrip("/") or "/"))
     return frozenset(found)
 
 
 def reason_to_wait(
-    new: Writer, others: Iterable[Writer], *, unknown_tasks: Iterable[TaskId] = (), unrecovered_driver: str = ""
+    new: VolumeWriterTask,
+    others: Iterable[VolumeWriterTask],
+    *,
+    unknown_tasks: Iterable[TaskId] = (),
+    unrecovered_driver: str = "",
 ) -> str:
     """Return a message that explains what a new task must wait for, or an empty string if it may start.
 

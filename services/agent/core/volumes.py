@@ -23,12 +23,12 @@ RETRY_FIRST_S = 0.1
 RETRY_MAX_S = 600.0
 
 
-class Step(StrEnum):
+class SetupOrTeardown(StrEnum):
     UP = "up"
     DOWN = "down"
 
 
-class _Volume(Struct):
+class _ClusterVolumeState(Struct):
     given: AssignedVolume | None
     """The volume's current assignment from the dispatcher, or None once the volume is unassigned."""
     known: AssignedVolume
@@ -42,22 +42,22 @@ class _Volume(Struct):
     retry_at: float = 0.0
 
 
-class RunStep(Struct, frozen=True):
+class RunSetupOrTeardown(Struct, frozen=True):
     """Run a setup or teardown step for a volume."""
 
-    step: Step
+    step: SetupOrTeardown
     volume: AssignedVolume
 
 
-class VolumeMachine(Struct):
-    _volumes: dict[VolumeId, _Volume] = field(default_factory=dict)
+class VolumeStateMachine(Struct):
+    _volumes: dict[VolumeId, _ClusterVolumeState] = field(default_factory=dict)
     _reported: dict[VolumeId, None] = field(default_factory=dict)
     """Volumes whose teardown the dispatcher hasn't acknowledged yet."""
 
-    def adopt(self, recorded: Iterable[AssignedVolume]) -> None:
+    def restore_recorded_volumes(self, recorded: Iterable[AssignedVolume]) -> None:
         """Take over the volumes that a previous agent process set up. They stay until the dispatcher unassigns them."""
         for volume in recorded:
-            self._volumes[volume.id] = _Volume(given=volume, known=volume, touched=True)
+            self._volumes[volume.id] = _ClusterVolumeState(given=volume, known=volume, touched=True)
 
     def assign(self, *, full: bool, given: Iterable[AssignedVolume], removed: Iterable[VolumeId]) -> None:
         """Apply an assignments message. A full message unassigns every volume that it doesn't list."""
@@ -74,28 +74,28 @@ class VolumeMachine(Struct):
                 held.attempts, held.retry_at = 0, 0.0
         for volume in fresh.values():
             self._reported.pop(volume.id, None)
-            held = self._volumes.setdefault(volume.id, _Volume(given=volume, known=volume))
+            held = self._volumes.setdefault(volume.id, _ClusterVolumeState(given=volume, known=volume))
             held.given = held.known = volume
             held.attempts, held.retry_at = 0, 0.0
 
-    def due(self, now: float, used: Collection[VolumeId]) -> list[RunStep]:
+    def start_due_steps(self, now: float, used: Collection[VolumeId]) -> list[RunSetupOrTeardown]:
         """Return the volume setup and teardown steps to run now.
 
-        Each step is in progress until the caller calls ``done`` or ``failed``. ``used`` contains the volumes that local
+        Each step is in progress until the caller calls ``on_step_succeeded`` or ``on_step_failed``. ``used`` contains the volumes that local
         tasks are using, which aren't torn down.
         """
-        steps: list[RunStep] = []
+        steps: list[RunSetupOrTeardown] = []
         for volume_id, held in list(self._volumes.items()):
             if held.busy or held.retry_at > now:
                 continue
             if held.given is not None:
                 if not held.path:
-                    steps.append(RunStep(Step.UP, held.given))
+                    steps.append(RunSetupOrTeardown(SetupOrTeardown.UP, held.given))
             elif not held.touched:
-                self._down(volume_id)
+                self._mark_unpublished(volume_id)
                 continue
             elif volume_id not in used:
-                steps.append(RunStep(Step.DOWN, held.known))
+                steps.append(RunSetupOrTeardown(SetupOrTeardown.DOWN, held.known))
         for step in steps:
             held = self._volumes[step.volume.id]
             held.busy = held.touched = True
@@ -108,17 +108,17 @@ class VolumeMachine(Struct):
         ]
         return min(waits, default=None)
 
-    def done(self, volume_id: VolumeId, step: Step, path: str = "") -> None:
+    def on_step_succeeded(self, volume_id: VolumeId, step: SetupOrTeardown, path: str = "") -> None:
         held = self._volumes[volume_id]
         held.busy, held.attempts, held.retry_at = False, 0, 0.0
         held.path = path
-        if step is Step.DOWN:
+        if step is SetupOrTeardown.DOWN:
             if held.given is None:
-                self._down(volume_id)
+                self._mark_unpublished(volume_id)
             else:
                 held.touched = False  # The volume was assigned to this node again while its teardown was running.
 
-    def failed(self, volume_id: VolumeId, now: float) -> None:
+    def on_step_failed(self, volume_id: VolumeId, now: float) -> None:
         """Record a failed step, and schedule a retry with increasing backoff."""
         held = self._volumes[volume_id]
         held.busy = False
@@ -130,13 +130,13 @@ class VolumeMachine(Struct):
         held = self._volumes.get(volume_id)
         return "" if held is None or held.given is None or held.busy else held.path
 
-    def reports(self) -> tuple[VolumeId, ...]:
+    def get_pending_unpublish_reports(self) -> tuple[VolumeId, ...]:
         return tuple(self._reported)
 
-    def acknowledged(self, volumes: Iterable[VolumeId]) -> None:
+    def on_reports_acknowledged(self, volumes: Iterable[VolumeId]) -> None:
         for volume_id in volumes:
             self._reported.pop(volume_id, None)
 
-    def _down(self, volume_id: VolumeId) -> None:
+    def _mark_unpublished(self, volume_id: VolumeId) -> None:
         del self._volumes[volume_id]
         self._reported[volume_id] = None

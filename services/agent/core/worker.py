@@ -4,7 +4,7 @@ This module does no I/O: it takes an ``Assignments`` message and returns the act
 is either an incremental change or a full set, which is a complete list of the node's assignments. A full set may arrive
 in several parts. Tasks that it doesn't list are removed when the last part arrives.
 
-An out-of-sequence message isn't applied at all. The result is then ``Resync``, and all messages are ignored until the
+An out-of-sequence message isn't applied at all. The result is then ``ResyncAssignments``, and all messages are ignored until the
 next full set.
 
 Secrets and configs are held only in memory. After an agent restart, they arrive with the first full set, and a task
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.session import Assignments
-from swarmbus.kit.model.ids import SpecVersionId, TaskId, VolumeId, spec_version_id
+from swarmbus.kit.model.ids import SpecVersionId, TaskId, VolumeId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task
 from swarmbus.kit.model.states import TaskState
 
@@ -31,14 +31,14 @@ class MissingDependency(Unavailable):
     """One of the task's secrets, configs, or volumes hasn't arrived yet."""
 
 
-class Add(Struct, frozen=True):
+class AddTask(Struct, frozen=True):
     """Start managing this task."""
 
     task: Task
     spec: SpecVersion
 
 
-class Change(Struct, frozen=True):
+class ChangeDesiredState(Struct, frozen=True):
     """The task's desired state changed."""
 
     task: Task
@@ -46,22 +46,22 @@ class Change(Struct, frozen=True):
     """The minimum grace period for stopping the task."""
 
 
-class Remove(Struct, frozen=True):
+class RemoveAssignedTask(Struct, frozen=True):
     """The task was unassigned from this node."""
 
     task_id: TaskId
 
 
-class Resync(Struct, frozen=True):
+class ResyncAssignments(Struct, frozen=True):
     """Request the complete list of assignments again, because an incremental message was missed."""
 
     reason: str
 
 
-WorkerAction = Add | Change | Remove | Resync
+WorkerAction = AddTask | ChangeDesiredState | RemoveAssignedTask | ResyncAssignments
 
 
-class Worker:
+class AssignmentTracker:
     def __init__(self, stored: Iterable[tuple[Task, SpecVersion]] = ()) -> None:
         self._tasks: dict[TaskId, Task] = {}
         self._specs: dict[SpecVersionId, SpecVersion] = {}
@@ -88,26 +88,26 @@ class Worker:
 
     def find(self, task_id: TaskId) -> tuple[Task, SpecVersion] | None:
         task = self._tasks.get(task_id)
-        return None if task is None else (task, self._specs[_spec_id(task)])
+        return None if task is None else (task, self._specs[_get_spec_version_id(task)])
 
     def apply(self, message: Assignments) -> list[WorkerAction]:
         """Apply a message. Removals are returned first, followed by additions and changes in message order."""
         if not message.full and message.applies_to != self._follows:
             reason = f"assignments {message.applies_to}→{message.results_in} do not follow {self._follows}"
             self._follows = None
-            return [Resync(reason)]
+            return [ResyncAssignments(reason)]
         specs = {spec.id: spec for spec in message.specs}
         known = specs if message.full else {**self._specs, **specs}
         for assigned in message.tasks:
-            wanted = _spec_id(assigned.task)
+            wanted = _get_spec_version_id(assigned.task)
             if wanted not in known and wanted not in self._specs:
                 self._follows = None
-                return [Resync(f"template {wanted} of task {assigned.task.id} is missing")]
+                return [ResyncAssignments(f"template {wanted} of task {assigned.task.id} is missing")]
         self._specs.update(specs)
         self._apply_dependencies(message)
         actions = self._apply_tasks(message)
         self._follows = message.results_in
-        used = {_spec_id(task) for task in self._tasks.values()}
+        used = {_get_spec_version_id(task) for task in self._tasks.values()}
         for unused in self._specs.keys() - used:
             del self._specs[unused]
         return actions
@@ -123,21 +123,21 @@ class Worker:
             return TaskState.REMOVE
         return max(task.desired_state, TaskState.SHUTDOWN) if task_id in (self._unlisted or ()) else task.desired_state
 
-    def secret_data(self) -> Mapping[str, bytes]:
+    def secret_values_by_id(self) -> Mapping[str, bytes]:
         return {secret_id: secret.spec.data for secret_id, secret in self._secrets.items()}
 
-    def networks_of(self, spec: SpecVersion) -> tuple[Network, ...]:
+    def get_task_networks(self, spec: SpecVersion) -> tuple[Network, ...]:
         """Return the networks that a task spec uses and that the dispatcher has already sent to this node."""
         targets = (attachment.target for attachment in spec.task.networks)
         return tuple(self._networks[target] for target in targets if target in self._networks)
 
-    def driver_secrets(self, spec: SpecVersion) -> tuple[Secret, ...]:
+    def get_driver_backed_secrets(self, spec: SpecVersion) -> tuple[Secret, ...]:
         """Return the secrets in a task spec whose data comes from a secret driver on this node."""
         uses = spec.task.container.secrets
         found = (self._secrets[use.secret_id] for use in uses if use.secret_id in self._secrets)
         return tuple(secret for secret in found if secret.spec.driver.name)
 
-    def bundle(
+    def build_task_bundle(
         self,
         task: Task,
         spec: SpecVersion,
@@ -151,7 +151,7 @@ class Worker:
 
         Raises TemplateError. Raises MissingDependency unless ``partial`` is set, which allows a bundle without files.
         ``volume_path`` returns a cluster volume's path on this node, or an empty string if it isn't available yet.
-        ``provided`` is the data that drivers supplied for ``driver_secrets``.
+        ``provided`` is the data that drivers supplied for ``get_driver_backed_secrets``.
         """
         container = spec.task.container
         missing = [f"secret {r.secret_name}" for r in container.secrets if r.secret_id not in self._secrets]
@@ -170,7 +170,7 @@ class Worker:
             task,
             spec,
             node,
-            secrets=tuple(_with_data(self._secrets[r.secret_id], provided) for r in container.secrets),
+            secrets=tuple(_fill_secret_value(self._secrets[r.secret_id], provided) for r in container.secrets),
             configs=tuple(self._configs[r.config_id] for r in container.configs),
             volume_paths=paths,
             networks=tuple(self._networks[target] for target in targets),
@@ -203,15 +203,15 @@ class Worker:
         gone = sorted(removed & self._tasks.keys())
         for task_id in gone:
             del self._tasks[task_id]
-        actions: list[WorkerAction] = [Remove(task_id) for task_id in gone]
+        actions: list[WorkerAction] = [RemoveAssignedTask(task_id) for task_id in gone]
         for assigned in message.tasks:
             task = _with_effective_desired_state(assigned.task)
             before = self._tasks.get(task.id)
             self._tasks[task.id] = task
             if before is None:
-                actions.append(Add(task, self._specs[_spec_id(task)]))
+                actions.append(AddTask(task, self._specs[_get_spec_version_id(task)]))
             elif before.desired_state != task.desired_state:
-                actions.append(Change(task, assigned.stop_grace_period_s))
+                actions.append(ChangeDesiredState(task, assigned.stop_grace_period_s))
         return actions
 
 
@@ -225,10 +225,10 @@ def _with_effective_desired_state(task: Task) -> Task:
     return task
 
 
-def _spec_id(task: Task) -> SpecVersionId:
-    return spec_version_id(task.service_id, task.spec_version)
+def _get_spec_version_id(task: Task) -> SpecVersionId:
+    return build_spec_version_id(task.service_id, task.spec_version)
 
 
-def _with_data(secret: Secret, provided: Mapping[str, bytes]) -> Secret:
+def _fill_secret_value(secret: Secret, provided: Mapping[str, bytes]) -> Secret:
     data = provided.get(secret.id)
     return secret if data is None else replace(secret, spec=replace(secret.spec, data=data))

@@ -32,16 +32,20 @@ BUILT_IN = {
 ENTRY_POINTS = "swarmbus.drivers"
 
 
-def known_drivers() -> tuple[str, ...]:
+def list_available_drivers() -> tuple[str, ...]:
     """Return the names of all available drivers, built-in drivers first."""
-    return _known_drivers(tuple(_entry_point_files()))
+    return _list_drivers_cached(tuple(_entry_point_files()))
 
 
 @lru_cache(maxsize=1)
-def _known_drivers(_entry_point_files: tuple[tuple[str, int, int], ...]) -> tuple[str, ...]:
+def _list_drivers_cached(_entry_point_files: tuple[tuple[str, int, int], ...]) -> tuple[str, ...]:
     """Read the packages' entry points. The result is cached until an entry point file changes."""
     invalidate_caches()
-    declared = {point.name for point in _entry_points()} if any(map(_declares_driver, _entry_point_files)) else set()
+    declared = (
+        {point.name for point in _load_driver_entry_points()}
+        if any(map(_declares_driver, _entry_point_files))
+        else set()
+    )
     return (*BUILT_IN, *sorted(declared - BUILT_IN.keys()))
 
 
@@ -55,7 +59,7 @@ def _declares_driver(entry_point_file: tuple[str, int, int]) -> bool:
     return False
 
 
-def _entry_points() -> EntryPoints:
+def _load_driver_entry_points() -> EntryPoints:
     from importlib.metadata import entry_points  # noqa: PLC0415 - few hosts have third-party drivers
 
     return entry_points(group=ENTRY_POINTS)
@@ -72,14 +76,14 @@ def _entry_point_files() -> Iterator[tuple[str, int, int]]:
                     yield path, found.st_mtime_ns, found.st_size
 
 
-def wanted_drivers(chosen: Collection[str], blocked: str) -> tuple[str, ...]:
+def select_drivers_to_load(chosen: Collection[str], blocked: str) -> tuple[str, ...]:
     """Return the names of the drivers to load: those in ``chosen``, or all available drivers if it is empty.
 
     Drivers that are named in ``blocked``, a text with one name per line, are excluded.
     """
     lines = (line.partition("#")[0].strip() for line in blocked.splitlines())
     excluded = frozenset(lines)
-    return tuple(name for name in chosen or known_drivers() if name not in excluded)
+    return tuple(name for name in chosen or list_available_drivers() if name not in excluded)
 
 
 def create_driver(name: str) -> Driver:
@@ -100,9 +104,9 @@ def _find(name: str) -> type[Driver]:
         module, _, attribute = BUILT_IN[name].partition(":")
         found: type[Driver] = getattr(import_module(module), attribute)
         return found
-    for point in _entry_points().select(name=name):
+    for point in _load_driver_entry_points().select(name=name):
         install_legacy_import_hook()
         loaded: type[Driver] = point.load()
         return loaded
-    hint = f"available drivers: {', '.join(known_drivers())}"
+    hint = f"available drivers: {', '.join(list_available_drivers())}"
     raise InvalidArgument.at("drivers", "unknown driver", value=name, hint=hint)

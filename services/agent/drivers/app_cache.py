@@ -41,13 +41,19 @@ from tempfile import TemporaryFile
 from typing import IO, Any, Final, NamedTuple
 
 from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
-from swarmbus.agent.drivers.program_checks import APP_LIMITS, PYTHON_LIMITS, Budget, Limits, check_tree
+from swarmbus.agent.drivers.program_checks import (
+    APP_LIMITS,
+    PYTHON_LIMITS,
+    Limits,
+    UnpackLimitTracker,
+    check_unpacked_directory,
+)
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory
-from swarmbus.kit.runtime.host.executable_headers import read_compiled
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 
 UNUSED_S: Final = 7 * 86400.0
 """How long an application stays cached after its last task is gone, in case it is needed again."""
@@ -68,7 +74,7 @@ _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 ProgressCallback = Callable[[str], None]
 
 
-class Trees(NamedTuple):
+class CachedAppDirectories(NamedTuple):
     """The names of the cached directory trees that contain an application's files and its bundled Python."""
 
     app: str
@@ -98,7 +104,7 @@ class AppCache:
         self._used = used
         self._clock = clock
         self._architecture = normalize_architecture(machine)
-        self._known: dict[str, Trees] = {}
+        self._known: dict[str, CachedAppDirectories] = {}
         """The trees of each application that has been resolved.
 
         The key is the image digest, so entries never become stale.
@@ -114,20 +120,20 @@ class AppCache:
         self.threads = ThreadPoolExecutor(PARALLEL_APPS, "programs")
         """A dedicated thread pool for downloads, which can take minutes and must not block other tasks."""
 
-    def get(self, image: str, on_progress: ProgressCallback) -> Trees:
+    def get(self, image: str, on_progress: ProgressCallback) -> CachedAppDirectories:
         """Download an application unless it is cached, and return its directory trees. Raises Temporary or Rejected.
 
         If the application is already being downloaded, wait for that download.
         """
         name, _, digest = split_image(image)
-        if (known := self._known.get(digest)) is not None and self._are_cached(known):
+        if (known := self._known.get(digest)) is not None and self._touch_if_all_cached(known):
             return known
         host, _, repository = name.partition("/")
-        source = _Source(host, repository, image)
-        parts = source.parts(digest, self._architecture)
-        trees = Trees(
+        source = _RegistryRepository(host, repository, image)
+        parts = source.fetch_layer_digests(digest, self._architecture)
+        trees = CachedAppDirectories(
             *(
-                self._tree(layers, source, on_progress, limits)
+                self._ensure_layers_extracted(layers, source, on_progress, limits)
                 for layers, limits in zip(parts, self._limits, strict=False)
             )
         )
@@ -136,22 +142,22 @@ class AppCache:
         self._known[digest] = trees
         return trees
 
-    def _check_executable(self, program: Path, source: _Source) -> None:
+    def _check_executable(self, program: Path, source: _RegistryRepository) -> None:
         """Raise Rejected if an executable was built for a different architecture or C library than this node's.
 
         Without this check, the kernel would report only a misleading "file not found" error.
         """
-        compiled = read_compiled(program)
+        compiled = read_binary_platform(program)
         if compiled is None:
             return
         if (architecture := normalize_architecture(compiled.architecture)) != self._architecture:
             raise source.architecture_error(architecture, self._architecture)
         if compiled.loader and not os.path.exists(compiled.loader):
-            libc, own = ("musl" if "musl" in compiled.loader else "glibc"), _own_libc()
+            libc, own = ("musl" if "musl" in compiled.loader else "glibc"), _detect_host_libc()
             why = f"this node has {own}" if libc != own else f"{compiled.loader} is not on this node"
             raise Rejected(f"{source.display_name} is built for {libc}, and {why}")
 
-    def _are_cached(self, trees: Trees) -> bool:
+    def _touch_if_all_cached(self, trees: CachedAppDirectories) -> bool:
         """Return whether all of these trees are cached, and if so, mark them as recently used."""
         with self._guard:  # Hold the lock so that a concurrent cleanup can't remove the trees during the check.
             paths = [self._trees / tree for tree in filter(None, trees)]
@@ -161,11 +167,13 @@ class AppCache:
                 os.utime(path)
             return True
 
-    def tree_path(self, tree: str) -> Path:
+    def cached_directory_path(self, tree: str) -> Path:
         """Return a tree's path, for read-only use."""
         return self._trees / tree
 
-    def _tree(self, layers: list[str], source: _Source, on_progress: ProgressCallback, limits: Limits) -> str:
+    def _ensure_layers_extracted(
+        self, layers: list[str], source: _RegistryRepository, on_progress: ProgressCallback, limits: Limits
+    ) -> str:
         tree = hashlib.sha256(" ".join(layers).encode()).hexdigest()
         with self._guard:
             lock = self._locks.setdefault(tree, threading.Lock())
@@ -175,7 +183,7 @@ class AppCache:
                 with self._guard:
                     self._active_builds += 1
                 try:
-                    self._build_tree(tree, layers, source, on_progress, limits)
+                    self._build_directory_from_layers(tree, layers, source, on_progress, limits)
                 finally:
                     with self._guard:
                         self._active_builds -= 1
@@ -184,7 +192,7 @@ class AppCache:
             os.utime(self._trees / tree)
         return tree
 
-    def fill(self, directory: Path, tree: str, user: User | None) -> None:
+    def copy_app_to_task_directory(self, directory: Path, tree: str, user: User | None) -> None:
         """Copy an application's files into a task's directory.
 
         If the agent runs as root and the task doesn't, hard links are created instead of copies. That is safe because
@@ -213,12 +221,12 @@ class AppCache:
         """Remove incomplete trees and applications that have been unused for a week, unless a tree is being built."""
         with self._guard:
             if not self._active_builds and self._trees.exists():
-                self._clean_up()
+                self._remove_unused_entries()
 
-    def _clean_up(self) -> None:
+    def _remove_unused_entries(self) -> None:
         in_use, since = set(self._used()), self._clock.wall() - UNUSED_S
         for leftover in (*self._layers_dir.glob(f"{_PARTIAL_PREFIX}*"), *self._trees.glob(f"{_PARTIAL_PREFIX}*")):
-            _remove(leftover)
+            _remove_directory(leftover)
         used_layers: set[str] = set()
         for tree in self._trees.glob("[!.]*"):
             if tree.suffix:
@@ -233,8 +241,8 @@ class AppCache:
             if f"sha256:{layer.name}" not in used_layers:
                 remove_atomically(layer)
 
-    def _build_tree(
-        self, tree: str, layers: list[str], source: _Source, on_progress: ProgressCallback, limits: Limits
+    def _build_directory_from_layers(
+        self, tree: str, layers: list[str], source: _RegistryRepository, on_progress: ProgressCallback, limits: Limits
     ) -> None:
         try:
             make_directory(self._layers_dir)
@@ -250,7 +258,12 @@ class AppCache:
             downloaded_bytes = 0
             with ThreadPoolExecutor(PARALLEL_LAYERS, "pieces") as several:
                 unpacked = several.map(
-                    partial(self._unpack, source=source, budget=Budget(limits, source.display_name)), missing
+                    partial(
+                        self._download_and_unpack_layer,
+                        source=source,
+                        budget=UnpackLimitTracker(limits, source.display_name),
+                    ),
+                    missing,
                 )
                 for digest in missing:
                     amount = (
@@ -263,9 +276,13 @@ class AppCache:
             for digest in layers:
                 _reject_symlinked_directories(self._layer_path(digest), partial_dir, source.display_name)
                 shutil.copytree(
-                    self._layer_path(digest), partial_dir, symlinks=True, dirs_exist_ok=True, copy_function=_linked
+                    self._layer_path(digest),
+                    partial_dir,
+                    symlinks=True,
+                    dirs_exist_ok=True,
+                    copy_function=_create_hard_link,
                 )
-            check_tree(partial_dir, limits, source.display_name)
+            check_unpacked_directory(partial_dir, limits, source.display_name)
             (self._trees / tree).with_suffix(".json").write_text(json.dumps(layers))
             # Flush before the rename, so that a tree with its final name is complete even after a power failure.
             os.sync()
@@ -277,16 +294,16 @@ class AppCache:
                 f"cannot store {source.display_name} in {self._trees.parent}: {error.strerror or error}"
             ) from error
 
-    def _unpack(self, digest: str, source: _Source, budget: Budget) -> None:
+    def _download_and_unpack_layer(self, digest: str, source: _RegistryRepository, budget: UnpackLimitTracker) -> None:
         partial_dir = self._create_partial_dir(self._layers_dir)
         with TemporaryFile(dir=self._layers_dir) as packed:
-            source.copy("blobs", digest, packed)
+            source.download_and_verify("blobs", digest, packed)
             packed.seek(0)
             try:
                 with tarfile.open(fileobj=packed, mode="r|*") as archive:
                     for member in archive:
                         budget.add(member.name, member.size)
-                        _extract_member(archive, member, partial_dir)
+                        _extract_tar_member(archive, member, partial_dir)
             except tarfile.TarError as error:
                 raise Rejected(f"{source.display_name} is not a valid application: {error}") from error
         try:
@@ -297,19 +314,19 @@ class AppCache:
             if not self._layer_path(digest).exists():
                 raise
             # Discard this copy, because another application's download stored the same layer in the meantime.
-            _remove(partial_dir)
+            _remove_directory(partial_dir)
 
     def _layer_path(self, digest: str) -> Path:
         return self._layers_dir / digest.removeprefix("sha256:")
 
     def _create_partial_dir(self, folder: Path) -> Path:
         partial_dir = folder / f"{_PARTIAL_PREFIX}{os.getpid()}-{threading.get_ident()}"
-        _remove(partial_dir)
+        _remove_directory(partial_dir)
         partial_dir.mkdir(mode=0o755)
         return partial_dir
 
 
-class _Source:
+class _RegistryRepository:
     """The registry repository that an application is downloaded from."""
 
     def __init__(self, host: str, repository: str, image: str) -> None:
@@ -322,7 +339,7 @@ class _Source:
         """Return the error for a node with a different architecture."""
         return Rejected(f"{self.display_name} is built for {architectures}, and this node has {own}: deploy it again")
 
-    def parts(self, digest: str, architecture: str) -> list[list[str]]:
+    def fetch_layer_digests(self, digest: str, architecture: str) -> list[list[str]]:
         """Return an application's layer digests for an architecture.
 
         The first list has the layers of the application's own files. If the application bundles Python, a second list
@@ -347,7 +364,7 @@ class _Source:
             raise Rejected(f"{self.display_name} references layers that are not in its manifest")
         return found
 
-    def copy(self, kind: str, digest: str, target: IO[bytes], max_bytes: int | None = None) -> None:
+    def download_and_verify(self, kind: str, digest: str, target: IO[bytes], max_bytes: int | None = None) -> None:
         """Download a manifest or blob in full, and verify its digest."""
         connection = HTTPConnection(self._host, timeout=DOWNLOAD_TIMEOUT_S)
         content, size = hashlib.sha256(), 0
@@ -359,7 +376,7 @@ class _Source:
             if response.status == 507:
                 raise NoSpace(
                     f"not enough disk space on this node for {self.display_name}: "
-                    f"{_reason(response.read(DESCRIPTION_BYTES_MAX))}"
+                    f"{_parse_registry_error(response.read(DESCRIPTION_BYTES_MAX))}"
                 )
             if response.status != 200:
                 raise Temporary(f"waiting for {self.display_name}: the nodes that have it are busy or unavailable")
@@ -382,7 +399,7 @@ class _Source:
 
     def _fetch_json(self, kind: str, digest: str) -> Any:
         with TemporaryFile() as file:
-            self.copy(kind, digest, file, DESCRIPTION_BYTES_MAX)
+            self.download_and_verify(kind, digest, file, DESCRIPTION_BYTES_MAX)
             file.seek(0)
             try:
                 return json.load(file)
@@ -390,7 +407,7 @@ class _Source:
                 return None
 
 
-def _reason(response: bytes) -> str:
+def _parse_registry_error(response: bytes) -> str:
     """Extract the message from a registry's error response."""
     try:
         return str(json.loads(response)["errors"][0]["message"])
@@ -398,14 +415,14 @@ def _reason(response: bytes) -> str:
         return "its disk is full"
 
 
-def _own_libc() -> str:
+def _detect_host_libc() -> str:
     try:
         return "glibc" if os.confstr("CS_GNU_LIBC_VERSION") else "musl"
     except ValueError:
         return "musl"
 
 
-def _extract_member(archive: tarfile.TarFile, member: tarfile.TarInfo, folder: Path) -> None:
+def _extract_tar_member(archive: tarfile.TarFile, member: tarfile.TarInfo, folder: Path) -> None:
     """Extract a file or link that stays inside the directory. Raises Rejected for anything else."""
     path = PurePosixPath(member.name)
     if path.is_absolute() or ".." in path.parts or not path.parts:
@@ -436,9 +453,9 @@ def _reject_symlinked_directories(layer: Path, tree: Path, program: str) -> None
             raise Rejected(f"{program} has a directory below a symbolic link: {path.relative_to(tree)}")
 
 
-def _linked(source: str, target: str) -> None:
+def _create_hard_link(source: str, target: str) -> None:
     os.link(source, target, follow_symlinks=False)
 
 
-def _remove(path: Path) -> None:
+def _remove_directory(path: Path) -> None:
     shutil.rmtree(path, ignore_errors=True)

@@ -29,7 +29,7 @@ def existing_referenced_paths(
     args = (*container.command, *container.args)
     program = shutil.which(args[0], path=path)
     paths: dict[Path, None] = {}
-    for candidate in (*((Path(program),) if program else ()), *referenced_paths(container)):
+    for candidate in (*((Path(program),) if program else ()), *find_referenced_host_paths(container)):
         if excluded_dir is not None and excluded_dir in candidate.parents:
             continue
         # If the file doesn't exist, use its parent directory, because the file may be created later.
@@ -39,7 +39,7 @@ def existing_referenced_paths(
     return tuple(candidate for candidate in paths if _NEVER.isdisjoint((candidate, *candidate.parents)))
 
 
-def referenced_paths(container: ContainerSpec) -> Iterator[Path]:
+def find_referenced_host_paths(container: ContainerSpec) -> Iterator[Path]:
     """Yield the paths in a task's directory, command, arguments, and environment, whether or not they exist."""
     home_dir = os.environ.get("HOME", "/")
     texts = (container.dir, *container.command, *container.args, *(entry.partition("=")[2] for entry in container.env))

@@ -32,23 +32,23 @@ from docker.errors import NotFound as NoSuchThing
 from docker.types import CancellableStream
 
 from swarmbus.agent.drivers.api import DriverError, Temporary
-from swarmbus.agent.drivers.docker_attach import Attached, EngineError
-from swarmbus.agent.drivers.docker_devices import lacks_gpus
+from swarmbus.agent.drivers.docker_attach import DockerAttachStream, EngineError
+from swarmbus.agent.drivers.docker_devices import is_missing_gpu_driver_error
 from swarmbus.agent.drivers.docker_networks import conflicting_networks
 from swarmbus.agent.drivers.docker_pull import PullProgress
 from swarmbus.agent.drivers.docker_spec import TASK_LABEL, EngineFeatures, Json, standalone_task_id
 from swarmbus.agent.drivers.docker_state import (
     LOCAL,
     ContainerStats,
-    Distribution,
+    ContainerSummary,
     EngineInfo,
     ExecState,
-    Inspected,
+    ImageDistributionInfo,
+    InspectedContainer,
     LocalImage,
     LocalVolume,
-    Summary,
 )
-from swarmbus.agent.drivers.docker_stream import StreamPump
+from swarmbus.agent.drivers.docker_stream import AsyncStreamAdapter
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.ids import NodeId
@@ -57,7 +57,7 @@ from swarmbus.kit.model.networking.engine_names import NODE_LABEL, STANDALONE_LA
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.threads import await_completion
 
@@ -76,10 +76,10 @@ EVENTS = ("start", "die", "oom", "health_status", "destroy", "kill", "exec_die")
 ResultT = TypeVar("ResultT")
 
 
-class Engine:
+class DockerEngineClient:
     """A Docker Engine, accessed through its local socket."""
 
-    def __init__(self, socket: str, node_id: NodeId, changed: Changes, clock: Clock) -> None:
+    def __init__(self, socket: str, node_id: NodeId, changed: ChangeNotifier, clock: Clock) -> None:
         self.info: EngineInfo | None = None
         """The engine's most recent info response, or None while it is unreachable."""
         self.problem = ""
@@ -99,7 +99,7 @@ class Engine:
         self._pool = ThreadPoolExecutor(max_workers=THREADS_MAX, thread_name_prefix="docker")
         self._expensive_calls = asyncio.Semaphore(EXPENSIVE_CALLS_MAX)
         self._pulls = asyncio.Semaphore(PULLS_MAX)
-        self._shared_client: _SharedClient | None = None
+        self._shared_client: _RefCountedClient | None = None
         self._client_lock = threading.Lock()
         self._watched: dict[str, set[asyncio.Event]] = {}
         self.networking = asyncio.Lock()
@@ -116,7 +116,7 @@ class Engine:
 
     # -- watching the engine --
 
-    async def watch(self) -> None:
+    async def monitor_engine(self) -> None:
         """Until canceled, monitor the engine's availability, announce changes, and wake waiters on container events."""
         pause_s = RECONNECT_FIRST_S
         while True:
@@ -124,21 +124,21 @@ class Engine:
                 await self._refresh_info()
                 self.problem = self._no_gpus = ""
                 self.run += 1
-                self._wake(None)
+                self._wake_container_watchers(None)
                 pause_s = RECONNECT_FIRST_S
                 async with TaskOwner("docker") as owner:
-                    owner.spawn("refresh", self._refresh())
+                    owner.spawn("refresh", self._poll_periodically())
                     await self._watch_events()
                 self.problem = "the Docker engine closed its event stream"
             except (DriverError, NotFound, AlreadyExists) as error:
                 self.problem = str(error)
             self.info = None
-            self._changed.announce()
+            self._changed.notify_all()
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, RECONNECT_MAX_S)
 
     @contextmanager
-    def watching(self, name: str) -> Iterator[asyncio.Event]:
+    def subscribe_to_container(self, name: str) -> Iterator[asyncio.Event]:
         """Yield an event that is set when a container may have changed.
 
         The caller must inspect the container to find out.
@@ -156,45 +156,45 @@ class Engine:
     def close(self) -> None:
         """Disconnect from the engine. Calls in progress run to completion."""
         self._pool.shutdown(wait=False, cancel_futures=True)
-        self._drop()
+        self._discard_shared_client()
 
     # -- containers --
 
-    async def inspect(self, name: str) -> Inspected | None:
+    async def inspect(self, name: str) -> InspectedContainer | None:
         try:
-            found = await self._call(lambda client: client.inspect_container(name))
+            found = await self._call_in_thread_pool(lambda client: client.inspect_container(name))
         except NotFound:
             return None
-        return msgspec.convert(found, Inspected)
+        return msgspec.convert(found, InspectedContainer)
 
-    async def find_task_containers(self) -> tuple[Summary, ...]:
+    async def find_task_containers(self) -> tuple[ContainerSummary, ...]:
         """Return this node's task containers, identified by their labels."""
         return await self._find(TASK_LABEL)
 
-    async def find_standalone_containers(self) -> tuple[Summary, ...]:
+    async def find_standalone_containers(self) -> tuple[ContainerSummary, ...]:
         """Return the standalone containers that users of this node attached to cluster networks."""
         return tuple(each for each in await self._find(STANDALONE_LABEL) if standalone_task_id(each.labels))
 
-    async def _find(self, label: str) -> tuple[Summary, ...]:
+    async def _find(self, label: str) -> tuple[ContainerSummary, ...]:
         labels = [f"{NODE_LABEL}={self._node_id}", label]
-        found = await self._call(lambda client: client.containers(all=True, filters={"label": labels}))
-        return msgspec.convert(found, tuple[Summary, ...])
+        found = await self._call_in_thread_pool(lambda client: client.containers(all=True, filters={"label": labels}))
+        return msgspec.convert(found, tuple[ContainerSummary, ...])
 
-    async def find_standalone_container(self, task_id: str) -> Inspected | None:
+    async def find_standalone_container(self, task_id: str) -> InspectedContainer | None:
         """Return the standalone container that a placeholder task represents.
 
         Several containers can have the task's label, because an image that is committed from the container inherits the
         label. The oldest of them is the original container.
         """
         filters = {"label": f"{STANDALONE_LABEL}={task_id}"}
-        found = await self._call(lambda client: client.containers(all=True, filters=filters))
+        found = await self._call_in_thread_pool(lambda client: client.containers(all=True, filters=filters))
         found = [each for each in found if standalone_task_id(each["Labels"])]
         return await self.inspect(found[-1]["Id"]) if found else None
 
     async def create(self, name: str, config: Json) -> str:
         """Create a container and return its ID. Raises AlreadyExists if the name is in use."""
         async with self._expensive_calls:
-            response = await self._call(lambda client: client.create_container_from_config(config, name))
+            response = await self._call_in_thread_pool(lambda client: client.create_container_from_config(config, name))
         for warning in response.get("Warnings") or ():
             self._log.warning("Docker engine returned a warning", container=name, text=str(warning))
         return str(response["Id"])
@@ -202,49 +202,53 @@ class Engine:
     async def start(self, name: str) -> None:
         try:
             async with self._expensive_calls:
-                await self._call(lambda client: client.start(name))
+                await self._call_in_thread_pool(lambda client: client.start(name))
         except EngineError as error:
-            self._no_gpus = str(error) if lacks_gpus(str(error)) else self._no_gpus
+            self._no_gpus = str(error) if is_missing_gpu_driver_error(str(error)) else self._no_gpus
             raise
 
     async def kill(self, name: str, signal: str) -> None:
         """Send a signal. Raises AlreadyExists (HTTP 409) if the container isn't running."""
         async with self._expensive_calls:
-            await self._call(lambda client: client.kill(name, signal))
+            await self._call_in_thread_pool(lambda client: client.kill(name, signal))
 
     async def remove(self, name: str) -> None:
         """Remove a container and its anonymous volumes, running or not."""
         async with self._expensive_calls:
-            await self._call(lambda client: client.remove_container(name, v=True, force=True))
+            await self._call_in_thread_pool(lambda client: client.remove_container(name, v=True, force=True))
 
     async def ensure_network(self, network: Network, config: Json) -> None:
         """Create a network unless one with its name exists.
 
         Raises Temporary while tasks are still stopping on an older network with the same addresses.
         """
-        existing = await self._call(lambda client: client.networks())
+        existing = await self._call_in_thread_pool(lambda client: client.networks())
         if any(each["Name"] == config["name"] for each in existing):
             return
         for earlier in conflicting_networks(network, existing):
-            if not await self._drop_network(earlier):
+            if not await self._remove_network_if_unused(earlier):
                 raise Temporary(
                     "cannot create the network yet: tasks are still stopping on an earlier network with the same "
                     "addresses"
                 )
         with suppress(AlreadyExists):
-            await self._call(lambda client: client.create_network(**config))
+            await self._call_in_thread_pool(lambda client: client.create_network(**config))
 
     async def connect(self, network: str, container: str, config: Json) -> None:
         """Connect a container to an additional network, unless it is already connected."""
         with suppress(AlreadyExists):
-            await self._call(lambda client: client.connect_container_to_network(container, network, **config))
+            await self._call_in_thread_pool(
+                lambda client: client.connect_container_to_network(container, network, **config)
+            )
 
-    async def disconnect(self, network: str, container: str) -> None:
+    async def disconnect_from_network(self, network: str, container: str) -> None:
         """Disconnect a container from a network, whether or not it is running."""
         with suppress(NotFound):
-            await self._call(lambda client: client.disconnect_container_from_network(container, network, force=True))
+            await self._call_in_thread_pool(
+                lambda client: client.disconnect_container_from_network(container, network, force=True)
+            )
 
-    async def drop_unused(self, names: Iterable[str]) -> None:
+    async def remove_unused_networks(self, names: Iterable[str]) -> None:
         """Remove the listed networks that have no containers.
 
         A failed removal is retried when another container is removed.
@@ -252,38 +256,40 @@ class Engine:
         for name in names:
             async with self.networking:
                 with suppress(DriverError):
-                    await self._drop_network(name)
+                    await self._remove_network_if_unused(name)
 
-    async def _drop_network(self, name: str) -> bool:
+    async def _remove_network_if_unused(self, name: str) -> bool:
         """Remove a network unless a running or created container uses it, and return whether it is gone.
 
         Stopped standalone containers count too, because their users may restart them.
         """
         if any(name in names for names in self.reserved_networks.values()):
             return False
-        found = await self._call(lambda client: client.containers(all=True, filters={"network": name}))
+        found = await self._call_in_thread_pool(lambda client: client.containers(all=True, filters={"network": name}))
         if any(each["State"] in _ON_NETWORKS or standalone_task_id(each["Labels"]) for each in found):
             return False
         with suppress(NotFound):
-            await self._call(lambda client: client.remove_network(name))
+            await self._call_in_thread_pool(lambda client: client.remove_network(name))
         return True
 
     # -- volumes --
 
     async def find_volume(self, name: str) -> LocalVolume | None:
         try:
-            return msgspec.convert(await self._call(lambda client: client.inspect_volume(name)), LocalVolume)
+            return msgspec.convert(
+                await self._call_in_thread_pool(lambda client: client.inspect_volume(name)), LocalVolume
+            )
         except NotFound:
             return None
 
-    async def find_volumes(self) -> tuple[LocalVolume, ...]:
+    async def list_local_volumes(self) -> tuple[LocalVolume, ...]:
         """Return the volumes that use the engine's local driver."""
-        found = await self._call(lambda client: client.volumes(filters={"driver": [LOCAL]}))
+        found = await self._call_in_thread_pool(lambda client: client.volumes(filters={"driver": [LOCAL]}))
         return msgspec.convert(found["Volumes"] or (), tuple[LocalVolume, ...])
 
     async def make_volume(self, name: str) -> LocalVolume:
         """Create a volume, or return the existing one."""
-        return msgspec.convert(await self._call(lambda client: client.create_volume(name)), LocalVolume)
+        return msgspec.convert(await self._call_in_thread_pool(lambda client: client.create_volume(name)), LocalVolume)
 
     async def remove_volume(self, name: str) -> None:
         """Remove a volume, after removing the exited task containers that still reference it.
@@ -291,32 +297,36 @@ class Engine:
         Raises AlreadyExists (HTTP 409) if another container uses the volume.
         """
         filters = {"volume": name, "label": [f"{NODE_LABEL}={self._node_id}", TASK_LABEL], "status": ["exited", "dead"]}
-        for each in await self._call(lambda client: client.containers(all=True, filters=filters)):
+        for each in await self._call_in_thread_pool(lambda client: client.containers(all=True, filters=filters)):
             with suppress(NotFound):
                 await self.remove(each["Id"])
         with suppress(NotFound):
-            await self._call(lambda client: client.remove_volume(name))
+            await self._call_in_thread_pool(lambda client: client.remove_volume(name))
 
     # -- images --
 
     async def find_image(self, image: str) -> LocalImage | None:
         """Return the engine's local copy of an image, or None if it has none."""
         try:
-            return msgspec.convert(await self._call(lambda client: client.inspect_image(image)), LocalImage)
+            return msgspec.convert(
+                await self._call_in_thread_pool(lambda client: client.inspect_image(image)), LocalImage
+            )
         except NotFound:
             return None
 
     async def resolve_image(self, image: str, registry_auth: str, *, timeout_s: float) -> RegistryImage:
         """Return the image that a name currently resolves to in the registry. Raises NotFound or EngineError."""
 
-        def query(client: docker.APIClient) -> Distribution:
+        def query(client: docker.APIClient) -> ImageDistributionInfo:
             url = f"{client.base_url}/v{client.api_version}/distribution/{quote(image, safe='/:@')}/json"
-            with _registry_timeout(timeout_s):
-                response = client.get(url, headers=_credentials(client, image, registry_auth), timeout=timeout_s)
+            with _translate_registry_timeout(timeout_s):
+                response = client.get(
+                    url, headers=_build_registry_auth_header(client, image, registry_auth), timeout=timeout_s
+                )
             client._raise_for_status(response)
-            return msgspec.convert(response.json(), Distribution)
+            return msgspec.convert(response.json(), ImageDistributionInfo)
 
-        return (await self._call(query)).to_registry_image()
+        return (await self._call_in_thread_pool(query)).to_registry_image()
 
     async def pull(
         self, image: str, registry_auth: str, on_progress: Callable[[str], None], *, timeout_s: float | None
@@ -329,11 +339,11 @@ class Engine:
         progress = PullProgress(image)
 
         def open_stream(client: docker.APIClient) -> CancellableStream:
-            with _registry_timeout(timeout_s):
+            with _translate_registry_timeout(timeout_s):
                 response = client.post(
                     f"{client.base_url}/v{client.api_version}/images/create",
                     params={"fromImage": repository, "tag": digest or tag or DEFAULT_TAG},
-                    headers=_credentials(client, image, registry_auth),
+                    headers=_build_registry_auth_header(client, image, registry_auth),
                     stream=True,
                     timeout=timeout_s,
                 )
@@ -342,19 +352,19 @@ class Engine:
                 client._disable_socket_timeout(client._get_raw_response_socket(response))
             return CancellableStream(client._stream_helper(response, decode=True), response)
 
-        async with self._pulls, self._stream(open_stream) as lines:
+        async with self._pulls, self._open_async_stream(open_stream) as lines:
             async for line in lines:
                 if "error" in line:
                     raise EngineError(str(line["error"]))
                 if message := progress.apply(line, self._clock.monotonic()):
                     on_progress(message)
 
-    async def abilities(self) -> EngineFeatures:
+    async def get_features(self) -> EngineFeatures:
         """Return the engine's features and the negotiated API version.
 
         Raises Temporary until the engine has reported them.
         """
-        major, minor = str(await self._call(lambda client: client.api_version)).split(".")
+        major, minor = str(await self._call_in_thread_pool(lambda client: client.api_version)).split(".")
         info = self.info
         if info is None:
             raise Temporary(f"the Docker engine at {self._socket} is still starting")
@@ -371,7 +381,7 @@ class Engine:
         )
 
     async def stats(self, name: str) -> ContainerStats:
-        found = await self._call(lambda client: client.stats(name, stream=False, one_shot=True))
+        found = await self._call_in_thread_pool(lambda client: client.stats(name, stream=False, one_shot=True))
         return msgspec.convert(found, ContainerStats, strict=False)
 
     @asynccontextmanager
@@ -387,60 +397,60 @@ class Engine:
                 raise EngineError(response.text.strip())
             return CancellableStream(response.iter_content(None), response)
 
-        async with self._stream(open_stream) as items:
+        async with self._open_async_stream(open_stream) as items:
             yield items
 
     # -- processes in containers --
 
     async def create_exec(self, name: str, config: Json) -> str:
 
-        def make(client: docker.APIClient) -> str:
+        def send_request(client: docker.APIClient) -> str:
             url = f"{client.base_url}/v{client.api_version}/containers/{name}/exec"
             response = client.post(url, json=config, timeout=CALL_TIMEOUT_S)
             client._raise_for_status(response)
             return str(response.json()["Id"])
 
-        return await self._call(make)
+        return await self._call_in_thread_pool(send_request)
 
-    async def start_exec(self, exec_id: str, *, terminal: bool) -> Attached:
-        version = await self._call(lambda client: client.api_version)
+    async def start_exec(self, exec_id: str, *, terminal: bool) -> DockerAttachStream:
+        version = await self._call_in_thread_pool(lambda client: client.api_version)
         path = f"/v{version}/exec/{exec_id}/start"
-        return await Attached.open(self._socket, path, {"Detach": False, "Tty": terminal}, terminal=terminal)
+        return await DockerAttachStream.open(self._socket, path, {"Detach": False, "Tty": terminal}, terminal=terminal)
 
     async def inspect_exec(self, exec_id: str) -> ExecState:
-        return msgspec.convert(await self._call(lambda client: client.exec_inspect(exec_id)), ExecState)
+        return msgspec.convert(await self._call_in_thread_pool(lambda client: client.exec_inspect(exec_id)), ExecState)
 
     async def resize_exec(self, exec_id: str, rows: int, columns: int) -> None:
-        await self._call(lambda client: client.exec_resize(exec_id, height=rows, width=columns))
+        await self._call_in_thread_pool(lambda client: client.exec_resize(exec_id, height=rows, width=columns))
 
-    async def attach(self, name: str, *, terminal: bool) -> Attached:
-        version = await self._call(lambda client: client.api_version)
+    async def attach(self, name: str, *, terminal: bool) -> DockerAttachStream:
+        version = await self._call_in_thread_pool(lambda client: client.api_version)
         path = f"/v{version}/containers/{name}/attach?stream=1&stdin=1&stdout=1&stderr=1"
-        return await Attached.open(self._socket, path, {}, terminal=terminal)
+        return await DockerAttachStream.open(self._socket, path, {}, terminal=terminal)
 
     async def resize(self, name: str, rows: int, columns: int) -> None:
-        await self._call(lambda client: client.resize(name, height=rows, width=columns))
+        await self._call_in_thread_pool(lambda client: client.resize(name, height=rows, width=columns))
 
     # -- internals --
 
     async def _watch_events(self) -> None:
         filters = {"type": ["container"], "label": [f"{NODE_LABEL}={self._node_id}"], "event": list(EVENTS)}
-        async with self._stream(lambda client: client.events(filters=filters, decode=True)) as events:
+        async with self._open_async_stream(lambda client: client.events(filters=filters, decode=True)) as events:
             async for event in events:
                 attributes = event.get("Actor", {}).get("Attributes", {})
                 standalone_task = standalone_task_id(attributes)
                 if event.get("Action") == "destroy" and standalone_task in self.reserved_networks:
                     self.removed_standalone_tasks.add(standalone_task)
-                self._wake(standalone_task or attributes.get("name"))
+                self._wake_container_watchers(standalone_task or attributes.get("name"))
 
     async def _refresh_info(self) -> None:
         """Fetch the engine's system information, and notify waiters if it changed."""
-        info = msgspec.convert(await self._call(lambda client: client.info()), EngineInfo)
+        info = msgspec.convert(await self._call_in_thread_pool(lambda client: client.info()), EngineInfo)
         if info != self.info:
             self.info = info
-            self._changed.announce()
+            self._changed.notify_all()
 
-    async def _refresh(self) -> None:
+    async def _poll_periodically(self) -> None:
         """Poll the engine periodically to detect changes that produced no event.
 
         Each poll lists all containers with one request, regardless of how many tasks are waiting. It also refreshes the
@@ -451,36 +461,40 @@ class Engine:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             # Ignore errors here, because ``_watch_events`` detects and reports an unreachable engine.
             with suppress(DriverError):
-                now = {each.name: each.condition for each in await self.find_task_containers()}
+                now = {each.name: each.state_and_health for each in await self.find_task_containers()}
                 for name in before.keys() | now.keys():
                     if before.get(name) != now.get(name):
-                        self._wake(name)
+                        self._wake_container_watchers(name)
                 before = now
                 await self._refresh_info()
 
-    def _wake(self, name: str | None) -> None:
+    def _wake_container_watchers(self, name: str | None) -> None:
         names = list(self._watched) if name is None else [name]
         for each in names:
             for event in self._watched.get(each, ()):
                 event.set()
 
-    async def _call(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
-        return await await_completion(asyncio.get_running_loop().run_in_executor(self._pool, self._translated, work))
+    async def _call_in_thread_pool(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
+        return await await_completion(
+            asyncio.get_running_loop().run_in_executor(self._pool, self._call_and_translate_errors, work)
+        )
 
-    def _translated(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
+    def _call_and_translate_errors(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
         """Run a call in a pool thread, and translate the docker package's errors."""
         try:
             with self._client() as client:
                 return work(client)
         except NoSuchThing as error:
-            raise NotFound(_explanation(error)) from None
+            raise NotFound(_get_api_error_message(error)) from None
         except APIError as error:
             if error.status_code == requests.codes.conflict:
-                raise AlreadyExists(_explanation(error)) from None
-            raise EngineError(_explanation(error)) from None
+                raise AlreadyExists(_get_api_error_message(error)) from None
+            raise EngineError(_get_api_error_message(error)) from None
         except (DockerException, requests.RequestException, OSError) as error:
-            self._drop()
-            raise Temporary(f"the Docker engine at {self._socket} is not responding: {_cause(error)}") from None
+            self._discard_shared_client()
+            raise Temporary(
+                f"the Docker engine at {self._socket} is not responding: {_describe_connection_error(error)}"
+            ) from None
 
     @contextmanager
     def _client(self) -> Iterator[docker.APIClient]:
@@ -494,7 +508,7 @@ class Engine:
                 client = docker.APIClient(
                     base_url=f"unix://{self._socket}", timeout=CALL_TIMEOUT_S, max_pool_size=THREADS_MAX
                 )
-                self._shared_client = _SharedClient(client)
+                self._shared_client = _RefCountedClient(client)
             shared = self._shared_client
             shared.users += 1
         try:
@@ -504,7 +518,7 @@ class Engine:
                 shared.users -= 1
                 shared.close_if_unused()
 
-    def _drop(self) -> None:
+    def _discard_shared_client(self) -> None:
         """Stop handing out the current API client, and close it once no thread is using it.
 
         Closing it earlier would have no lasting effect, because a closed client reconnects when it is used.
@@ -516,18 +530,18 @@ class Engine:
                 shared.close_if_unused()
 
     @asynccontextmanager
-    async def _stream(
+    async def _open_async_stream(
         self, open_stream: Callable[[docker.APIClient], CancellableStream]
     ) -> AsyncGenerator[AsyncGenerator[Any]]:
-        stream = await self._call(open_stream)
-        pump = StreamPump(stream)
+        stream = await self._call_in_thread_pool(open_stream)
+        pump = AsyncStreamAdapter(stream)
         try:
             yield pump.items()
         finally:
             pump.close()
 
 
-class _SharedClient:
+class _RefCountedClient:
     """A client with a count of the threads that are using it."""
 
     def __init__(self, client: docker.APIClient) -> None:
@@ -541,14 +555,14 @@ class _SharedClient:
             self.client.close()
 
 
-def _credentials(client: docker.APIClient, image: str, registry_auth: str) -> dict[str, str]:
+def _build_registry_auth_header(client: docker.APIClient, image: str, registry_auth: str) -> dict[str, str]:
     """Return the registry authentication header from a spec's credentials, or else from the user's ``docker login``."""
     header = registry_auth or config_header(client, resolve_repository_name(split_image(image)[0])[0])
     return {"X-Registry-Auth": header} if header else {}
 
 
 @contextmanager
-def _registry_timeout(timeout_s: float | None) -> Iterator[None]:
+def _translate_registry_timeout(timeout_s: float | None) -> Iterator[None]:
     """Convert a read timeout on an engine request into an error that reports an unresponsive registry."""
     try:
         yield
@@ -556,11 +570,11 @@ def _registry_timeout(timeout_s: float | None) -> Iterator[None]:
         raise EngineError(f"the image registry did not respond within {timeout_s:g} s") from None
 
 
-def _explanation(error: APIError) -> str:
+def _get_api_error_message(error: APIError) -> str:
     return str(error.explanation or error)
 
 
-def _cause(error: BaseException) -> str:
+def _describe_connection_error(error: BaseException) -> str:
     """Return a short description of the root cause of a connection error from the docker package."""
     text = str(error)
     for known in ("Connection refused", "No such file or directory", "Permission denied", "timed out"):

@@ -26,11 +26,11 @@ class EngineError(DriverError):
     """The engine rejected a request. The message comes from the engine."""
 
 
-class _Problem(msgspec.Struct):
+class _EngineErrorBody(msgspec.Struct):
     message: str = ""
 
 
-class Attached:
+class DockerAttachStream:
     """An open exec or attach stream. Read from ``output``; ``write`` waits while the process isn't reading."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, terminal: bool) -> None:
@@ -110,7 +110,7 @@ async def _request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, p
     size = min(int(headers.get("content-length", "0")), HEAD_BYTES_MAX)
     text = await reader.readexactly(size)
     try:
-        message = msgspec.json.decode(text, type=_Problem).message
+        message = msgspec.json.decode(text, type=_EngineErrorBody).message
     except msgspec.DecodeError:
         message = text.decode(errors="replace").strip()
     error = {404: NotFound, 409: AlreadyExists}.get(code, EngineError)

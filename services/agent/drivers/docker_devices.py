@@ -29,11 +29,11 @@ _ALIAS_PREFIXES = ("GPU-", "MIG-")
 """Name prefixes of NVIDIA device aliases. Each NVIDIA device is listed twice: by number and by such an alias."""
 
 
-def is_cdi(device: str) -> bool:
+def is_cdi_device(device: str) -> bool:
     return not device.startswith(("/", GPUS)) and "/" in device and "=" in device
 
 
-def offered_devices(devices: Iterable[str]) -> tuple[GenericResource, ...]:
+def cdi_devices_to_resources(devices: Iterable[str]) -> tuple[GenericResource, ...]:
     """Return the discovered CDI devices as named resources, listing each device once."""
     names: dict[str, list[str]] = {}
     for device in sorted(devices):
@@ -54,7 +54,7 @@ def allocated_devices(allocated: Iterable[GenericResource], devices: Collection[
     return tuple(name for name in names if name in devices)
 
 
-def lacks_gpus(message: str) -> bool:
+def is_missing_gpu_driver_error(message: str) -> bool:
     """Return whether an engine error means that it has no GPU driver.
 
     The engine reports this when a container starts.
@@ -62,9 +62,9 @@ def lacks_gpus(message: str) -> bool:
     return _NO_DRIVER in message
 
 
-def explain(message: str) -> str:
+def add_gpu_hint_to_error(message: str) -> str:
     """Add the field name and a remedy to a missing GPU driver error. Other errors are returned unchanged."""
-    if not lacks_gpus(message):
+    if not is_missing_gpu_driver_error(message):
         return message
     return (
         "container.devices: the node's Docker engine cannot give GPUs to containers: install the GPU vendor's "
@@ -74,10 +74,10 @@ def explain(message: str) -> str:
 
 def parse_device(device: str) -> Json:
     """Parse an entry into a device mapping for a device file, or a device request otherwise. Raises Rejected."""
-    if is_cdi(device):
+    if is_cdi_device(device):
         return {"Driver": "cdi", "DeviceIDs": [device]}
     if device.startswith(GPUS):
-        return _gpus(device.removeprefix(GPUS), device)
+        return _build_gpu_request(device.removeprefix(GPUS), device)
     path, *rest = device.split(":")
     container_path, permissions = (*rest, "", "")[:2]
     if container_path and not container_path.startswith("/"):
@@ -87,16 +87,16 @@ def parse_device(device: str) -> Json:
     return {"PathOnHost": path, "PathInContainer": container_path or path, "CgroupPermissions": permissions or "rwm"}
 
 
-def device_config(devices: tuple[str, ...]) -> Json:
+def build_device_config(devices: tuple[str, ...]) -> Json:
     read = [parse_device(device) for device in devices]
     config: Json = {
         "Devices": [each for each in read if "PathOnHost" in each],
-        "DeviceRequests": _merge_requests([each for each in read if "PathOnHost" not in each]),
+        "DeviceRequests": _merge_device_requests([each for each in read if "PathOnHost" not in each]),
     }
     return {name: entries for name, entries in config.items() if entries}
 
 
-def _merge_requests(requests: list[Json]) -> list[Json]:
+def _merge_device_requests(requests: list[Json]) -> list[Json]:
     """Merge the requests for named devices into one per driver, because only a driver's last request takes effect."""
     named: dict[object, Json] = {}
     for request in requests:
@@ -120,7 +120,7 @@ def security_options(privileges: Privileges) -> list[str]:
     if privileges.selinux_disable and any(labels.values()):
         raise Rejected("container.privileges: SELinux labels cannot be set when SELinux is disabled")
     options += ["label=disable"] if privileges.selinux_disable else [f"label={k}:{v}" for k, v in labels.items() if v]
-    options += _seccomp(privileges)
+    options += _build_seccomp_options(privileges)
     match privileges.apparmor_mode:
         case "default" | "":
             return options
@@ -130,7 +130,7 @@ def security_options(privileges: Privileges) -> list[str]:
             return [*options, f"apparmor={profile}"]
 
 
-def _seccomp(privileges: Privileges) -> list[str]:
+def _build_seccomp_options(privileges: Privileges) -> list[str]:
     match privileges.seccomp_mode:
         case "default" | "" if not privileges.seccomp_profile:
             return []
@@ -147,7 +147,7 @@ def _seccomp(privileges: Privileges) -> list[str]:
             )
 
 
-def _gpus(selection: str, device: str) -> Json:
+def _build_gpu_request(selection: str, device: str) -> Json:
     # An empty driver name selects any device driver that supports GPUs, as `docker run --gpus` does.
     request: Json = {"Driver": "", "Capabilities": [["gpu"]]}
     if selection == "all":

@@ -32,13 +32,13 @@ from swarmbus.agent.drivers.api import (
     TaskBundle,
     Temporary,
 )
-from swarmbus.agent.drivers.docker_devices import offered_devices
-from swarmbus.agent.drivers.docker_images import REGISTRY_TIMEOUT_S, Images, is_local_only
+from swarmbus.agent.drivers.docker_devices import cdi_devices_to_resources
+from swarmbus.agent.drivers.docker_images import REGISTRY_TIMEOUT_S, ImagePuller, is_local_only
 from swarmbus.agent.drivers.docker_spec import OPTIONS, TASK_LABEL, standalone_task_id
-from swarmbus.agent.drivers.docker_standalone import StandaloneController
-from swarmbus.agent.drivers.docker_state import LocalVolume, timestamp
+from swarmbus.agent.drivers.docker_standalone import StandaloneContainerController
+from swarmbus.agent.drivers.docker_state import LocalVolume, parse_engine_timestamp
 from swarmbus.agent.drivers.docker_task import DockerController
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.ids import TaskId
@@ -48,10 +48,10 @@ from swarmbus.kit.model.specs import Resources
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.host.resolver import standalone_resolver_path
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 if TYPE_CHECKING:
-    from swarmbus.agent.drivers.docker import Engine
+    from swarmbus.agent.drivers.docker import DockerEngineClient
 
 ENGINE_CHECK_INTERVAL_S = 10.0
 
@@ -62,9 +62,9 @@ class DockerDriver:
 
     def __init__(self) -> None:
         self._context: DriverContext | None = None
-        self._engine: Engine | None = None
-        self._images: Images | None = None
-        self._changed = Changes()
+        self._engine: DockerEngineClient | None = None
+        self._images: ImagePuller | None = None
+        self._changed = ChangeNotifier()
 
     async def load(self, context: DriverContext) -> None:
         self._context = context
@@ -89,50 +89,50 @@ class DockerDriver:
         """Yield the engine's availability each time it changes."""
         seen: Fingerprint | None = None
         while True:
-            while (now := self._fingerprint()) is None or now == seen:
+            while (now := self._build_health_status()) is None or now == seen:
                 await self._changed.wait()
             seen = now
             yield now
 
     async def recover(self) -> AsyncGenerator[Recovered]:
-        for found in await self._loaded().find_task_containers():
+        for found in await self._require_engine().find_task_containers():
             task_id = TaskId(found.labels[TASK_LABEL])
             yield Recovered(task_id=task_id, handle=Handle(found.id.encode()), running=found.state == "running")
-        for found in await self._loaded().find_standalone_containers():
+        for found in await self._require_engine().find_standalone_containers():
             task_id = TaskId(found.labels[STANDALONE_LABEL])
             yield Recovered(task_id=task_id, handle=Handle(found.id.encode()), running=False)
 
     async def controller(self, bundle: TaskBundle, handle: Handle | None = None) -> Controller:
         """Return a task's controller. The container is looked up by name."""
         assert self._context is not None, "the driver must be loaded first"
-        engine = self._loaded()
+        engine = self._require_engine()
         if is_standalone(bundle.spec.task):
-            return StandaloneController(engine, bundle, self._context)
+            return StandaloneContainerController(engine, bundle, self._context)
         assert self._images is not None, "the image manager is created with the engine"
-        return DockerController(engine, self._images, bundle, self._context, self._files())
+        return DockerController(engine, self._images, bundle, self._context, self._get_file_store())
 
     async def discard(self, orphan: Recovered) -> None:
         """Remove a container that belongs to no known task, and any of its cluster networks that become unused.
 
         A standalone container isn't removed. It is only disconnected from its cluster networks.
         """
-        engine, name = self._loaded(), orphan.handle.decode()
+        engine, name = self._require_engine(), orphan.handle.decode()
         seen = await engine.inspect(name)
         networks = [] if seen is None else [*filter(is_cluster_network, seen.network.networks or ())]
         if seen is not None and standalone_task_id(seen.config.labels):
             for network in networks:
-                await engine.disconnect(network, name)
+                await engine.disconnect_from_network(network, name)
         else:
             with suppress(NotFound):
                 await engine.remove(name)
-        self._files().remove(orphan.task_id)
-        standalone_resolver_path(self._files().state_dir, orphan.task_id).unlink(missing_ok=True)
-        await engine.drop_unused(networks)
+        self._get_file_store().remove(orphan.task_id)
+        standalone_resolver_path(self._get_file_store().state_dir, orphan.task_id).unlink(missing_ok=True)
+        await engine.remove_unused_networks(networks)
 
     async def volumes(self) -> EngineVolumes:
-        engine = self._loaded()
+        engine = self._require_engine()
         run = engine.run
-        found = await engine.find_volumes()
+        found = await engine.list_local_volumes()
         return EngineVolumes(
             run=str(run),
             volumes=tuple(
@@ -148,34 +148,34 @@ class DockerDriver:
         )
 
     async def make_volume(self, name: str) -> str:
-        return (await self._loaded().make_volume(name)).path
+        return (await self._require_engine().make_volume(name)).path
 
     async def remove_volume(self, name: str) -> None:
         try:
-            await self._loaded().remove_volume(name)
+            await self._require_engine().remove_volume(name)
         except AlreadyExists as error:
             raise Failed(error.message) from error
 
     async def resolve_image(self, image: str, registry_auth: str) -> RegistryImage:
         """Return the image that a name currently resolves to in its registry. Raises SwarmError with the reason."""
         assert self._context is not None, "the driver must be loaded first"
-        engine = self._loaded()
+        engine = self._require_engine()
         local_image = await engine.find_image(image)
         if local_image is not None and is_local_only(image, local_image):
             raise Rejected(f"the image was built or loaded on node {self._context.hostname} and comes from no registry")
         auth = registry_auth or self._context.credentials.find(image)
         return await engine.resolve_image(image, auth, timeout_s=REGISTRY_TIMEOUT_S)
 
-    def _files(self) -> FileStore:
+    def _get_file_store(self) -> TaskFileStore:
         assert self._context is not None, "the driver must be loaded first"
-        return FileStore.of(self._context.state_dir)
+        return TaskFileStore.of(self._context.state_dir)
 
-    def _loaded(self) -> Engine:
+    def _require_engine(self) -> DockerEngineClient:
         if self._engine is None:
-            raise Temporary(f"there is no Docker engine at {self._socket()}")
+            raise Temporary(f"there is no Docker engine at {self._get_socket_path()}")
         return self._engine
 
-    def _socket(self) -> str:
+    def _get_socket_path(self) -> str:
         assert self._context is not None, "the driver must be loaded first"
         return self._context.docker_socket
 
@@ -184,24 +184,24 @@ class DockerDriver:
 
         The docker package is large, so it is imported only after the socket appears.
         """
-        while not _exists(context.docker_socket):  # noqa: ASYNC110 - there is no notification when a socket appears
+        while not _path_exists(context.docker_socket):  # noqa: ASYNC110 - there is no notification when a socket appears
             await asyncio.sleep(ENGINE_CHECK_INTERVAL_S)
-        from swarmbus.agent.drivers.docker import Engine  # noqa: PLC0415 - the docker package is large, so it is imported only after the engine's socket appears
+        from swarmbus.agent.drivers.docker import DockerEngineClient  # noqa: PLC0415 - the docker package is large, so it is imported only after the engine's socket appears
 
-        engine = Engine(context.docker_socket, context.node_id, self._changed, context.clock)
-        self._images = Images(engine, context.clock)
+        engine = DockerEngineClient(context.docker_socket, context.node_id, self._changed, context.clock)
+        self._images = ImagePuller(engine, context.clock)
         self._engine = engine
-        await engine.watch()
+        await engine.monitor_engine()
 
-    def _fingerprint(self) -> Fingerprint | None:
+    def _build_health_status(self) -> Fingerprint | None:
         """Return the driver's current health and capabilities, or None while the first query to the engine is in
         progress.
         """
         engine = self._engine
-        if engine is None and _exists(self._socket()):
+        if engine is None and _path_exists(self._get_socket_path()):
             return None
         if engine is None:
-            return Fingerprint(healthy=False, reason=f"there is no Docker engine at {self._socket()}")
+            return Fingerprint(healthy=False, reason=f"there is no Docker engine at {self._get_socket_path()}")
         info = engine.info
         if info is None:
             return Fingerprint(healthy=False, reason=engine.problem) if engine.problem else None
@@ -212,7 +212,7 @@ class DockerDriver:
             healthy=True,
             version=info.version,
             attributes={"docker.storage": info.storage, "docker.live_restore": str(info.live_restore).lower()},
-            resources=Resources(generic=offered_devices(info.devices)),
+            resources=Resources(generic=cdi_devices_to_resources(info.devices)),
             unenforced=tuple(limit for limit, is_enforced in sorted(enforced.items()) if not is_enforced),
             engine=EngineDescription(name="docker", version=info.version, labels=labels, plugins=plugins),
             directories=(info.root,) if info.root else (),
@@ -231,8 +231,8 @@ def volume_created_at(volume: LocalVolume) -> float:
         # Only root can read the engine's directory. For other users, fall back to the time that the engine reports.
         with suppress(OSError):
             return float(int(path.parent.stat().st_ctime))
-    return timestamp(volume.created_at)
+    return parse_engine_timestamp(volume.created_at)
 
 
-def _exists(path: str) -> bool:
+def _path_exists(path: str) -> bool:
     return Path(path).exists()

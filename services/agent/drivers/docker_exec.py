@@ -15,22 +15,22 @@ from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.model.states import LogStream
 
 if TYPE_CHECKING:
-    from swarmbus.agent.drivers.docker import Engine
-    from swarmbus.agent.drivers.docker_attach import Attached
+    from swarmbus.agent.drivers.docker import DockerEngineClient
+    from swarmbus.agent.drivers.docker_attach import DockerAttachStream
 
 CHECK_INTERVAL_S = 1.0
 """How often to poll the state of an exec command, in case the engine's exit event is missed."""
 
 
-class _Waitable(Protocol):
+class _WaitableTask(Protocol):
     async def wait(self) -> Exit:
         """Wait for the task to exit."""
 
 
-class _Session:
+class _BaseExecSession:
     """The I/O that exec and attach sessions have in common."""
 
-    def __init__(self, engine: Engine, container_id: str, attached: Attached) -> None:
+    def __init__(self, engine: DockerEngineClient, container_id: str, attached: DockerAttachStream) -> None:
         self._engine = engine
         self._container_id = container_id
         self._attached = attached
@@ -48,10 +48,12 @@ class _Session:
         self._attached.close()
 
 
-class DockerExecSession(_Session):
+class DockerExecSession(_BaseExecSession):
     """A session with a command that runs in a container."""
 
-    def __init__(self, engine: Engine, name: str, container_id: str, exec_id: str, attached: Attached) -> None:
+    def __init__(
+        self, engine: DockerEngineClient, name: str, container_id: str, exec_id: str, attached: DockerAttachStream
+    ) -> None:
         super().__init__(engine, container_id, attached)
         self._name = name
         self._exec_id = exec_id
@@ -62,7 +64,7 @@ class DockerExecSession(_Session):
 
     async def wait(self) -> int | None:
         """Return the exit code, or None if the engine discarded it along with the container."""
-        with self._engine.watching(self._name) as changed:
+        with self._engine.subscribe_to_container(self._name) as changed:
             while True:
                 changed.clear()
                 try:
@@ -97,10 +99,12 @@ class DockerExecSession(_Session):
             return False
 
 
-class DockerAttachSession(_Session):
+class DockerAttachSession(_BaseExecSession):
     """A session with a container's main process."""
 
-    def __init__(self, engine: Engine, task: _Waitable, container_id: str, attached: Attached) -> None:
+    def __init__(
+        self, engine: DockerEngineClient, task: _WaitableTask, container_id: str, attached: DockerAttachStream
+    ) -> None:
         super().__init__(engine, container_id, attached)
         self._task = task
 

@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 from swarmbus.agent.drivers.api import DriverError, Temporary
 from swarmbus.agent.drivers.docker_state import LocalImage
 from swarmbus.kit.errors import NotFound
-from swarmbus.kit.model.languages.image_names import host_of, is_exact, split_image
+from swarmbus.kit.model.languages.image_names import is_immutable_reference, parse_registry_host, split_image
 from swarmbus.kit.runtime.clock import Clock
 
 REGISTRY_TIMEOUT_S = 7.0
@@ -48,7 +48,7 @@ class ImageStore(Protocol):
         """
 
 
-class _Fetch:
+class _PendingImagePull:
     """An image pull in progress. It is freed when no task is waiting for it."""
 
     def __init__(self) -> None:
@@ -57,15 +57,15 @@ class _Fetch:
         self.problem = ""
 
 
-class Images:
+class ImagePuller:
     def __init__(self, store: ImageStore, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._fetches: WeakValueDictionary[str, _Fetch] = WeakValueDictionary()
+        self._fetches: WeakValueDictionary[str, _PendingImagePull] = WeakValueDictionary()
         self._timed_out_at: dict[str, float] = {}
         """The time of each unresponsive registry's last timeout."""
 
-    async def ensure(self, image: str, registry_auth: str, on_progress: Callable[[str], None]) -> str:
+    async def ensure_image(self, image: str, registry_auth: str, on_progress: Callable[[str], None]) -> str:
         """Ensure that an image is on the node, and return a status message with the digest that its name resolved to.
 
         The message is empty if the name already includes a digest. Concurrent tasks share one pull, because registries
@@ -73,25 +73,25 @@ class Images:
         """
         requested_at = self._clock.monotonic()
         local_image, problem = await self._store.find_image(image), ""
-        if local_image is None or not (is_exact(image) or is_local_only(image, local_image)):
-            problem = await self._fetch(
+        if local_image is None or not (is_immutable_reference(image) or is_local_only(image, local_image)):
+            problem = await self._pull_or_use_local_copy(
                 image, registry_auth, on_progress, requested_at, has_copy=local_image is not None
             )
             local_image = await self._store.find_image(image)
-        if local_image is None or is_exact(image):
+        if local_image is None or is_immutable_reference(image):
             return ""
         fallback_note = f" from this node's cache, because the pull failed: {problem}" if problem else ""
         return f"image {local_image.display_digest(split_image(image)[0])}{fallback_note}"
 
-    async def _fetch(
+    async def _pull_or_use_local_copy(
         self, image: str, registry_auth: str, on_progress: Callable[[str], None], requested_at: float, *, has_copy: bool
     ) -> str:
         """Pull an image, or return the reason for falling back to the local copy."""
-        fetch = self._fetches.setdefault(image, _Fetch())
+        fetch = self._fetches.setdefault(image, _PendingImagePull())
         async with fetch.lock:
             if fetch.done_at < requested_at:
                 fetch.problem = ""
-                timeout_s, started_at = self._registry_timeout(host_of(image)), self._clock.monotonic()
+                timeout_s, started_at = self._registry_timeout(parse_registry_host(image)), self._clock.monotonic()
                 try:
                     await self._store.pull(image, registry_auth, on_progress, timeout_s=timeout_s if has_copy else None)
                 except Temporary:
@@ -101,7 +101,7 @@ class Images:
                         raise
                     fetch.problem = str(error)
                     if self._clock.monotonic() - started_at >= REGISTRY_TIMEOUT_S:
-                        self._timed_out_at[host_of(image)] = self._clock.monotonic()
+                        self._timed_out_at[parse_registry_host(image)] = self._clock.monotonic()
                 fetch.done_at = self._clock.monotonic()
             return fetch.problem
 
@@ -118,4 +118,4 @@ def is_local_only(image: str, local_image: LocalImage) -> bool:
     """Return whether an image was built or loaded locally: it has no registry digest, and its name has no registry
     host.
     """
-    return not local_image.digests and not host_of(image)
+    return not local_image.digests and not parse_registry_host(image)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from swarmbus.agent.drivers.api import Line
-from swarmbus.agent.drivers.docker_state import timestamp
+from swarmbus.agent.drivers.docker_state import parse_engine_timestamp
 from swarmbus.kit.model.states import LogStream
 
 HEADER_BYTES = 8
@@ -32,17 +32,17 @@ class LogReader:
     def feed(self, data: bytes) -> tuple[Line, ...]:
         """Add bytes, and return the lines that are now complete."""
         self._buffer += data
-        return tuple(self._lines_of_terminal() if self._tty else self._lines_of_frames())
+        return tuple(self._lines_of_terminal() if self._tty else self._parse_buffered_frames())
 
     def end(self) -> tuple[Line, ...]:
         """Return the remaining lines that have no trailing newline."""
         if self._tty and self._buffer:
-            self._message(LogStream.STDOUT, bytes(self._buffer))
+            self._parse_log_message(LogStream.STDOUT, bytes(self._buffer))
         lines = tuple(Line(time, stream, data) for stream, (time, data) in self._partial.items())
         self._partial.clear()
         return lines
 
-    def _lines_of_frames(self) -> list[Line]:
+    def _parse_buffered_frames(self) -> list[Line]:
         lines: list[Line] = []
         while len(self._buffer) >= HEADER_BYTES:
             size = int.from_bytes(self._buffer[4:HEADER_BYTES], "big")
@@ -51,7 +51,7 @@ class LogReader:
             stream = _STREAMS.get(self._buffer[0], LogStream.STDOUT)
             message = bytes(self._buffer[HEADER_BYTES : HEADER_BYTES + size])
             del self._buffer[: HEADER_BYTES + size]
-            lines += self._message(stream, message)
+            lines += self._parse_log_message(stream, message)
         return lines
 
     def _lines_of_terminal(self) -> list[Line]:
@@ -64,13 +64,13 @@ class LogReader:
                 break
             message = bytes(self._buffer[: end or full])
             del self._buffer[: end or full]
-            lines += self._message(LogStream.STDOUT, message)
+            lines += self._parse_log_message(LogStream.STDOUT, message)
         return lines
 
-    def _message(self, stream: LogStream, message: bytes) -> list[Line]:
+    def _parse_log_message(self, stream: LogStream, message: bytes) -> list[Line]:
         """Process one message. A long line spans several messages, and only the last one ends with a newline."""
         stamp, _, data = message.partition(b" ")
-        time, partial_line = self._partial.pop(stream, (timestamp(stamp.decode(errors="replace")), b""))
+        time, partial_line = self._partial.pop(stream, (parse_engine_timestamp(stamp.decode(errors="replace")), b""))
         whole = partial_line + data
         if whole.endswith(b"\n"):
             return [Line(time, stream, whole[:-1].removesuffix(b"\r") if self._tty else whole[:-1])]

@@ -17,9 +17,14 @@ from typing import Any
 
 from swarmbus.agent.core.bundle import Attachment
 from swarmbus.kit.messages.overlay import JoinNetworksReply, to_overlay_network
-from swarmbus.kit.model.networking.engine_names import NAME_LABEL, NETWORK_LABEL, engine_network, is_cluster_network
+from swarmbus.kit.model.networking.engine_names import (
+    NAME_LABEL,
+    NETWORK_LABEL,
+    is_cluster_network,
+    to_engine_network_name,
+)
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY, ROUTER
-from swarmbus.kit.model.networking.subnets import overlap
+from swarmbus.kit.model.networking.subnets import find_overlapping_subnets
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import IpamConfig
 
@@ -36,8 +41,8 @@ def conflicting_networks(network: Network, existing: Iterable[Mapping[str, Any]]
         held = [IpamConfig(subnet=one.get("Subnet", "")) for one in ranges]
         if (
             is_cluster_network(each["Name"])
-            and each["Name"] != engine_network(network.id)
-            and overlap(network.ipam, held)
+            and each["Name"] != to_engine_network_name(network.id)
+            and find_overlapping_subnets(network.ipam, held)
         ):
             yield each["Name"]
 
@@ -47,7 +52,7 @@ def is_overlay(attachment: Attachment) -> bool:
     return attachment.network.spec.driver.name == OVERLAY
 
 
-def network_config(network: Network, overlay: JoinNetworksReply | None) -> Json:
+def build_network_create_options(network: Network, overlay: JoinNetworksReply | None) -> Json:
     """Return the engine's options for creating a network. ``overlay`` lists the bridges of the node's overlay process."""
     spec = network.spec
     ranges: list[Json] = [{"Subnet": each.subnet, "Gateway": each.gateway} for each in network.ipam]
@@ -63,7 +68,7 @@ def network_config(network: Network, overlay: JoinNetworksReply | None) -> Json:
                 "AuxiliaryAddresses": {ROUTER: each.router},
             }
     return {
-        "name": engine_network(network.id),
+        "name": to_engine_network_name(network.id),
         "driver": driver,
         "options": options,
         "ipam": {"Driver": "default", "Config": ranges},
@@ -78,10 +83,10 @@ def network_config(network: Network, overlay: JoinNetworksReply | None) -> Json:
     }
 
 
-def endpoint_config(attachment: Attachment) -> Json:
+def build_endpoint_config(attachment: Attachment) -> Json:
     """Return the engine's endpoint configuration for attaching a new container to a network."""
     config: Json = {"Aliases": [] if is_overlay(attachment) else list(attachment.aliases)}
-    addresses = _by_family(attachment)
+    addresses = _addresses_by_ip_version(attachment)
     if addresses:
         config["IPAMConfig"] = {f"IPv{family}Address": address for family, address in addresses.items()}
     if attachment.options:
@@ -89,14 +94,14 @@ def endpoint_config(attachment: Attachment) -> Json:
     return config
 
 
-def connect_config(attachment: Attachment) -> Json:
+def build_network_connect_options(attachment: Attachment) -> Json:
     """Return the options for connecting an existing container to a network."""
     config: Json = {"aliases": [] if is_overlay(attachment) else list(attachment.aliases)}
-    config |= {f"ipv{family}_address": address for family, address in _by_family(attachment).items()}
+    config |= {f"ipv{family}_address": address for family, address in _addresses_by_ip_version(attachment).items()}
     if attachment.options:
         config["driver_opt"] = dict(attachment.options)
     return config
 
 
-def _by_family(attachment: Attachment) -> dict[int, str]:
+def _addresses_by_ip_version(attachment: Attachment) -> dict[int, str]:
     return {ip_address(address).version: address for address in attachment.addresses}

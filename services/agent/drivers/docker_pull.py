@@ -11,7 +11,7 @@ MEGABYTE = 1_000_000
 _DONE = frozenset({"Pull complete", "Already exists"})
 
 
-class _Layer(Struct):
+class _LayerProgress(Struct):
     done_bytes: int = 0
     total_bytes: int = 0
     complete: bool = False
@@ -20,7 +20,7 @@ class _Layer(Struct):
 class PullProgress:
     def __init__(self, image: str) -> None:
         self._image = image
-        self._layers: dict[str, _Layer] = {}
+        self._layers: dict[str, _LayerProgress] = {}
         self._reported_at: float | None = None
 
     def apply(self, line: Mapping[str, object], now: float) -> str:
@@ -32,7 +32,7 @@ class PullProgress:
         detail = line.get("progressDetail")
         if not layer_id or status.startswith("Pulling from"):
             return ""
-        layer = self._layers.setdefault(layer_id, _Layer())
+        layer = self._layers.setdefault(layer_id, _LayerProgress())
         if status == "Downloading" and isinstance(detail, Mapping):
             layer.done_bytes = int(detail.get("current") or 0)
             layer.total_bytes = max(int(detail.get("total") or 0), layer.done_bytes)

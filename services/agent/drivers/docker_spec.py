@@ -12,27 +12,27 @@ from pathlib import Path
 from msgspec import Struct
 
 from swarmbus.agent.core.bundle import Payload, PayloadKind, TaskBundle
-from swarmbus.agent.core.ports import PortNeed, fill_ports
-from swarmbus.agent.core.resources import resource_environment
+from swarmbus.agent.core.ports import PortNeed, substitute_ports_in_spec
+from swarmbus.agent.core.resources import build_resource_env_vars
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
 from swarmbus.agent.drivers.docker_devices import (
     GPUS,
     NO_PROFILE,
-    device_config,
-    explain,
-    is_cdi,
+    add_gpu_hint_to_error,
+    build_device_config,
+    is_cdi_device,
     parse_device,
     security_options,
 )
-from swarmbus.agent.drivers.docker_networks import endpoint_config, is_overlay
+from swarmbus.agent.drivers.docker_networks import build_endpoint_config, is_overlay
 from swarmbus.agent.drivers.docker_state import port_key
-from swarmbus.agent.drivers.local_volumes import creates_source
+from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.drivers.options import read_options
-from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, engine_network
+from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, to_engine_network_name
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, HealthCheck, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.workloads.driver_fields import set_fields, unsupported_fields
-from swarmbus.kit.runtime.host.resolver import resolver
+from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields, get_non_default_fields
+from swarmbus.kit.runtime.host.resolver import render_resolv_conf
 
 DRIVER = "docker"
 LABEL = "swarmbus."
@@ -117,14 +117,16 @@ def standalone_task_id(labels: Mapping[str, str] | None) -> str:
 def check(bundle: TaskBundle, engine: EngineFeatures) -> None:
     """Verify that the engine can run the task as specified. Raises Unsupported or Rejected."""
     task, container = bundle.spec.task, bundle.container
-    fields = [*unsupported_fields(task, container)]
+    fields = [*find_unsupported_fields(task, container)]
     too_new = frozenset(name for name, since in _MIN_API_VERSION.items() if engine.api < since)
     for index, mount in enumerate(container.mounts):
-        fields += [f"container.mounts[{index}].{name}" for name in too_new & set_fields(mount)]
+        fields += [f"container.mounts[{index}].{name}" for name in too_new & get_non_default_fields(mount)]
     if bundle.overlay is None:
         fields += [f"networks.{x.network.name} (overlay)" for x in bundle.attachments if is_overlay(x)]
     fields += _unsupported_fields(task, container, engine)
-    if not engine.cdi and (cdi := [device for device in (*container.devices, *bundle.devices) if is_cdi(device)]):
+    if not engine.cdi and (
+        cdi := [device for device in (*container.devices, *bundle.devices) if is_cdi_device(device)]
+    ):
         fields.append(f"container.devices ({', '.join(cdi)}: the engine does not support CDI, or CDI is disabled)")
     if fields:
         raise Unsupported(DRIVER, tuple(sorted(set(fields))))
@@ -133,9 +135,9 @@ def check(bundle: TaskBundle, engine: EngineFeatures) -> None:
     for device in (*container.devices, *bundle.devices):
         parse_device(device)
     if engine.no_gpus and any(device.startswith(GPUS) for device in (*container.devices, *bundle.devices)):
-        raise Rejected(explain(engine.no_gpus))
+        raise Rejected(add_gpu_hint_to_error(engine.no_gpus))
     security_options(container.privileges)
-    if bundle.ports and network_of(bundle) == "none":
+    if bundle.ports and get_primary_network(bundle) == "none":
         raise Rejected("a task without a network cannot publish ports")
 
 
@@ -156,7 +158,7 @@ def _unsupported_fields(task: TaskSpec, container: ContainerSpec, engine: Engine
             yield f"container.configs[{index}] (without a target)"
 
 
-def container_config(
+def build_container_config(
     bundle: TaskBundle,
     *,
     addr: str,
@@ -169,7 +171,7 @@ def container_config(
     ``files`` maps container paths to host files, which are mounted read-only. ``note`` is a note for users, such as the
     image that a tag resolved to.
     """
-    container = fill_ports(bundle.container, port_numbers(bundle))
+    container = substitute_ports_in_spec(bundle.container, container_ports_by_name(bundle))
     devices = (*container.devices, *(device for device in bundle.devices if device not in container.devices))
     ports = {port_key(need): need for need in bundle.ports}
     config: Json = {
@@ -177,10 +179,10 @@ def container_config(
         "Entrypoint": list(container.command) or None,
         "Cmd": list(container.args) or None,
         "Env": [
-            *(f"{key}={value}" for key, value in resource_environment(bundle.task.generic).items()),
+            *(f"{key}={value}" for key, value in build_resource_env_vars(bundle.task.generic).items()),
             *container.env,
         ],
-        "Labels": {**container.labels, **_labels(bundle), **({IMAGE_LABEL: note} if note else {})},
+        "Labels": {**container.labels, **_build_container_labels(bundle), **({IMAGE_LABEL: note} if note else {})},
         "Hostname": container.hostname,
         "WorkingDir": container.dir,
         "User": container.user,
@@ -188,24 +190,26 @@ def container_config(
         "OpenStdin": container.open_stdin,
         "ExposedPorts": {key: {} for key in ports},
         "HostConfig": {
-            **_host_config(bundle.spec.task, container, devices, network_of(bundle), addr, ports),
-            **_mount_config(container.mounts, files, engine.api),
-            **_log_config(bundle, engine),
+            **_build_host_config(bundle.spec.task, container, devices, get_primary_network(bundle), addr, ports),
+            **_build_mounts_and_binds(container.mounts, files, engine.api),
+            **_build_log_config(bundle, engine),
             **({} if bundle.overlay is None else {"Dns": list(bundle.overlay.name_servers)}),
         },
     }
     if bundle.attachments:
         # The other networks are connected before the start, because older engines accept only one network here.
         first = bundle.attachments[0]
-        config["NetworkingConfig"] = {"EndpointsConfig": {engine_network(first.network.id): endpoint_config(first)}}
+        config["NetworkingConfig"] = {
+            "EndpointsConfig": {to_engine_network_name(first.network.id): build_endpoint_config(first)}
+        }
     if container.stop_signal:
         config["StopSignal"] = container.stop_signal
     if container.health_check is not None:
-        config["Healthcheck"] = _health_check(container.health_check)
+        config["Healthcheck"] = _build_health_check_config(container.health_check)
     return config
 
 
-def _health_check(check: HealthCheck) -> Json:
+def _build_health_check_config(check: HealthCheck) -> Json:
     """Return the health check configuration for the engine: a command, or the timing for the image's own check.
 
     The engine runs only command checks, and then displays the container's health. The agent runs all other kinds of
@@ -213,7 +217,7 @@ def _health_check(check: HealthCheck) -> Json:
     """
     if check.test and check.test[0] not in _ENGINE_CHECK_TYPES:
         return {"Test": ["NONE"]}
-    given = set_fields(check)
+    given = get_non_default_fields(check)
     config: Json = {"Test": list(check.test)} if check.test else {}
     config |= {key: round(getattr(check, name) * 1e9) for name, key in _HEALTH_TIMES.items() if name in given}
     if "retries" in given:
@@ -233,17 +237,17 @@ def build_resolv_conf(bundle: TaskBundle, domains: Iterable[str]) -> str:
     is_taken = any(mount.target == RESOLVER for mount in container.mounts)
     if bundle.overlay is None or is_taken or not all(map(is_overlay, bundle.attachments)):
         return ""
-    return resolver(bundle.overlay.name_servers, container.dns_search or domains, container.dns_options)
+    return render_resolv_conf(bundle.overlay.name_servers, container.dns_search or domains, container.dns_options)
 
 
-def payload_path(payload: Payload) -> str:
+def secret_or_config_mount_path(payload: Payload) -> str:
     name = payload.target.name
     if name.startswith("/"):
         return name
     return f"/run/secrets/{name}" if payload.kind is PayloadKind.SECRET else f"/{name}"
 
 
-def _host_config(
+def _build_host_config(
     task: TaskSpec,
     container: ContainerSpec,
     devices: tuple[str, ...],
@@ -262,11 +266,11 @@ def _host_config(
         "Ulimits": [{"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in container.ulimits],
         "OomScoreAdj": container.oom_score_adj,
         "ShmSize": container.shm_size_bytes,
-        "ExtraHosts": [_extra_host(line) for line in container.hosts],
+        "ExtraHosts": [_format_extra_host(line) for line in container.hosts],
         "Dns": list(container.nameservers),
         "DnsSearch": list(container.dns_search),
         "DnsOptions": list(container.dns_options),
-        **_limits(task),
+        **_build_resource_limits(task),
     }
     if network != "host":
         config["PortBindings"] = {
@@ -280,11 +284,11 @@ def _host_config(
     if container.privileges != Privileges():
         config["SecurityOpt"] = security_options(container.privileges)
     if devices:
-        config |= device_config(devices)
+        config |= build_device_config(devices)
     return config
 
 
-def _log_config(bundle: TaskBundle, engine: EngineFeatures) -> Json:
+def _build_log_config(bundle: TaskBundle, engine: EngineFeatures) -> Json:
     """Return the log configuration from the service's log driver, or else the cluster's, or else the engine's default.
 
     Options without a driver are assumed to be for file-based logs, the most common setup.
@@ -309,7 +313,7 @@ def ignored_log_options_note(bundle: TaskBundle, engine: EngineFeatures) -> str:
     )
 
 
-def _limits(task: TaskSpec) -> Json:
+def _build_resource_limits(task: TaskSpec) -> Json:
     limits, reservations = task.resources.limits, task.resources.reservations
     config: Json = {
         "NanoCpus": limits.nano_cpus,
@@ -324,27 +328,33 @@ def _limits(task: TaskSpec) -> Json:
     return config
 
 
-def _mount_config(mounts: tuple[Mount, ...], files: Mapping[str, Path], api: ApiVersion) -> Json:
+def _build_mounts_and_binds(mounts: tuple[Mount, ...], files: Mapping[str, Path], api: ApiVersion) -> Json:
     """Return the mount configuration.
 
     If the engine doesn't create missing mount sources, mounts whose source may need to be created are passed as binds.
     """
-    as_binds = [each for each in mounts if api < CREATES_SOURCES and creates_source(each) and _fits_bind(each)]
-    others = [_mount(each) for each in mounts if each not in as_binds]
-    config: Json = {"Mounts": [*others, *(_file(path, source) for path, source in sorted(files.items()))]}
-    return {**config, "Binds": list(map(_bind, as_binds))} if as_binds else config
+    as_binds = [
+        each
+        for each in mounts
+        if api < CREATES_SOURCES and should_create_bind_source(each) and _can_use_bind_string(each)
+    ]
+    others = [_build_mount_entry(each) for each in mounts if each not in as_binds]
+    config: Json = {
+        "Mounts": [*others, *(_build_file_bind_mount(path, source) for path, source in sorted(files.items()))]
+    }
+    return {**config, "Binds": list(map(_format_bind_string, as_binds))} if as_binds else config
 
 
-def _fits_bind(mount: Mount) -> bool:
+def _can_use_bind_string(mount: Mount) -> bool:
     return mount.type is MountType.BIND and not mount.non_recursive and ":" not in mount.source + mount.target
 
 
-def _bind(mount: Mount) -> str:
+def _format_bind_string(mount: Mount) -> str:
     options = ("ro" if mount.read_only else "rw", mount.propagation, mount.consistency)
     return f"{mount.source}:{mount.target}:{','.join(filter(None, options))}"
 
 
-def _mount(mount: Mount) -> Json:
+def _build_mount_entry(mount: Mount) -> Json:
     config: Json = {
         "Type": mount.type.value,
         "Source": mount.source,
@@ -358,7 +368,7 @@ def _mount(mount: Mount) -> Json:
             config["BindOptions"] = {
                 "Propagation": mount.propagation,
                 "NonRecursive": mount.non_recursive,
-                "CreateMountpoint": creates_source(mount),
+                "CreateMountpoint": should_create_bind_source(mount),
                 "ReadOnlyNonRecursive": mount.read_only_non_recursive,
                 "ReadOnlyForceRecursive": mount.read_only_force_recursive,
             }
@@ -380,12 +390,12 @@ def _mount(mount: Mount) -> Json:
     return config
 
 
-def _file(path: str, source: Path) -> Json:
+def _build_file_bind_mount(path: str, source: Path) -> Json:
     # Keep resolv.conf writable, as the engine's own is, for applications that modify it.
     return {"Type": "bind", "Source": str(source), "Target": path, "ReadOnly": path != RESOLVER}
 
 
-def _labels(bundle: TaskBundle) -> dict[str, str]:
+def _build_container_labels(bundle: TaskBundle) -> dict[str, str]:
     """Return the labels that identify a task's container, and the SwarmKit labels that other tools expect."""
     facts = {
         "task.id": bundle.id,
@@ -399,7 +409,7 @@ def _labels(bundle: TaskBundle) -> dict[str, str]:
     return {**swarm, **{f"{LABEL}{key}": value for key, value in facts.items()}}
 
 
-def _extra_host(line: str) -> str:
+def _format_extra_host(line: str) -> str:
     """Convert a hosts file line (``address name``) to the engine's ``name:address`` form, which is also accepted as
     input.
     """
@@ -407,14 +417,14 @@ def _extra_host(line: str) -> str:
     return f"{name.split()[0]}:{address}" if name.strip() else line
 
 
-def network_of(bundle: TaskBundle) -> str:
+def get_primary_network(bundle: TaskBundle) -> str:
     """Return the engine network that a task is on, or the first one if there are several."""
     if bundle.spec.task.networks:
-        return engine_network(bundle.spec.task.networks[0].target)
+        return to_engine_network_name(bundle.spec.task.networks[0].target)
     return str(read_options(DRIVER, OPTIONS, bundle.spec.task.driver_options)["network"])
 
 
-def port_numbers(bundle: TaskBundle) -> dict[str, int]:
+def container_ports_by_name(bundle: TaskBundle) -> dict[str, int]:
     """Return the ports that the task listens on. Inside a container, these are the target ports."""
     numbers = {need.name: need.target_port for need in reversed(bundle.ports)}
     if bundle.ports:

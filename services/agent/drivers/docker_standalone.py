@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING
 
 from swarmbus.agent.core.bundle import TaskBundle
 from swarmbus.agent.drivers.api import DriverContext, DriverError, Exit, Failed, Handle, Observed, Rejected, Temporary
-from swarmbus.agent.drivers.docker_networks import network_config
+from swarmbus.agent.drivers.docker_networks import build_network_create_options
 from swarmbus.agent.drivers.docker_spec import build_resolv_conf
-from swarmbus.agent.drivers.docker_state import Inspected
+from swarmbus.agent.drivers.docker_state import InspectedContainer
 from swarmbus.kit.errors import NotFound
-from swarmbus.kit.model.networking.engine_names import engine_network
+from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.runtime.files import make_directory, write_atomic
-from swarmbus.kit.runtime.host.resolver import search_domains, standalone_resolver_path
+from swarmbus.kit.runtime.host.resolver import read_search_domains, standalone_resolver_path
 
 if TYPE_CHECKING:
-    from swarmbus.agent.drivers.docker import Engine
+    from swarmbus.agent.drivers.docker import DockerEngineClient
 
 CREATE_TIMEOUT_S = 600.0
 """How long to wait for the container to be created.
@@ -35,13 +35,13 @@ CHECK_INTERVAL_S = 30.0
 """Maximum time between inspections of the container, because events can be missed."""
 
 
-class StandaloneController:
-    def __init__(self, engine: Engine, bundle: TaskBundle, context: DriverContext) -> None:
+class StandaloneContainerController:
+    def __init__(self, engine: DockerEngineClient, bundle: TaskBundle, context: DriverContext) -> None:
         self._engine = engine
         self._bundle = bundle
         self._clock = context.clock
         self._resolver = standalone_resolver_path(context.state_dir, bundle.id)
-        self._networks = frozenset(engine_network(each.target) for each in bundle.spec.task.networks)
+        self._networks = frozenset(to_engine_network_name(each.target) for each in bundle.spec.task.networks)
 
     async def update(self, bundle: TaskBundle) -> None:
         """Store the updated bundle. The attachment doesn't change."""
@@ -53,12 +53,14 @@ class StandaloneController:
         try:
             async with self._engine.networking:
                 for each in self._bundle.attachments:
-                    await self._engine.ensure_network(each.network, network_config(each.network, self._bundle.overlay))
+                    await self._engine.ensure_network(
+                        each.network, build_network_create_options(each.network, self._bundle.overlay)
+                    )
         except Temporary:
             raise
         except (DriverError, NotFound) as error:
             raise Rejected(str(error)) from error
-        if names := build_resolv_conf(self._bundle, search_domains()):
+        if names := build_resolv_conf(self._bundle, read_search_domains()):
             make_directory(self._resolver.parent)
             write_atomic(self._resolver, names.encode(), mode=0o644)
 
@@ -66,7 +68,7 @@ class StandaloneController:
         """Wait until the user has started the container. Also returns if the container has already been removed."""
         self._engine.reserved_networks[self._bundle.id] = self._networks
         until = self._clock.monotonic() + CREATE_TIMEOUT_S
-        with self._engine.watching(self._bundle.id) as changed:
+        with self._engine.subscribe_to_container(self._bundle.id) as changed:
             while True:
                 changed.clear()
                 container = await self._engine.find_standalone_container(self._bundle.id)
@@ -92,7 +94,7 @@ class StandaloneController:
 
     async def wait(self) -> Exit:
         """Wait until the container is removed or disconnected from all of its networks, whether or not it is running."""
-        with self._engine.watching(self._bundle.id) as changed:
+        with self._engine.subscribe_to_container(self._bundle.id) as changed:
             while True:
                 changed.clear()
                 with suppress(Temporary):
@@ -105,7 +107,7 @@ class StandaloneController:
         container = await self._engine.find_standalone_container(self._bundle.id)
         for name in self._connected_networks(container):
             assert container is not None, "a connected container must exist"
-            await self._engine.disconnect(name, container.id)
+            await self._engine.disconnect_from_network(name, container.id)
 
     async def terminate(self) -> None:
         await self.shutdown(0.0)
@@ -115,12 +117,12 @@ class StandaloneController:
         self._engine.reserved_networks.pop(self._bundle.id, None)
         self._engine.removed_standalone_tasks.discard(self._bundle.id)
         self._resolver.unlink(missing_ok=True)
-        await self._engine.drop_unused(sorted(self._networks))
+        await self._engine.remove_unused_networks(sorted(self._networks))
 
     async def close(self) -> None:
         """Do nothing, because there are no local resources."""
 
-    def _connected_networks(self, container: Inspected | None) -> list[str]:
+    def _connected_networks(self, container: InspectedContainer | None) -> list[str]:
         """Return the task's networks that the container is connected to, whether or not it is running."""
         return [] if container is None else sorted(self._networks & (container.network.networks or {}).keys())
 

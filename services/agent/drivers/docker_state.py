@@ -30,7 +30,7 @@ _UNNAMED: Final = re.compile("[0-9a-f]{64}")
 """Matches the names that the engine generates for anonymous volumes."""
 
 
-class FoundDevice(msgspec.Struct, frozen=True):
+class DiscoveredDevice(msgspec.Struct, frozen=True):
     """A device that the engine can assign to containers by name."""
 
     id: str = msgspec.field(default="", name="ID")
@@ -52,7 +52,7 @@ class EngineInfo(msgspec.Struct, frozen=True):
     plugins: dict[str, list[str] | None] = msgspec.field(default_factory=dict, name="Plugins")
     cdi_dirs: list[str] | None = msgspec.field(default=None, name="CDISpecDirs")
     """The directories that the engine searches for CDI devices. Empty if CDI is disabled."""
-    found_devices: list[FoundDevice] | None = msgspec.field(default=None, name="DiscoveredDevices")
+    found_devices: list[DiscoveredDevice] | None = msgspec.field(default=None, name="DiscoveredDevices")
     """The CDI devices that the engine has discovered. Only API version 1.50 and later report them."""
 
     @property
@@ -91,7 +91,7 @@ class LocalVolume(msgspec.Struct, frozen=True):
         is_anonymous = ANONYMOUS in (self.labels or {}) or _UNNAMED.fullmatch(self.name) is not None
         return is_stored_on_node(self.driver, self.options or {}) and not is_anonymous
 
-    def differing_settings(self, driver: str, options: Mapping[str, str]) -> str:
+    def describe_mismatched_settings(self, driver: str, options: Mapping[str, str]) -> str:
         """Return the names of the settings in which this existing volume differs from those that a mount requests.
 
         The values are omitted because they may be passwords. Options are compared only for the engine's local volume
@@ -104,16 +104,16 @@ class LocalVolume(msgspec.Struct, frozen=True):
         return ", ".join(names) if self.driver == LOCAL else f"driver {self.driver}"
 
 
-class _Descriptor(msgspec.Struct, frozen=True):
+class _ManifestDescriptor(msgspec.Struct, frozen=True):
     digest: str
     media_type: str = msgspec.field(default="", name="mediaType")
     size: int = 0
 
 
-class Distribution(msgspec.Struct, frozen=True):
+class ImageDistributionInfo(msgspec.Struct, frozen=True):
     """A registry's description of an image, as returned by the engine."""
 
-    descriptor: _Descriptor = msgspec.field(name="Descriptor")
+    descriptor: _ManifestDescriptor = msgspec.field(name="Descriptor")
     platforms: list[Platform] | None = msgspec.field(default=None, name="Platforms")
 
     def to_registry_image(self) -> RegistryImage:
@@ -125,7 +125,7 @@ class Distribution(msgspec.Struct, frozen=True):
         )
 
 
-class Summary(msgspec.Struct, frozen=True):
+class ContainerSummary(msgspec.Struct, frozen=True):
     id: str = msgspec.field(name="Id")
     state: str = msgspec.field(default="", name="State")
     labels: dict[str, str] = msgspec.field(default_factory=dict, name="Labels")
@@ -138,7 +138,7 @@ class Summary(msgspec.Struct, frozen=True):
         return self.names[0].lstrip("/") if self.names else ""
 
     @property
-    def condition(self) -> str:
+    def state_and_health(self) -> str:
         """The container's state and health as one string, for detecting changes."""
         return f"{self.state} {self.status.partition('(')[2] if self.state == 'running' else ''}"
 
@@ -150,7 +150,7 @@ class ExecState(msgspec.Struct, frozen=True):
     """The process ID on the host, or 0 until the process has started."""
 
 
-class Binding(msgspec.Struct, frozen=True):
+class HostPortBinding(msgspec.Struct, frozen=True):
     """The host address and port to which a container's port is bound."""
 
     ip: str = msgspec.field(default="", name="HostIp")
@@ -164,13 +164,13 @@ class ProbeResult(msgspec.Struct, frozen=True):
     output: str = msgspec.field(default="", name="Output")
 
 
-class Health(msgspec.Struct, frozen=True):
+class ContainerHealth(msgspec.Struct, frozen=True):
     status: str = msgspec.field(default="", name="Status")
     results: tuple[ProbeResult, ...] | None = msgspec.field(default=None, name="Log")
     """The results of recent health check probes, oldest first."""
 
 
-class State(msgspec.Struct, frozen=True):
+class ContainerState(msgspec.Struct, frozen=True):
     status: str = msgspec.field(default="", name="Status")
     pid: int = msgspec.field(default=0, name="Pid")
     exit_code: int = msgspec.field(default=0, name="ExitCode")
@@ -178,10 +178,10 @@ class State(msgspec.Struct, frozen=True):
     error: str = msgspec.field(default="", name="Error")
     started_at: str = msgspec.field(default="", name="StartedAt")
     finished_at: str = msgspec.field(default="", name="FinishedAt")
-    health: Health | None = msgspec.field(default=None, name="Health")
+    health: ContainerHealth | None = msgspec.field(default=None, name="Health")
 
 
-class Config(msgspec.Struct, frozen=True):
+class ContainerConfig(msgspec.Struct, frozen=True):
     """The fields of a container's configuration that the driver reads."""
 
     labels: dict[str, str] | None = msgspec.field(default=None, name="Labels")
@@ -189,15 +189,15 @@ class Config(msgspec.Struct, frozen=True):
     tty: bool = msgspec.field(default=False, name="Tty")
 
 
-class Attachment(msgspec.Struct, frozen=True):
+class ContainerNetworkEndpoint(msgspec.Struct, frozen=True):
     """A container's attachment to a network."""
 
     address: str = msgspec.field(default="", name="IPAddress")
 
 
 class NetworkSettings(msgspec.Struct, frozen=True):
-    ports: dict[str, list[Binding] | None] | None = msgspec.field(default=None, name="Ports")
-    networks: dict[str, Attachment] | None = msgspec.field(default=None, name="Networks")
+    ports: dict[str, list[HostPortBinding] | None] | None = msgspec.field(default=None, name="Ports")
+    networks: dict[str, ContainerNetworkEndpoint] | None = msgspec.field(default=None, name="Networks")
 
     @property
     def address(self) -> str:
@@ -205,10 +205,10 @@ class NetworkSettings(msgspec.Struct, frozen=True):
         return next((each.address for _, each in sorted((self.networks or {}).items()) if each.address), "")
 
 
-class Inspected(msgspec.Struct, frozen=True):
+class InspectedContainer(msgspec.Struct, frozen=True):
     id: str = msgspec.field(name="Id")
-    state: State = msgspec.field(name="State")
-    config: Config = msgspec.field(name="Config")
+    state: ContainerState = msgspec.field(name="State")
+    config: ContainerConfig = msgspec.field(name="Config")
     network: NetworkSettings = msgspec.field(name="NetworkSettings")
 
     @property
@@ -233,7 +233,7 @@ class Inspected(msgspec.Struct, frozen=True):
         )
 
     @property
-    def has_check(self) -> bool:
+    def has_health_check(self) -> bool:
         """Whether the engine runs a health check for the container."""
         return self.state.health is not None and self.state.health.status not in {"none", ""}
 
@@ -242,7 +242,7 @@ class Inspected(msgspec.Struct, frozen=True):
         return self.state.health is not None and self.state.health.status == "healthy"
 
 
-def exit_status(container: Inspected) -> Exit:
+def exit_status(container: InspectedContainer) -> Exit:
     """Return a container's exit status.
 
     The engine reports termination by signal n as exit code 128 + n. That value is kept as an exit code and isn't
@@ -252,12 +252,12 @@ def exit_status(container: Inspected) -> Exit:
     return exit_from_code(
         state.exit_code,
         oom_killed=state.oom_killed,
-        finished_at=timestamp(state.finished_at),
+        finished_at=parse_engine_timestamp(state.finished_at),
         message=f"task: {state.error}" if state.error else "",
     )
 
 
-def timestamp(text: str) -> float:
+def parse_engine_timestamp(text: str) -> float:
     """Parse an engine timestamp into seconds since the epoch. Returns 0 for the zero time or an invalid value."""
     try:
         return max(0.0, datetime.fromisoformat(text).timestamp())
@@ -269,7 +269,9 @@ def port_key(need: PortNeed) -> str:
     return f"{need.target_port}/{need.protocol.value}"
 
 
-def port_statuses(ports: tuple[PortNeed, ...], container: Inspected, *, host_network: bool) -> tuple[PortStatus, ...]:
+def build_port_statuses(
+    ports: tuple[PortNeed, ...], container: InspectedContainer, *, host_network: bool
+) -> tuple[PortStatus, ...]:
     bound = container.network.ports or {}
     found: list[PortStatus] = []
     for need in ports:
@@ -286,28 +288,28 @@ class _CpuUsage(msgspec.Struct, frozen=True):
     total: int = msgspec.field(default=0, name="total_usage")
 
 
-class _Cpu(msgspec.Struct, frozen=True):
+class _CpuStats(msgspec.Struct, frozen=True):
     usage: _CpuUsage = msgspec.field(default=_CpuUsage(), name="cpu_usage")
 
 
-class _Memory(msgspec.Struct, frozen=True):
+class _MemoryStats(msgspec.Struct, frozen=True):
     usage: int = 0
     stats: dict[str, int] = {}
 
 
-class _Pids(msgspec.Struct, frozen=True):
+class _PidsStats(msgspec.Struct, frozen=True):
     current: int = 0
 
 
 class ContainerStats(msgspec.Struct, frozen=True):
     """A container's resource usage, as reported by the engine."""
 
-    cpu: _Cpu = msgspec.field(default=_Cpu(), name="cpu_stats")
-    memory: _Memory = msgspec.field(default=_Memory(), name="memory_stats")
-    pids: _Pids = msgspec.field(default=_Pids(), name="pids_stats")
+    cpu: _CpuStats = msgspec.field(default=_CpuStats(), name="cpu_stats")
+    memory: _MemoryStats = msgspec.field(default=_MemoryStats(), name="memory_stats")
+    pids: _PidsStats = msgspec.field(default=_PidsStats(), name="pids_stats")
 
 
-def to_stats(measured: ContainerStats) -> Stats:
+def convert_container_stats(measured: ContainerStats) -> Stats:
     """Convert the engine's statistics. Memory that the kernel can reclaim immediately doesn't count as used."""
     cache = measured.memory.stats.get("total_inactive_file", measured.memory.stats.get("inactive_file", 0))
     return Stats(

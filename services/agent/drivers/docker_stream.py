@@ -14,7 +14,7 @@ from docker.types import CancellableStream
 STREAM_ITEMS_MAX = 16
 
 
-class StreamPump:
+class AsyncStreamAdapter:
     """Reads a blocking stream in a dedicated thread and passes its items to the event loop, with bounded read-ahead."""
 
     def __init__(self, stream: CancellableStream) -> None:
@@ -23,7 +23,7 @@ class StreamPump:
         self._queue: asyncio.Queue[object] = asyncio.Queue()
         self._free_slots = threading.Semaphore(STREAM_ITEMS_MAX)
         self._closed = False
-        threading.Thread(target=self._run, name="docker-stream", daemon=True).start()
+        threading.Thread(target=self._read_stream_in_thread, name="docker-stream", daemon=True).start()
 
     async def items(self) -> AsyncGenerator[Any]:
         while (item := await self._queue.get()) is not None:
@@ -39,21 +39,21 @@ class StreamPump:
             # The stream has already ended, so the docker package has no socket to shut down.
             return
 
-    def _run(self) -> None:
+    def _read_stream_in_thread(self) -> None:
         try:
             for item in self._stream:
                 self._free_slots.acquire()
                 if self._closed:
                     return
-                self._put(item)
+                self._enqueue_threadsafe(item)
         except (requests.RequestException, DockerException, OSError, ValueError, AttributeError):
             # The stream failed or was closed during a read. Treat both as a normal end of the stream, because the
             # consumer checks the engine's state itself.
-            self._put(None)
+            self._enqueue_threadsafe(None)
         else:
-            self._put(None)
+            self._enqueue_threadsafe(None)
 
-    def _put(self, item: object) -> None:
+    def _enqueue_threadsafe(self, item: object) -> None:
         try:
             self._loop.call_soon_threadsafe(self._queue.put_nowait, item)
         except RuntimeError:

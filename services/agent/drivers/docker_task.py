@@ -30,36 +30,41 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
     Temporary,
 )
-from swarmbus.agent.drivers.docker_devices import allocated_devices, explain
+from swarmbus.agent.drivers.docker_devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker_exec import DockerAttachSession, DockerExecSession
-from swarmbus.agent.drivers.docker_images import Images
+from swarmbus.agent.drivers.docker_images import ImagePuller
 from swarmbus.agent.drivers.docker_logs import LogReader
-from swarmbus.agent.drivers.docker_networks import connect_config, network_config
+from swarmbus.agent.drivers.docker_networks import build_network_connect_options, build_network_create_options
 from swarmbus.agent.drivers.docker_spec import (
     IMAGE_LABEL,
     RESOLVER,
     TASK_LABEL,
     Json,
+    build_container_config,
     build_resolv_conf,
     check,
-    container_config,
+    container_ports_by_name,
+    get_primary_network,
     ignored_log_options_note,
-    network_of,
-    payload_path,
-    port_numbers,
+    secret_or_config_mount_path,
 )
-from swarmbus.agent.drivers.docker_state import Inspected, exit_status, port_statuses, to_stats
-from swarmbus.agent.drivers.task_files import FileStore, TaskFile, files_by_index
+from swarmbus.agent.drivers.docker_state import (
+    InspectedContainer,
+    build_port_statuses,
+    convert_container_stats,
+    exit_status,
+)
+from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore, files_by_index
 from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.messages.logs import LogOptions
-from swarmbus.kit.model.networking.engine_names import engine_network
+from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
-from swarmbus.kit.runtime.host.resolver import search_domains
+from swarmbus.kit.runtime.host.resolver import read_search_domains
 
 if TYPE_CHECKING:
-    from swarmbus.agent.drivers.docker import Engine
+    from swarmbus.agent.drivers.docker import DockerEngineClient
 
 ENGINE_RETRY_S = 30.0
 """An unresponsive engine is queried again after this long, or as soon as it reconnects."""
@@ -72,7 +77,12 @@ _DISK_FULL = re.compile(
 
 class DockerController:
     def __init__(
-        self, engine: Engine, images: Images, bundle: TaskBundle, context: DriverContext, files: FileStore
+        self,
+        engine: DockerEngineClient,
+        images: ImagePuller,
+        bundle: TaskBundle,
+        context: DriverContext,
+        files: TaskFileStore,
     ) -> None:
         self._engine = engine
         self._bundle = bundle
@@ -95,7 +105,7 @@ class DockerController:
         self._bundle = bundle
 
     async def prepare(self) -> None:
-        engine = await self._engine.abilities()
+        engine = await self._engine.get_features()
         allocated = allocated_devices(self._bundle.task.generic, engine.devices)
         bundle = replace(self._bundle, devices=(*self._bundle.devices, *allocated))
         check(bundle, engine)
@@ -107,7 +117,9 @@ class DockerController:
             ignored_log_options_note(bundle, engine),
         )
         note = "; ".join(filter(None, notes))
-        config = container_config(bundle, addr=self._addr, files=self._write_files(), note=note, engine=engine)
+        config = build_container_config(
+            bundle, addr=self._addr, files=self._write_secrets_and_configs(), note=note, engine=engine
+        )
         try:
             await self._create_container(config)
         except AlreadyExists as error:
@@ -119,7 +131,7 @@ class DockerController:
         except (Temporary, Rejected):
             raise
         except (DriverError, NotFound) as error:
-            raise prepare_error(str(error)) from error
+            raise build_prepare_error(str(error)) from error
 
     async def _create_container(self, config: Json) -> None:
         """Create the container's networks, and then the container."""
@@ -129,11 +141,15 @@ class DockerController:
             return
         async with self._engine.networking:
             for each in attachments:
-                await self._engine.ensure_network(each.network, network_config(each.network, self._bundle.overlay))
+                await self._engine.ensure_network(
+                    each.network, build_network_create_options(each.network, self._bundle.overlay)
+                )
             container_id = await self._engine.create(self._name, config)
             try:
                 for each in attachments[1:]:
-                    await self._engine.connect(engine_network(each.network.id), container_id, connect_config(each))
+                    await self._engine.connect(
+                        to_engine_network_name(each.network.id), container_id, build_network_connect_options(each)
+                    )
             except BaseException:
                 # Remove the container, so that a retry doesn't treat a container that lacks some of its networks as
                 # prepared.
@@ -157,7 +173,7 @@ class DockerController:
         except Temporary:
             raise
         except (DriverError, NotFound, AlreadyExists) as error:
-            raise Failed(explain(str(error))) from error
+            raise Failed(add_gpu_hint_to_error(str(error))) from error
         return handle
 
     async def ready(self) -> None:
@@ -165,11 +181,11 @@ class DockerController:
         # The agent runs the spec's health check itself, because it probes sooner than the engine would.
         if not self._uses_engine_check:
             return
-        with self._engine.watching(self._name) as changed:
+        with self._engine.subscribe_to_container(self._name) as changed:
             while True:
                 changed.clear()
-                container = await self._started_container()
-                if not container.has_check:
+                container = await self._require_started_container()
+                if not container.has_health_check:
                     # Without a health check, the task is ready as soon as it starts. If it has exited since, ``wait``
                     # reports that.
                     return
@@ -188,14 +204,14 @@ class DockerController:
 
         Containers that earlier swarmbus releases created have no health check in the engine.
         """
-        container = await self._started_container()
-        self._uses_engine_check = container.has_check and not container.unhealthy
+        container = await self._require_started_container()
+        self._uses_engine_check = container.has_health_check and not container.unhealthy
         return self._uses_engine_check
 
     async def inspect(self) -> Observed:
-        container = await self._started_container()
-        host_network = network_of(self._bundle) == "host"
-        ports = port_statuses(self._bundle.ports, container, host_network=host_network)
+        container = await self._require_started_container()
+        host_network = get_primary_network(self._bundle) == "host"
+        ports = build_port_statuses(self._bundle.ports, container, host_network=host_network)
         note = (container.config.labels or {}).get(IMAGE_LABEL, "")
         address = (self._addr or LOOPBACK) if host_network else container.network.address
         return Observed(
@@ -209,11 +225,11 @@ class DockerController:
 
     async def wait(self) -> Exit:
         """Wait for the container to exit, even across engine outages."""
-        with self._engine.watching(self._name) as changed:
+        with self._engine.subscribe_to_container(self._name) as changed:
             while True:
                 changed.clear()
                 try:
-                    container = await self._started_container()
+                    container = await self._require_started_container()
                 except Temporary as error:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(max(ENGINE_RETRY_S, error.retry_after_s)):
@@ -227,7 +243,8 @@ class DockerController:
                 if container.unhealthy and self._uses_engine_check:
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
                     return Exit(
-                        code=exit_status(await self._started_container()).code, message=container.unhealthy_reason
+                        code=exit_status(await self._require_started_container()).code,
+                        message=container.unhealthy_reason,
                     )
                 await changed.wait()
 
@@ -255,7 +272,9 @@ class DockerController:
             except NotFound:
                 container = None
         self._files.remove(self._bundle.id)
-        await self._engine.drop_unused(engine_network(each.target) for each in self._bundle.spec.task.networks)
+        await self._engine.remove_unused_networks(
+            to_engine_network_name(each.target) for each in self._bundle.spec.task.networks
+        )
 
     async def close(self) -> None:
         """Do nothing, because there are no local resources."""
@@ -282,7 +301,7 @@ class DockerController:
             yield lines
 
     async def open_exec(self, command: Command) -> ExecSession:
-        container = await self._started_container()
+        container = await self._require_started_container()
         if container.ended:
             raise TaskGone("cannot access the task: the container has exited")
         config = {
@@ -306,7 +325,7 @@ class DockerController:
 
     async def attach(self) -> ExecSession:
         """Attach to the container's main process."""
-        container = await self._started_container()
+        container = await self._require_started_container()
         if container.ended:
             raise TaskGone("cannot access the task: the container has exited")
         try:
@@ -321,24 +340,24 @@ class DockerController:
         self._on_progress = callback
 
     async def signal(self, number: int) -> None:
-        container = await self._started_container()
+        container = await self._require_started_container()
         try:
             await self._engine.kill(container.id, str(number))
         except AlreadyExists:
             raise TaskGone("cannot access the task: the container has exited") from None
 
     async def stats(self) -> Stats:
-        container = await self._started_container()
-        return to_stats(await self._engine.stats(container.id))
+        container = await self._require_started_container()
+        return convert_container_stats(await self._engine.stats(container.id))
 
-    async def _find_container(self) -> Inspected | None:
+    async def _find_container(self) -> InspectedContainer | None:
         """Return the task's container, ignoring an unrelated container with the same name."""
         container = await self._engine.inspect(self._name)
         if container is None or (container.config.labels or {}).get(TASK_LABEL) != self._bundle.id:
             return None
         return container
 
-    async def _started_container(self) -> Inspected:
+    async def _require_started_container(self) -> InspectedContainer:
         container = await self._find_container()
         if container is None:
             raise TaskGone(f"the container of task {self._bundle.id} is gone")
@@ -346,11 +365,11 @@ class DockerController:
             raise TaskGone(f"the container of task {self._bundle.id} was not started")
         return container
 
-    async def _kill_and_wait(self, container: Inspected, signal: str, limit_s: float | None) -> bool:
+    async def _kill_and_wait(self, container: InspectedContainer, signal: str, limit_s: float | None) -> bool:
         """Send a signal, wait up to ``limit_s`` for the container to exit, and return whether it did."""
         try:
             async with asyncio.timeout(limit_s):
-                with self._engine.watching(self._name) as changed:
+                with self._engine.subscribe_to_container(self._name) as changed:
                     try:
                         await self._engine.kill(container.id, signal)
                     except (NotFound, AlreadyExists):
@@ -365,15 +384,15 @@ class DockerController:
             return False
 
     async def _fetch_image(self) -> str:
-        """Ensure that the image is on the node, and return the status message from ``Images.ensure``."""
+        """Ensure that the image is on the node, and return the status message from ``Images.ensure_image``."""
         image = self._bundle.container.image
         try:
             auth = self._bundle.container.registry_auth or self._credentials.find(image)
-            return await self._images.ensure(image, auth, self._on_progress)
+            return await self._images.ensure_image(image, auth, self._on_progress)
         except Temporary:
             raise
         except (DriverError, NotFound, ValueError) as error:
-            raise prepare_error(f"cannot pull image {image}: {error}") from error
+            raise build_prepare_error(f"cannot pull image {image}: {error}") from error
 
     async def _volume_mismatch_note(self) -> str:
         """Return a status message that lists existing volumes whose settings differ from those in the task's mounts.
@@ -385,18 +404,18 @@ class DockerController:
             driver, options = mount.volume_driver, mount.volume_driver_options
             if mount.type is MountType.VOLUME and mount.source and (driver or options):
                 existing = await self._engine.find_volume(mount.source)
-                if existing is not None and (names := existing.differing_settings(driver, options)):
+                if existing is not None and (names := existing.describe_mismatched_settings(driver, options)):
                     notes.append(
                         f"volume {mount.source} was created with different settings ({names}) and keeps them "
                         "until it is removed from this node"
                     )
         return "; ".join(notes)
 
-    def _write_files(self) -> dict[str, Path]:
+    def _write_secrets_and_configs(self) -> dict[str, Path]:
         """Write secrets and configs, and return a map from container paths to the written files."""
         bundle = self._bundle
-        files = tuple(files_by_index(bundle, port_numbers(bundle)))
-        if names := build_resolv_conf(bundle, search_domains()):
+        files = tuple(files_by_index(bundle, container_ports_by_name(bundle)))
+        if names := build_resolv_conf(bundle, read_search_domains()):
             target = FileTarget(name=RESOLVER, mode=0o644)
             payload = Payload(kind=PayloadKind.CONFIG, target=target, data=names.encode(), sensitive=False)
             files += (TaskFile("resolv.conf", payload, payload.data),)
@@ -404,11 +423,11 @@ class DockerController:
             self._files.write(bundle.id, files, None)
         except OSError as error:
             raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
-        top = self._files.directory(bundle.id)
-        return {payload_path(file.payload): top / file.name for file in files}
+        top = self._files.get_task_directory(bundle.id)
+        return {secret_or_config_mount_path(file.payload): top / file.name for file in files}
 
 
-def prepare_error(message: str) -> Rejected:
+def build_prepare_error(message: str) -> Rejected:
     """Return the error for a container that the engine failed to prepare."""
     return (NoSpace if _DISK_FULL.search(message) else Rejected)(message)
 

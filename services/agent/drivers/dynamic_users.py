@@ -13,27 +13,27 @@ _UIDS: Final = (0x7000_0000, 0x0FFF_FFFF)
 """The first ID and the size of the range of dynamic user IDs."""
 
 
-def user_for(key: str) -> int:
+def derive_user_id(key: str) -> int:
     """Return the user ID that is derived from ``key``, which identifies a task or its data.
 
     It is the same on every node.
     """
-    first, count = _range()
+    first, count = _get_dynamic_uid_range()
     return first + 1 + zlib.crc32(key.encode()) % max(1, count - 1)
 
 
 def is_dynamic_user(uid: int) -> bool:
-    first, count = _range()
+    first, count = _get_dynamic_uid_range()
     return first < uid < first + max(2, count)
 
 
-def volumes_group() -> int:
+def get_volumes_group_id() -> int:
     """Return the group whose members may traverse the node's volumes directory."""
-    return _range()[0]
+    return _get_dynamic_uid_range()[0]
 
 
 @cache
-def _range() -> tuple[int, int]:
+def _get_dynamic_uid_range() -> tuple[int, int]:
     """Return the first ID and the size of the range of dynamic user IDs.
 
     If the agent runs in a user namespace that maps too few IDs for the default range, the last quarter of the mapped

@@ -107,7 +107,7 @@ OPTIONS = (
 LINES_PER_BATCH = 256
 
 
-class _Script(Value, frozen=True, kw_only=True):
+class _FakeTaskBehavior(Value, frozen=True, kw_only=True):
     prepare_delay: float
     fail_prepare: str
     retry_prepare: int
@@ -126,16 +126,16 @@ class _Script(Value, frozen=True, kw_only=True):
     log_line: str
 
 
-class _Phase(StrEnum):
+class _FakeTaskPhase(StrEnum):
     PREPARED = "prepared"
     STARTED = "started"
     ENDED = "ended"
 
 
-class _Record(Value, frozen=True, kw_only=True):
+class _FakeTaskRecord(Value, frozen=True, kw_only=True):
     """A task's state, stored in memory and in its file."""
 
-    phase: _Phase
+    phase: _FakeTaskPhase
     started_at: float = 0.0
     """Wall-clock time at which the task started."""
     ends_at: float = 0.0
@@ -153,13 +153,13 @@ class FakeDriver:
     api: ClassVar[int] = API_VERSION
 
     def __init__(self) -> None:
-        self._records: _Records | None = None
+        self._records: _FakeTaskStore | None = None
         self._volumes_dir = Path()
 
     async def load(self, context: DriverContext) -> None:
         directory = context.state_dir / "worker" / self.name
         make_directory(directory)
-        self._records = _Records(directory, context.clock)
+        self._records = _FakeTaskStore(directory, context.clock)
         self._volumes_dir = context.state_dir / "worker" / "volumes"
 
     async def unload(self) -> None:
@@ -179,8 +179,8 @@ class FakeDriver:
 
     async def recover(self) -> AsyncGenerator[Recovered]:
         for task_id, record in sorted(self._open().records.items()):
-            running = record.phase is _Phase.STARTED
-            yield Recovered(task_id=task_id, handle=_handle(task_id), running=running)
+            running = record.phase is _FakeTaskPhase.STARTED
+            yield Recovered(task_id=task_id, handle=_build_task_handle(task_id), running=running)
 
     async def controller(self, bundle: TaskBundle, handle: Handle | None = None) -> FakeController:
         return FakeController(self._open(), bundle, self._volumes_dir)
@@ -188,13 +188,13 @@ class FakeDriver:
     async def discard(self, orphan: Recovered) -> None:
         self._open().remove(orphan.task_id)
 
-    def _open(self) -> _Records:
+    def _open(self) -> _FakeTaskStore:
         assert self._records is not None, "the driver is not loaded"
         return self._records
 
 
 class FakeController:
-    def __init__(self, records: _Records, bundle: TaskBundle, volumes_dir: Path | None = None) -> None:
+    def __init__(self, records: _FakeTaskStore, bundle: TaskBundle, volumes_dir: Path | None = None) -> None:
         self._records = records
         self._volumes_dir = volumes_dir
         self._bundle = bundle
@@ -204,7 +204,7 @@ class FakeController:
         self._bundle = bundle
 
     async def prepare(self) -> None:
-        script = self._script()
+        script = self._get_scripted_behavior()
         if self._bundle.id in self._records.records:
             raise AlreadyPrepared("the task is already prepared")
         await asyncio.sleep(script.prepare_delay)
@@ -217,18 +217,18 @@ class FakeController:
             mounts = self._bundle.container.mounts
             named = tuple(mount for mount in mounts if mount.type is MountType.VOLUME and is_volume_name(mount.source))
             make_volumes(named, named=self._volumes_dir, own=self._volumes_dir)
-        self._records.put(self._bundle.id, _Record(phase=_Phase.PREPARED))
+        self._records.put(self._bundle.id, _FakeTaskRecord(phase=_FakeTaskPhase.PREPARED))
 
     async def start(self) -> Handle:
-        script = self._script()
-        if self._record().phase is not _Phase.PREPARED:
-            raise AlreadyStarted(_handle(self._bundle.id))
+        script = self._get_scripted_behavior()
+        if self._get_task_record().phase is not _FakeTaskPhase.PREPARED:
+            raise AlreadyStarted(_build_task_handle(self._bundle.id))
         await asyncio.sleep(script.start_delay)
         if script.fail_start:
             raise Failed(script.fail_start)
         started_at = self._records.clock.wall()
-        record = _Record(
-            phase=_Phase.STARTED,
+        record = _FakeTaskRecord(
+            phase=_FakeTaskPhase.STARTED,
             started_at=started_at,
             ends_at=started_at + script.run_for if script.run_for else 0.0,
             code=None if script.exit_signal or script.oom else script.exit_code,
@@ -236,24 +236,24 @@ class FakeController:
             oom=script.oom,
         )
         self._records.put(self._bundle.id, record)
-        return _handle(self._bundle.id)
+        return _build_task_handle(self._bundle.id)
 
     async def ready(self) -> None:
-        record = self._record()
-        left = record.started_at + self._script().ready_after - self._records.clock.wall()
+        record = self._get_task_record()
+        left = record.started_at + self._get_scripted_behavior().ready_after - self._records.clock.wall()
         if left > 0:
             await self._records.wait_ended(self._bundle.id, timeout_s=left)
-        if not self._script().ready_after:
+        if not self._get_scripted_behavior().ready_after:
             # Without a readiness delay, the task is ready as soon as it starts. If it has exited since, ``wait``
             # reports that.
             return
-        if self._record().phase is _Phase.ENDED:
-            end = self._record().exit()
+        if self._get_task_record().phase is _FakeTaskPhase.ENDED:
+            end = self._get_task_record().exit()
             raise Failed(f"exited before it became healthy: {end.reason}", end)
 
     async def inspect(self) -> Observed:
         """Return simulated runtime details."""
-        if self._record().phase is _Phase.PREPARED:
+        if self._get_task_record().phase is _FakeTaskPhase.PREPARED:
             raise TaskGone(f"task {self._bundle.id} was not started")
         ports = tuple(
             PortStatus(
@@ -267,16 +267,16 @@ class FakeController:
         return Observed(container_id=f"{FAKE_CONTAINER_PREFIX}{self._bundle.id}", ports=ports, has_network=False)
 
     async def wait(self) -> Exit:
-        if self._record().phase is _Phase.PREPARED:
+        if self._get_task_record().phase is _FakeTaskPhase.PREPARED:
             raise TaskGone(f"task {self._bundle.id} was not started")
         await self._records.wait_ended(self._bundle.id)
-        return self._record().exit()
+        return self._get_task_record().exit()
 
     async def shutdown(self, grace_s: float) -> None:
         """Stop the task after its configured ``stop_delay``, or kill it when the grace period expires."""
         if not self._running():
             return
-        script = self._script()
+        script = self._get_scripted_behavior()
         obeys = not script.hang_on_stop and script.stop_delay <= grace_s
         await self._records.wait_ended(self._bundle.id, timeout_s=script.stop_delay if obeys else grace_s)
         await self.signal(SIGTERM if obeys else SIGKILL)
@@ -286,7 +286,7 @@ class FakeController:
 
     async def signal(self, number: int) -> None:
         """Terminate the task with a signal. If the ``hang_on_stop`` option is set, only SIGKILL has an effect."""
-        if self._running() and (number == SIGKILL or not self._script().hang_on_stop):
+        if self._running() and (number == SIGKILL or not self._get_scripted_behavior().hang_on_stop):
             self._records.end(self._bundle.id, signal=number)
 
     async def remove(self) -> None:
@@ -300,27 +300,27 @@ class FakeController:
 
         It exits with code 0 if the task's options make it healthy at this time, and otherwise with code 1.
         """
-        record = self._record()
-        if record.phase is not _Phase.STARTED:
+        record = self._get_task_record()
+        if record.phase is not _FakeTaskPhase.STARTED:
             raise TaskGone(f"task {self._bundle.id} is not running")
-        script = self._script()
+        script = self._get_scripted_behavior()
         age = self._records.clock.wall() - record.started_at
         healthy = age >= script.ready_after and (not script.unhealthy_after or age < script.unhealthy_after)
         return FakeConversation(command, code=0 if healthy else 1)
 
     async def logs(self, options: LogOptions) -> AsyncGenerator[tuple[Line, ...]]:
-        script = self._script()
-        record = self._record()
-        if record.phase is _Phase.PREPARED or (options.streams and LogStream.STDOUT not in options.streams):
+        script = self._get_scripted_behavior()
+        record = self._get_task_record()
+        if record.phase is _FakeTaskPhase.PREPARED or (options.streams and LogStream.STDOUT not in options.streams):
             return
-        sent = self._lines_until_now(script) - options.tail if options.tail >= 0 else 0
+        sent = self._count_log_lines_so_far(script) - options.tail if options.tail >= 0 else 0
         sent = max(sent, 0)
         while True:
-            written = self._lines_until_now(script)
+            written = self._count_log_lines_so_far(script)
             while sent < written:
                 batch = range(sent, min(written, sent + LINES_PER_BATCH))
                 sent = batch.stop
-                lines = tuple(line for line in map(self._line, batch) if line.timestamp >= options.since)
+                lines = tuple(line for line in map(self._build_log_line, batch) if line.timestamp >= options.since)
                 if lines:
                     yield lines
             if not options.follow or not self._running():
@@ -329,30 +329,30 @@ class FakeController:
             left = max(due, 0.001) if sent < script.log_lines else None
             await self._records.wait_ended(self._bundle.id, timeout_s=left)
 
-    def _lines_until_now(self, script: _Script) -> int:
-        record = self._record()
+    def _count_log_lines_so_far(self, script: _FakeTaskBehavior) -> int:
+        record = self._get_task_record()
         until = self._records.clock.wall()
-        if record.phase is _Phase.ENDED:
+        if record.phase is _FakeTaskPhase.ENDED:
             until = min(until, record.ends_at)
         if not script.log_interval:
             return script.log_lines
         return min(script.log_lines, int((until - record.started_at) / script.log_interval + 1e-9) + 1)
 
-    def _line(self, number: int) -> Line:
-        script = self._script()
+    def _build_log_line(self, number: int) -> Line:
+        script = self._get_scripted_behavior()
         text = script.log_line.replace("{n}", str(number)).replace("{name}", self._bundle.name)
-        timestamp = self._record().started_at + number * script.log_interval
+        timestamp = self._get_task_record().started_at + number * script.log_interval
         return Line(timestamp, LogStream.STDOUT, text.encode())
 
     def _running(self) -> bool:
         record = self._records.records.get(self._bundle.id)
-        return record is not None and self._records.current(self._bundle.id).phase is _Phase.STARTED
+        return record is not None and self._records.current(self._bundle.id).phase is _FakeTaskPhase.STARTED
 
-    def _record(self) -> _Record:
+    def _get_task_record(self) -> _FakeTaskRecord:
         return self._records.current(self._bundle.id)
 
-    def _script(self) -> _Script:
-        return _script(self._bundle.spec.task.driver_options)
+    def _get_scripted_behavior(self) -> _FakeTaskBehavior:
+        return _parse_scripted_behavior(self._bundle.spec.task.driver_options)
 
 
 class FakeConversation:
@@ -387,51 +387,56 @@ class FakeConversation:
         """Do nothing, because there are no local resources."""
 
 
-class _Records:
+class _FakeTaskStore:
     """The records of all fake tasks on this node, and the timers of those that exit on their own."""
 
     def __init__(self, directory: Path, clock: Clock) -> None:
         self.clock = clock
-        self.records: dict[TaskId, _Record] = {}
+        self.records: dict[TaskId, _FakeTaskRecord] = {}
         self._directory = directory
         self._ends: dict[TaskId, asyncio.Event] = {}
-        decoder = msgspec.json.Decoder(_Record)
+        decoder = msgspec.json.Decoder(_FakeTaskRecord)
         for path in sorted(directory.glob("[!.]*")):
             self.records[TaskId(path.name)] = decoder.decode(path.read_bytes())
 
-    def current(self, task_id: TaskId) -> _Record:
+    def current(self, task_id: TaskId) -> _FakeTaskRecord:
         """Return a task's current record. Raises TaskGone."""
         record = self.records.get(task_id)
         if record is None:
             raise TaskGone(f"task {task_id} does not exist")
-        if record.phase is _Phase.STARTED and 0 < record.ends_at <= self.clock.wall():
-            record = msgspec.structs.replace(record, phase=_Phase.ENDED)
+        if record.phase is _FakeTaskPhase.STARTED and 0 < record.ends_at <= self.clock.wall():
+            record = msgspec.structs.replace(record, phase=_FakeTaskPhase.ENDED)
             self.put(task_id, record)
         return record
 
-    def put(self, task_id: TaskId, record: _Record) -> None:
+    def put(self, task_id: TaskId, record: _FakeTaskRecord) -> None:
         """Store a record, and wake any waiters if the task has exited."""
         self.records[task_id] = record
         temporary = self._directory / f".{task_id}"
         temporary.write_bytes(msgspec.json.encode(record))
         temporary.rename(self._directory / task_id)
-        self._wake(task_id, ended=record.phase is _Phase.ENDED)
+        self._wake_exit_waiters(task_id, ended=record.phase is _FakeTaskPhase.ENDED)
 
     def end(self, task_id: TaskId, *, signal: int) -> None:
         record = msgspec.structs.replace(
-            self.records[task_id], phase=_Phase.ENDED, ends_at=self.clock.wall(), code=None, signal=signal, oom=False
+            self.records[task_id],
+            phase=_FakeTaskPhase.ENDED,
+            ends_at=self.clock.wall(),
+            code=None,
+            signal=signal,
+            oom=False,
         )
         self.put(task_id, record)
 
     def remove(self, task_id: TaskId) -> None:
         if self.records.pop(task_id, None) is not None:
             (self._directory / task_id).unlink(missing_ok=True)
-        self._wake(task_id, ended=True)
+        self._wake_exit_waiters(task_id, ended=True)
 
     async def wait_ended(self, task_id: TaskId, *, timeout_s: float | None = None) -> None:
         """Wait until a task exits or is removed, or until the timeout expires."""
         deadline = None if timeout_s is None else self.clock.monotonic() + timeout_s
-        while task_id in self.records and (record := self.current(task_id)).phase is not _Phase.ENDED:
+        while task_id in self.records and (record := self.current(task_id)).phase is not _FakeTaskPhase.ENDED:
             waits = [record.ends_at - self.clock.wall()] if record.ends_at else []
             if deadline is not None:
                 waits.append(deadline - self.clock.monotonic())
@@ -448,18 +453,18 @@ class _Records:
         for event in self._ends.values():
             event.set()
 
-    def _wake(self, task_id: TaskId, *, ended: bool) -> None:
+    def _wake_exit_waiters(self, task_id: TaskId, *, ended: bool) -> None:
         if ended and (event := self._ends.pop(task_id, None)) is not None:
             event.set()
 
 
-def _handle(task_id: TaskId) -> Handle:
+def _build_task_handle(task_id: TaskId) -> Handle:
     return Handle(task_id.encode())
 
 
-def _script(given: dict[str, str]) -> _Script:
+def _parse_scripted_behavior(given: dict[str, str]) -> _FakeTaskBehavior:
     values: dict[str, OptionValue] = read_options(FakeDriver.name, OPTIONS, given)
-    return msgspec.convert(values, _Script)
+    return msgspec.convert(values, _FakeTaskBehavior)
 
 
 # Aliases that existing drivers may import.

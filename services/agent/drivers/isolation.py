@@ -33,7 +33,7 @@ ENTRIES_MAX: Final = 512
 """If an inaccessible directory has more entries than this, only the paths that the command references are exposed."""
 
 
-class Isolation(Value, frozen=True, kw_only=True):
+class IsolationSettings(Value, frozen=True, kw_only=True):
     """A task's isolation settings, chosen when it is prepared."""
 
     sandboxed: bool = msgspec.field(default=False, name="is_boxed")
@@ -46,7 +46,7 @@ class Isolation(Value, frozen=True, kw_only=True):
         return User(self.uid, self.uid) if self.uid else None
 
 
-def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolation | None:
+def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> IsolationSettings | None:
     """Choose a task's user and sandbox, or return None to run the task exactly as its spec specifies.
 
     ``no_sandbox`` is nonempty if this node can't create sandboxes. ``path`` is the executable search path.
@@ -57,9 +57,9 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolatio
         # In this case, sandbox the task only if it has mounts, because a sandbox could hide paths that the task's own
         # files reference. If no sandbox is available, mounts that require a sandbox have already been rejected.
         needs_sandbox = bool(container.mounts) and container.isolation not in {NONE, SANDBOX} and not no_sandbox
-        return Isolation(sandboxed=True) if needs_sandbox else None
+        return IsolationSettings(sandboxed=True) if needs_sandbox else None
     if not can_switch_users():
-        return None if no_sandbox else Isolation(sandboxed=True)
+        return None if no_sandbox else IsolationSettings(sandboxed=True)
     volumes_dir = Path(bundle.node.volumes_dir or os.devnull)
     if no_sandbox and any(
         _inaccessible_directories(referenced) for referenced in existing_referenced_paths(container, path, volumes_dir)
@@ -67,7 +67,7 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolatio
         # The command references paths that an unprivileged user can't reach, and only a sandbox could expose them. Run
         # the task without isolation, because it couldn't run otherwise.
         return None
-    return Isolation(sandboxed=not no_sandbox, uid=owner_of_data(bundle))
+    return IsolationSettings(sandboxed=not no_sandbox, uid=owner_of_data(bundle))
 
 
 def expose_paths_args(paths: Iterable[Path], hidden: tuple[Path, ...]) -> Iterator[str]:
@@ -108,7 +108,7 @@ def parent_directory_args(path: Path) -> Iterator[str]:
         yield from ("--perms", "0755", "--dir", str(directory))
 
 
-def device_args() -> Iterator[str]:
+def build_bubblewrap_device_args() -> Iterator[str]:
     """Yield the bubblewrap arguments that expose devices that the task's user could access on the host, such as GPUs."""
     for device in sorted(Path("/dev").iterdir()):
         if device.name in _DEFAULT_DEVICES or not device.is_char_device() or device.is_symlink():

@@ -23,13 +23,16 @@ READ_ONLY: Final = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sy
 
 def effective_capabilities(container: ContainerSpec) -> list[str]:
     """Return the sorted capabilities of a task that runs as root, with the CAP_ prefix. Raises Rejected."""
-    added, dropped = set(map(_full_name, container.capability_add)), set(map(_full_name, container.capability_drop))
-    start = set() if "CAP_ALL" in dropped else set(map(_full_name, _DEFAULT_CAPABILITIES))
+    added, dropped = (
+        set(map(_add_cap_prefix, container.capability_add)),
+        set(map(_add_cap_prefix, container.capability_drop)),
+    )
+    start = set() if "CAP_ALL" in dropped else set(map(_add_cap_prefix, _DEFAULT_CAPABILITIES))
     if "CAP_ALL" in added:
         raise Rejected("container.capability_add: ALL is not supported by this driver: list the capabilities")
     return sorted((start - dropped) | added)
 
 
-def _full_name(name: str) -> str:
+def _add_cap_prefix(name: str) -> str:
     upper = name.upper()
     return upper if upper.startswith("CAP_") else f"CAP_{upper}"

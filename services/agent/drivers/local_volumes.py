@@ -37,8 +37,8 @@ def make_volumes(
     """
     found: dict[int, Path] = {}
     for index, each in enumerate(mounts):
-        if each.type is MountType.BIND and creates_source(each):
-            _make_source(index, each, give)
+        if each.type is MountType.BIND and should_create_bind_source(each):
+            _create_bind_source(index, each, give)
         if each.type is not MountType.VOLUME:
             continue
         if each.source and not is_volume_name(each.source):
@@ -59,7 +59,7 @@ def chown_if_unused(mount: Mount, volume: Path, set_owner: SetOwner) -> None:
             set_owner(mount, volume)
 
 
-def creates_source(mount: Mount) -> bool:
+def should_create_bind_source(mount: Mount) -> bool:
     """Return whether a missing bind mount source must be created as a directory.
 
     A socket path is excluded, because a directory there would keep its server from creating the socket.
@@ -67,7 +67,7 @@ def creates_source(mount: Mount) -> bool:
     return mount.create_mountpoint and not mount.source.endswith(".sock")
 
 
-def _make_source(index: int, mount: Mount, set_owner: SetOwner) -> None:
+def _create_bind_source(index: int, mount: Mount, set_owner: SetOwner) -> None:
     try:
         Path(mount.source).mkdir(mode=0o755, parents=True)
         chown_if_unused(mount, Path(mount.source), set_owner)

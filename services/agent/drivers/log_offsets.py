@@ -16,7 +16,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmbus.agent.taskd.logs import RECORD, STDERR, STDOUT, index_name, segment_name, segments
+from swarmbus.agent.taskd.logs import RECORD, STDERR, STDOUT, index_file_name, list_segment_numbers, segment_file_name
 
 Unfinished = dict[int, tuple[float, bytearray]]
 """Maps each output stream to its incomplete last line: the time of the line's first byte, and its content so far."""
@@ -36,24 +36,24 @@ class LogOffset(NamedTuple):
     unfinished: Unfinished
 
 
-class _Chunk(NamedTuple):
+class _LogChunk(NamedTuple):
     segment: int
     time: float
     start: int
     end: int
 
 
-def near_end(directory: Path, size: int, line_bytes_max: int) -> LogOffset | None:
+def find_offset_near_end(directory: Path, size: int, line_bytes_max: int) -> LogOffset | None:
     """Return a position about ``size`` bytes before the end, or None for the start of the log.
 
     Also returns None if the line at that position is longer than ``line_bytes_max``, because a reader splits such
     lines.
     """
     try:
-        for segment in reversed(segments(str(directory))):
-            segment_size = (directory / segment_name(segment)).stat().st_size
+        for segment in reversed(list_segment_numbers(str(directory))):
+            segment_size = (directory / segment_file_name(segment)).stat().st_size
             if segment_size > size:
-                return _offset_at(directory, segment, segment_size - size, line_bytes_max)
+                return _build_log_offset(directory, segment, segment_size - size, line_bytes_max)
             size -= segment_size
     # Log rotation deleted the oldest segment during the search. The requested lines start after it, so read from the
     # start of the remaining log.
@@ -62,13 +62,13 @@ def near_end(directory: Path, size: int, line_bytes_max: int) -> LogOffset | Non
     return None
 
 
-def _offset_at(directory: Path, segment: int, offset: int, line_bytes_max: int) -> LogOffset | None:
-    index = _Index(directory, segment)
+def _build_log_offset(directory: Path, segment: int, offset: int, line_bytes_max: int) -> LogOffset | None:
+    index = _LogSegmentIndex(directory, segment)
     records = bisect_right(index, offset, key=itemgetter(1))
-    time, end, _ = index[records - 1] if records else (_written_before(directory, segment), 0, 0)
+    time, end, _ = index[records - 1] if records else (_last_write_time_before_segment(directory, segment), 0, 0)
     unfinished: Unfinished = {}
     for stream in (STDOUT, STDERR):
-        line = _partial_line(directory, stream, segment, records, line_bytes_max)
+        line = _read_partial_line(directory, stream, segment, records, line_bytes_max)
         if line is None:
             return None
         if line[1]:
@@ -76,23 +76,23 @@ def _offset_at(directory: Path, segment: int, offset: int, line_bytes_max: int) 
     return LogOffset(segment, records, end, time, unfinished)
 
 
-def _written_before(directory: Path, segment: int) -> float:
+def _last_write_time_before_segment(directory: Path, segment: int) -> float:
     """Return when the last chunk before a segment was written, or 0 for the first segment."""
-    for number in reversed([each for each in segments(str(directory)) if each < segment]):
-        index = _Index(directory, number)
+    for number in reversed([each for each in list_segment_numbers(str(directory)) if each < segment]):
+        index = _LogSegmentIndex(directory, number)
         if count := len(index):
             return index[count - 1][0]
     return 0.0
 
 
-def _partial_line(
+def _read_partial_line(
     directory: Path, stream: int, segment: int, records: int, line_bytes_max: int
 ) -> tuple[float, bytearray] | None:
     """Return the start time and content of a stream's incomplete line at a log position, or None if it is too long."""
     started_at, line = 0.0, bytearray()
-    for chunk in _chunks_before(directory, stream, segment, records):
+    for chunk in _iter_chunks_backward(directory, stream, segment, records):
         start = max(chunk.start, chunk.end - line_bytes_max)
-        with (directory / segment_name(chunk.segment)).open("rb") as file:
+        with (directory / segment_file_name(chunk.segment)).open("rb") as file:
             data = os.pread(file.fileno(), chunk.end - start, start)
         _, newline, rest = data.rpartition(b"\n")
         if rest:
@@ -104,26 +104,26 @@ def _partial_line(
     return started_at, line
 
 
-def _chunks_before(directory: Path, stream: int, segment: int, records: int) -> Iterator[_Chunk]:
+def _iter_chunks_backward(directory: Path, stream: int, segment: int, records: int) -> Iterator[_LogChunk]:
     """Yield the chunks that a stream wrote before a position, newest first."""
-    for number in reversed([each for each in segments(str(directory)) if each <= segment]):
-        index = _Index(directory, number)
+    for number in reversed([each for each in list_segment_numbers(str(directory)) if each <= segment]):
+        index = _LogSegmentIndex(directory, number)
         last = records if number == segment else len(index)
         while last:
             first = max(0, last - _RECORDS_PER_READ)
-            streams = index.streams(first, last)
+            streams = index.read_stream_numbers(first, last)
             at = len(streams)
             while (at := streams.rfind(stream, 0, at)) >= 0:
                 time, end, _ = index[first + at]
-                yield _Chunk(number, time, index[first + at - 1][1] if first + at else 0, end)
+                yield _LogChunk(number, time, index[first + at - 1][1] if first + at else 0, end)
             last = first
 
 
-class _Index:
+class _LogSegmentIndex:
     """The index records of one log segment. They are read on demand, because there may be millions."""
 
     def __init__(self, directory: Path, segment: int) -> None:
-        self._path = directory / index_name(segment)
+        self._path = directory / index_file_name(segment)
 
     def __len__(self) -> int:
         return self._path.stat().st_size // RECORD.size
@@ -132,7 +132,7 @@ class _Index:
         time, end, stream = RECORD.unpack(self._read(number, 1))
         return time, end, stream
 
-    def streams(self, first: int, last: int) -> bytes:
+    def read_stream_numbers(self, first: int, last: int) -> bytes:
         """Return the stream number of each record from ``first`` up to but excluding ``last``, one byte each."""
         return self._read(first, last - first)[_STREAM_AT :: RECORD.size]
 

@@ -46,17 +46,24 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
     Temporary,
 )
-from swarmbus.agent.drivers.isolation import Isolation
-from swarmbus.agent.drivers.oci_runtime import Runtime, find_runtime, is_root, mount_overlay, unmount
-from swarmbus.agent.drivers.oci_spec import DRIVER, OPTIONS, check, find_user, make_config, payload_path
+from swarmbus.agent.drivers.isolation import IsolationSettings
+from swarmbus.agent.drivers.oci_runtime import OciRuntime, find_runtime, is_root, mount_overlay, unmount
+from swarmbus.agent.drivers.oci_spec import (
+    DRIVER,
+    OPTIONS,
+    build_runtime_config,
+    check_task_supported,
+    find_user,
+    secret_or_config_mount_path,
+)
 from swarmbus.agent.drivers.process import ProcessDriver
-from swarmbus.agent.drivers.process_exec import run_inside
-from swarmbus.agent.drivers.process_spec import DEFAULT_PATH, log_limits, stop_signal
-from swarmbus.agent.drivers.process_task import Prepared, ProcessController, read_prepared
+from swarmbus.agent.drivers.process_exec import exec_in_running_task
+from swarmbus.agent.drivers.process_spec import DEFAULT_PATH, parse_log_limits, parse_stop_signal
+from swarmbus.agent.drivers.process_task import PreparedTaskRecord, ProcessController, read_prepared_record
 from swarmbus.agent.drivers.task_files import files_by_index
 from swarmbus.agent.drivers.task_logs import LogReader
-from swarmbus.agent.drivers.task_ports import ChosenPort, port_numbers
-from swarmbus.agent.drivers.taskd_client import until_readable
+from swarmbus.agent.drivers.task_ports import ChosenPort, port_numbers_by_name
+from swarmbus.agent.drivers.taskd_client import wait_until_readable
 from swarmbus.agent.taskd.records import TaskSpec
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
@@ -75,7 +82,7 @@ class OciDriver(ProcessDriver):
 
     def __init__(self) -> None:
         super().__init__()
-        self._runtime: Runtime | None = None
+        self._runtime: OciRuntime | None = None
 
     async def load(self, context: DriverContext) -> None:
         """Initialize the driver and locate the runtime."""
@@ -83,7 +90,7 @@ class OciDriver(ProcessDriver):
         program = find_runtime()
         if program is not None:
             state_dir_hash = f"{zlib.crc32(str(context.state_dir.resolve()).encode()):08x}"
-            self._runtime = Runtime(
+            self._runtime = OciRuntime(
                 program, context.state_dir / "worker" / "oci-state", f"/swarmbus-oci-{state_dir_hash}"
             )
 
@@ -117,10 +124,10 @@ class OciDriver(ProcessDriver):
             async for seen in fingerprints:
                 yield replace(seen, version=version, unenforced=())
 
-    def _is_ours(self, task_id: str) -> bool:
-        return not super()._is_ours(task_id)
+    def _owns_task(self, task_id: str) -> bool:
+        return not super()._owns_task(task_id)
 
-    def _controller(self, task_id: TaskId, bundle: TaskBundle | None) -> OciController:
+    def _create_controller(self, task_id: TaskId, bundle: TaskBundle | None) -> OciController:
         if self._runtime is None:
             raise Rejected("the oci driver needs a container runtime, but there is no runc or crun on this node")
         controller = OciController(task_id, bundle, self._state)
@@ -129,7 +136,7 @@ class OciDriver(ProcessDriver):
 
 
 class OciController(ProcessController):
-    runtime: Runtime
+    runtime: OciRuntime
 
     async def start(self) -> Handle:
         """Start the runtime through taskd, and return once the container is running."""
@@ -140,10 +147,10 @@ class OciController(ProcessController):
         try:
             handle = await super().start()
             async with TaskOwner("oci start") as owner:
-                started = owner.spawn("started", until_readable(descriptor))
+                started = owner.spawn("started", wait_until_readable(descriptor))
                 ended = owner.spawn("ended", self.wait())
                 await asyncio.wait({started, ended}, return_when=asyncio.FIRST_COMPLETED)
-                if not started.done() and not _has_data(descriptor):
+                if not started.done() and not _try_read_byte(descriptor):
                     raise Failed(f"{Path(self.runtime.program).name}: {self._last_log_line()}", ended.result())
             return handle
         finally:
@@ -151,9 +158,9 @@ class OciController(ProcessController):
 
     async def shutdown(self, grace_s: float) -> None:
         """Send the stop signal through the runtime, and kill the container after the grace period."""
-        if not self._may_exist():
+        if not self._may_exist_in_taskd():
             return
-        number = signal.SIGTERM if self._bundle is None else stop_signal(self._bundle.container)
+        number = signal.SIGTERM if self._bundle is None else parse_stop_signal(self._bundle.container)
         if await self.runtime.kill(self._id, number):
             with contextlib.suppress(TaskGone, TimeoutError):
                 async with asyncio.timeout(grace_s):
@@ -163,7 +170,7 @@ class OciController(ProcessController):
 
     async def terminate(self) -> None:
         """Kill the container. The runtime and all other processes in the container's PID namespace exit with it."""
-        if not self._may_exist():
+        if not self._may_exist_in_taskd():
             return
         await self.runtime.kill(self._id, signal.SIGKILL)
         await super().terminate()
@@ -188,31 +195,33 @@ class OciController(ProcessController):
 
     async def remove(self) -> None:
         await self.runtime.delete(self._id)
-        if self._may_exist():
+        if self._may_exist_in_taskd():
             await super().terminate()
             await self.runtime.delete(self._id)
         unmount(self._rootfs)
         await super().remove()
 
     async def stats(self) -> Stats:
-        self._must_exist()
+        self._raise_if_task_gone()
         return await asyncio.to_thread(self.runtime.stats, self._id)
 
     async def open_exec(self, command: Command) -> ExecSession:
-        prepared = read_prepared(self._directory)
-        if prepared is None or (await self._info()).exit is not None:
+        prepared = read_prepared_record(self._directory)
+        if prepared is None or (await self._fetch_task_info()).exit is not None:
             raise TaskGone("the task is not running")
         pid_file = self._directory / f"exec-{os.getpid()}-{next(_EXECS)}.pid"
         options = ["--pid-file", str(pid_file)]
         options += ["--tty"] if command.terminal else []
         options += ["--cwd", command.dir] if command.dir else []
-        options += self._user_options(command.user) if command.user else []
+        options += self._build_exec_user_flags(command.user) if command.user else []
         options += [arg for entry in command.env for arg in ("--env", entry)]
         argv = self.runtime.command("exec", *options, self._id, *command.argv)
         plain = Command(argv=argv, terminal=command.terminal, input=command.input)
-        return ContainerCommand(await run_inside(self._spec(prepared), self._task_dir, plain), pid_file)
+        return OciExecSession(
+            await exec_in_running_task(self._build_taskd_spec(prepared), self._task_dir, plain), pid_file
+        )
 
-    def _user_options(self, user: str) -> list[str]:
+    def _build_exec_user_flags(self, user: str) -> list[str]:
         """Return the runtime's options for a command's user. The runtime accepts only numeric IDs."""
         try:
             found = find_user(user, (), self._rootfs)
@@ -226,46 +235,51 @@ class OciController(ProcessController):
     def _rootfs(self) -> Path:
         return self._directory / "rootfs"
 
-    def _admit(self, bundle: TaskBundle) -> None:
-        check(bundle)
+    def _validate_task(self, bundle: TaskBundle) -> None:
+        check_task_supported(bundle)
         options = bundle.spec.task.driver_options
-        log_limits({name: options[name] for name in LOG_OPTIONS if name in options})
-        stop_signal(bundle.container)
+        parse_log_limits({name: options[name] for name in LOG_OPTIONS if name in options})
+        parse_stop_signal(bundle.container)
 
-    def _choose_isolation(self, bundle: TaskBundle) -> Isolation | None:
+    def _choose_isolation(self, bundle: TaskBundle) -> IsolationSettings | None:
         return None  # No additional isolation is needed, because the task runs in a container.
 
-    def _app_image(self, bundle: TaskBundle) -> str:
+    def _get_app_image_name(self, bundle: TaskBundle) -> str:
         """Return an empty string, because an oci task's image is a directory on the node and needs no download."""
         return ""
 
-    def _make_directory(self, bundle: TaskBundle, isolation: Isolation | None) -> None:
+    def _create_task_directory(self, bundle: TaskBundle, isolation: IsolationSettings | None) -> None:
         make_directory(self._directory)
-        self._mount(bundle)
+        self._mount_rootfs_overlay(bundle)
 
-    def _write_files(
-        self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], isolation: Isolation | None = None
+    def _write_secrets_and_configs(
+        self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], isolation: IsolationSettings | None = None
     ) -> dict[str, str]:
         """Write the secrets and configs, and the runtime configuration that mounts them."""
-        files = tuple(files_by_index(bundle, port_numbers(ports)))
+        files = tuple(files_by_index(bundle, port_numbers_by_name(ports)))
         try:
             self._files.write(self._id, files, None)
-            top = self._files.directory(self._id)
-            config = make_config(
+            top = self._files.get_task_directory(self._id)
+            config = build_runtime_config(
                 bundle,
                 ports,
                 root=self._rootfs,
-                cgroup=self.runtime.cgroup(self._id),
-                volumes=self._volumes(bundle),
+                cgroup=self.runtime.get_cgroup_path(self._id),
+                volumes=self._ensure_volume_directories(bundle),
                 started_fifo=self._directory / STARTED,
-                files={payload_path(file.payload.kind, file.payload.target.name): top / file.name for file in files},
+                files={
+                    secret_or_config_mount_path(file.payload.kind, file.payload.target.name): top / file.name
+                    for file in files
+                },
             )
             write_atomic(self._directory / "config.json", msgspec.json.encode(config))
         except OSError as error:
             raise Rejected(f"cannot write the container's files: {error}") from error
         return {"files": str(top)} if files else {}
 
-    def _set_volume_owner(self, bundle: TaskBundle, isolation: Isolation | None, mount: Mount, volume: Path) -> None:
+    def _set_volume_owner(
+        self, bundle: TaskBundle, isolation: IsolationSettings | None, mount: Mount, volume: Path
+    ) -> None:
         """Give a new volume the owner of its mount point in the image, as Docker does, or else the container's user."""
         mount_point = Path(os.path.realpath(f"{self._rootfs}/{mount.target}"))
         if mount_point.is_dir() and self._rootfs in mount_point.parents and (status := mount_point.stat()).st_uid:
@@ -275,15 +289,15 @@ class OciController(ProcessController):
             user = find_user(bundle.container.user, (), self._rootfs)
             os.chown(volume, user.uid, user.gid)
 
-    def _restore_files(self, prepared: Prepared) -> None:
+    def _restore_missing_files(self, prepared: PreparedTaskRecord) -> None:
         """Recreate the mounts and files that were lost in a host reboot."""
-        self._mount(self._known_bundle())
-        super()._restore_files(prepared)
+        self._mount_rootfs_overlay(self._require_bundle())
+        super()._restore_missing_files(prepared)
 
-    def _spec(self, prepared: Prepared) -> TaskSpec:
-        bundle = self._known_bundle()
+    def _build_taskd_spec(self, prepared: PreparedTaskRecord) -> TaskSpec:
+        bundle = self._require_bundle()
         options = bundle.spec.task.driver_options
-        bytes_max, files_max = log_limits({name: options[name] for name in LOG_OPTIONS if name in options})
+        bytes_max, files_max = parse_log_limits({name: options[name] for name in LOG_OPTIONS if name in options})
         return TaskSpec(
             id=self._id,
             command=self.runtime.command("run", "--keep", "--bundle", str(self._directory), self._id),
@@ -298,10 +312,10 @@ class OciController(ProcessController):
         lines = LogReader(self._task_dir).read()
         return lines[-1].data.decode(errors="replace") if lines else "exited without output"
 
-    def _scratch_paths(self) -> tuple[str, ...]:
-        return (str(self._files.directory(self._id)),)
+    def _paths_to_delete_on_removal(self) -> tuple[str, ...]:
+        return (str(self._files.get_task_directory(self._id)),)
 
-    def _mount(self, bundle: TaskBundle) -> None:
+    def _mount_rootfs_overlay(self, bundle: TaskBundle) -> None:
         """Mount an overlay file system that puts the task's writable layer over the image, unless it is already
         mounted.
         """
@@ -320,14 +334,14 @@ class OciController(ProcessController):
             raise Rejected(f"cannot mount an overlay file system over {lower}: {error.strerror}") from error
 
 
-def _has_data(descriptor: int) -> bool:
+def _try_read_byte(descriptor: int) -> bool:
     try:
         return os.read(descriptor, 1) != b""
     except BlockingIOError:
         return False
 
 
-class ContainerCommand:
+class OciExecSession:
     """An exec session through the runtime's ``exec`` command, which forwards all I/O."""
 
     def __init__(self, runtime: ExecSession, pid_file: Path) -> None:

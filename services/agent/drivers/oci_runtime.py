@@ -15,7 +15,7 @@ from typing import Final
 from msgspec import Struct
 
 from swarmbus.agent.drivers.api import Failed, Stats, Temporary
-from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, missing_capabilities_of
+from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, find_missing_capabilities
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MNT_DETACH: Final = 2
@@ -38,7 +38,7 @@ class CommandResult(Struct, frozen=True, kw_only=True):
     stderr: str
 
 
-class Runtime:
+class OciRuntime:
     """A runtime and the containers of one node."""
 
     def __init__(self, program: str, root: Path, cgroup: str) -> None:
@@ -50,12 +50,12 @@ class Runtime:
     def command(self, *arguments: str) -> tuple[str, ...]:
         return (self.program, "--root", str(self.root), *arguments)
 
-    def cgroup(self, task_id: str) -> str:
+    def get_cgroup_path(self, task_id: str) -> str:
         """Return the path of a container's cgroup, relative to the root of each hierarchy."""
         return f"{self._cgroup}/{task_id}"
 
     async def version(self) -> str:
-        result = await self.call("--version")
+        result = await self.run_command("--version")
         if result.code != 0:
             raise Failed(result.stderr)
         found = re.search(r"version (\S+)", result.output)
@@ -63,19 +63,19 @@ class Runtime:
 
     async def kill(self, task_id: str, number: int) -> bool:
         """Send a signal to a container's main process. Return False if there is no such process."""
-        return (await self.call("kill", task_id, str(int(number)))).code == 0
+        return (await self.run_command("kill", task_id, str(int(number)))).code == 0
 
     async def delete(self, task_id: str) -> None:
         """Delete a container, killing it if necessary. Succeeds if it doesn't exist. Raises Temporary."""
-        result = await self.call("delete", "--force", task_id)
+        result = await self.run_command("delete", "--force", task_id)
         if result.code != 0 and "does not exist" not in result.stderr:
             raise Temporary(result.stderr)
-        for base in _hierarchies():
+        for base in _list_cgroup_roots():
             # Try to remove the parent cgroup. This fails harmlessly while other containers are still in it.
             with contextlib.suppress(OSError):
                 (base / self._cgroup.lstrip("/")).rmdir()
 
-    async def call(self, *arguments: str) -> CommandResult:
+    async def run_command(self, *arguments: str) -> CommandResult:
         async with self._calls:
             process = await asyncio.create_subprocess_exec(
                 *self.command(*arguments),
@@ -101,33 +101,33 @@ class Runtime:
 
     def ran_out_of_memory(self, task_id: str) -> bool:
         """Return whether the OOM killer killed a process in the container. Must be called before ``delete``."""
-        for group in _groups(self.cgroup(task_id)):
+        for group in _find_cgroup_directories(self.get_cgroup_path(task_id)):
             for name in ("memory.oom_control", "memory.events"):
-                if int(_keyed(group / name).get("oom_kill", "0")):
+                if int(_read_key_value_file(group / name).get("oom_kill", "0")):
                     return True
         return False
 
     def stats(self, task_id: str) -> Stats:
         cpu_s, memory, pids = 0.0, 0, 0
-        for group in _groups(self.cgroup(task_id)):
+        for group in _find_cgroup_directories(self.get_cgroup_path(task_id)):
             if usage := _read(group / "cpuacct.usage"):
                 cpu_s = int(usage) / 1e9
-            elif usage := _keyed(group / "cpu.stat").get("usage_usec", ""):
+            elif usage := _read_key_value_file(group / "cpu.stat").get("usage_usec", ""):
                 cpu_s = int(usage) / 1e6
             memory = int(_read(group / "memory.usage_in_bytes") or _read(group / "memory.current") or memory)
             pids = int(_read(group / "pids.current") or pids)
         return Stats(cpu_s=cpu_s, memory_bytes=memory, pids=pids)
 
 
-def _hierarchies() -> Iterator[Path]:
+def _list_cgroup_roots() -> Iterator[Path]:
     """Yield the possible cgroup roots: the unified v2 hierarchy, and each v1 controller's hierarchy."""
     yield CGROUP_ROOT
     yield from sorted(path for path in CGROUP_ROOT.iterdir() if path.is_dir())
 
 
-def _groups(cgroup: str) -> Iterator[Path]:
+def _find_cgroup_directories(cgroup: str) -> Iterator[Path]:
     """Yield a container's directories in all hierarchies, v2 or v1."""
-    for base in _hierarchies():
+    for base in _list_cgroup_roots():
         path = base / cgroup.lstrip("/")
         if path.is_dir():
             yield path
@@ -140,7 +140,7 @@ def _read(path: Path) -> str:
         return ""
 
 
-def _keyed(path: Path) -> dict[str, str]:
+def _read_key_value_file(path: Path) -> dict[str, str]:
     return dict(line.split(" ", 1) for line in _read(path).splitlines() if " " in line)
 
 
@@ -159,4 +159,4 @@ def unmount(target: Path) -> None:
 
 def is_root() -> bool:
     """Return whether this process is root and may create the mounts that containers need."""
-    return os.geteuid() == 0 and not missing_capabilities_of(MOUNTS)
+    return os.geteuid() == 0 and not find_missing_capabilities(MOUNTS)

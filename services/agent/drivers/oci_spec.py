@@ -13,20 +13,25 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.agent.core.bundle import PayloadKind, TaskBundle
-from swarmbus.agent.core.ports import fill_ports
-from swarmbus.agent.core.resources import resource_environment
+from swarmbus.agent.core.ports import substitute_ports_in_spec
+from swarmbus.agent.core.resources import build_resource_env_vars
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
-from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi, parse_device
+from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi_device, parse_device
 from swarmbus.agent.drivers.linux_capabilities import MASKED, READ_ONLY, effective_capabilities
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.agent.drivers.process_spec import DEFAULT_PATH, check_limit_name
 from swarmbus.agent.drivers.process_spec import OPTIONS as LOG_OPTIONS
-from swarmbus.agent.drivers.task_network import RESOLVER, TaskNetwork, task_network_of, unreachable_networks
-from swarmbus.agent.drivers.task_ports import ChosenPort, port_environment, port_numbers
+from swarmbus.agent.drivers.task_network import (
+    RESOLVER,
+    TaskNetworkNamespace,
+    find_unsupported_networks,
+    get_task_network_namespace,
+)
+from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars, port_numbers_by_name
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Ulimit
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.workloads.driver_fields import unsupported_fields
+from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 
 Json = dict[str, object]
 DRIVER: Final = "oci"
@@ -56,18 +61,18 @@ _DEVICES: Final = (
 """Type, major, and minor number of the default devices: null, zero, full, random, urandom, tty, ptmx, and pts/*."""
 
 
-def check(bundle: TaskBundle) -> None:
+def check_task_supported(bundle: TaskBundle) -> None:
     """Verify that the runtime can run the task as specified. Raises Unsupported or Rejected."""
     task, container = bundle.spec.task, bundle.container
-    fields = [*unsupported_fields(task, container)]
-    fields += unreachable_networks(bundle)
-    if any(is_cdi(device) or device.startswith(GPUS) for device in (*container.devices, *bundle.devices)):
+    fields = [*find_unsupported_fields(task, container)]
+    fields += find_unsupported_networks(bundle)
+    if any(is_cdi_device(device) or device.startswith(GPUS) for device in (*container.devices, *bundle.devices)):
         fields.append("container.devices")
     if fields:
         raise Unsupported(DRIVER, tuple(fields))
-    if network_of(bundle) not in {"host", "none"}:
+    if get_network_mode(bundle) not in {"host", "none"}:
         raise Rejected("driver_options.network must be host or none")
-    if bundle.ports and network_of(bundle) == "none":
+    if bundle.ports and get_network_mode(bundle) == "none":
         raise Rejected("a task without a network cannot publish ports")
     if not Path(container.image).is_absolute() or not Path(container.image).is_dir():
         raise Rejected(
@@ -79,12 +84,12 @@ def check(bundle: TaskBundle) -> None:
         check_limit_name(f"container.ulimits[{index}]", limit.name)
 
 
-def network_of(bundle: TaskBundle) -> str:
+def get_network_mode(bundle: TaskBundle) -> str:
     """Return a task's network mode. Raises Unsupported for unknown options."""
     return str(read_options(DRIVER, OPTIONS, bundle.spec.task.driver_options)["network"])
 
 
-def make_config(
+def build_runtime_config(
     bundle: TaskBundle,
     ports: tuple[ChosenPort, ...],
     *,
@@ -99,13 +104,13 @@ def make_config(
     ``volumes`` maps mount indexes to volume directories. ``files`` maps container paths to secret and config files.
     """
     task = bundle.spec.task
-    container = fill_ports(bundle.container, port_numbers(ports))
-    devices = [_device(device) for device in (*container.devices, *bundle.devices)]
-    task_network = task_network_of(bundle)
+    container = substitute_ports_in_spec(bundle.container, port_numbers_by_name(ports))
+    devices = [_build_device_and_cgroup_rule(device) for device in (*container.devices, *bundle.devices)]
+    task_network = get_task_network_namespace(bundle)
     namespaces: list[Json] = [{"type": kind} for kind in ("pid", "ipc", "uts", "mount")]
     if task_network is not None:
         namespaces.append({"type": "network", "path": str(task_network.path)})
-    elif network_of(bundle) == "none":
+    elif get_network_mode(bundle) == "none":
         namespaces.append({"type": "network"})
     capabilities = effective_capabilities(container)
     user = find_user(container.user, container.groups, root)
@@ -113,10 +118,10 @@ def make_config(
         "terminal": False,
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": user.groups},
         "args": [*container.command, *container.args],
-        "env": _environment(bundle, container, ports),
+        "env": _build_environment(bundle, container, ports),
         "cwd": container.dir or "/",
         "capabilities": {"bounding": capabilities, "effective": capabilities, "permitted": capabilities},
-        "rlimits": [_rlimit(limit) for limit in container.ulimits],
+        "rlimits": [_build_rlimit(limit) for limit in container.ulimits],
         "noNewPrivileges": container.privileges.no_new_privileges,
     }
     if container.oom_score_adj:
@@ -126,7 +131,11 @@ def make_config(
         "process": process,
         "root": {"path": str(root), "readonly": container.read_only},
         "hostname": container.hostname or bundle.id,
-        "mounts": [*_system_mounts(task_network), *_mounts(container.mounts, volumes), *_files(files)],
+        "mounts": [
+            *_system_mounts(task_network),
+            *_build_task_mounts(container.mounts, volumes),
+            *_build_file_bind_mounts(files),
+        ],
         "annotations": container.labels,
         # The hook opens the FIFO for both reading and writing (`1<>`), so that it never blocks waiting for a reader.
         "hooks": {"poststart": [{"path": "/bin/sh", "args": ["sh", "-c", 'echo started 1<>"$0"', str(started_fifo)]}]},
@@ -134,7 +143,7 @@ def make_config(
             "namespaces": namespaces,
             "cgroupsPath": cgroup,
             "devices": [entry for entry, _ in devices],
-            "resources": _resources(
+            "resources": _build_resource_limits(
                 task.resources.limits.nano_cpus, task.resources.limits.memory_bytes, container, devices
             ),
             "sysctl": container.sysctls,
@@ -144,16 +153,16 @@ def make_config(
     }
 
 
-def payload_path(kind: PayloadKind, name: str) -> str:
+def secret_or_config_mount_path(kind: PayloadKind, name: str) -> str:
     if name.startswith("/"):
         return name
     return f"/run/secrets/{name}" if kind is PayloadKind.SECRET else f"/{name}"
 
 
-def _environment(bundle: TaskBundle, container: ContainerSpec, ports: tuple[ChosenPort, ...]) -> list[str]:
+def _build_environment(bundle: TaskBundle, container: ContainerSpec, ports: tuple[ChosenPort, ...]) -> list[str]:
     variables = {"PATH": DEFAULT_PATH, "HOSTNAME": container.hostname or bundle.id}
-    variables |= port_environment(ports)
-    variables |= resource_environment(bundle.task.generic)
+    variables |= build_port_env_vars(ports)
+    variables |= build_resource_env_vars(bundle.task.generic)
     # Apply the variables from the task's spec last, so that they override the ones above.
     variables |= dict(entry.partition("=")[::2] for entry in container.env)
     return [f"{name}={value}" for name, value in variables.items()]
@@ -169,11 +178,11 @@ def find_user(user: str, groups: tuple[str, ...], root: Path) -> User:
             raise Rejected(f"container.user: the root file system has no user {name!r}")
         uid, gid = (int(entry[2]), int(entry[3])) if entry is not None else (int(name), 0)
     if group:
-        gid = _group(root, group, "container.user")
-    return User(uid, gid, tuple(sorted({_group(root, each, "container.groups") for each in groups})))
+        gid = _resolve_group_id(root, group, "container.user")
+    return User(uid, gid, tuple(sorted({_resolve_group_id(root, each, "container.groups") for each in groups})))
 
 
-def _group(root: Path, name: str, path: str) -> int:
+def _resolve_group_id(root: Path, name: str, path: str) -> int:
     if name.isdecimal():
         return int(name)
     entry = _entry(root / "etc/group", name)
@@ -191,12 +200,14 @@ def _entry(file: Path, name: str) -> list[str] | None:
     return next((e for e in entries if len(e) > 3 and (e[0] == name or (name.isdecimal() and e[2] == name))), None)
 
 
-def _rlimit(limit: Ulimit) -> Json:
+def _build_rlimit(limit: Ulimit) -> Json:
     soft, hard = (value if value >= 0 else UNLIMITED for value in (limit.soft, limit.hard))
     return {"type": f"RLIMIT_{limit.name.upper()}", "soft": soft, "hard": hard}
 
 
-def _resources(nano_cpus: int, memory_bytes: int, container: ContainerSpec, devices: list[tuple[Json, Json]]) -> Json:
+def _build_resource_limits(
+    nano_cpus: int, memory_bytes: int, container: ContainerSpec, devices: list[tuple[Json, Json]]
+) -> Json:
     allowed = [
         {"allow": True, "type": kind, "major": major, "access": "rwm"} | ({} if minor is None else {"minor": minor})
         for kind, major, minor in _DEVICES
@@ -211,7 +222,7 @@ def _resources(nano_cpus: int, memory_bytes: int, container: ContainerSpec, devi
     return resources
 
 
-def _device(text: str) -> tuple[Json, Json]:
+def _build_device_and_cgroup_rule(text: str) -> tuple[Json, Json]:
     """Return a device's entry for the container, and the cgroup rule that allows access to it."""
     mapping = parse_device(text)
     source = Path(str(mapping["PathOnHost"]))
@@ -233,7 +244,7 @@ def _device(text: str) -> tuple[Json, Json]:
     return entry, {"allow": True, "access": mapping["CgroupPermissions"], **numbers}
 
 
-def _system_mounts(task_network: TaskNetwork | None) -> Iterable[Json]:
+def _system_mounts(task_network: TaskNetworkNamespace | None) -> Iterable[Json]:
     restrictions = ["nosuid", "noexec", "nodev"]
     yield {"destination": "/proc", "type": "proc", "source": "proc"}
     yield {
@@ -258,11 +269,11 @@ def _system_mounts(task_network: TaskNetwork | None) -> Iterable[Json]:
     yield {"destination": "/sys", "type": "sysfs", "source": "sysfs", "options": [*restrictions, "ro"]}
     sources = {name: Path(name) for name in (RESOLVER, "/etc/hosts") if Path(name).is_file()}
     if task_network is not None:
-        sources[RESOLVER] = task_network.resolver
-    yield from _files(sources)
+        sources[RESOLVER] = task_network.resolv_conf_path
+    yield from _build_file_bind_mounts(sources)
 
 
-def _mounts(mounts: tuple[Mount, ...], volumes: Mapping[int, Path]) -> Iterable[Json]:
+def _build_task_mounts(mounts: tuple[Mount, ...], volumes: Mapping[int, Path]) -> Iterable[Json]:
     for index, mount in enumerate(mounts):
         access = "ro" if mount.read_only else "rw"
         if mount.type is MountType.TMPFS:
@@ -276,6 +287,6 @@ def _mounts(mounts: tuple[Mount, ...], volumes: Mapping[int, Path]) -> Iterable[
             yield {"destination": mount.target, "type": "bind", "source": str(source), "options": options}
 
 
-def _files(files: Mapping[str, Path]) -> Iterable[Json]:
+def _build_file_bind_mounts(files: Mapping[str, Path]) -> Iterable[Json]:
     for path, source in sorted(files.items()):
         yield {"destination": path, "type": "bind", "source": str(source), "options": ["bind", "ro", "nosuid", "nodev"]}

@@ -23,7 +23,7 @@ def _read(driver: str, option: Option, text: str) -> OptionValue:
             case OptionKind.INTEGER:
                 return int(text)
             case OptionKind.SECONDS:
-                return _seconds(text)
+                return _parse_seconds(text)
             case OptionKind.FLAG:
                 return {"true": True, "false": False}[text]
             case OptionKind.TEXT:
@@ -32,7 +32,7 @@ def _read(driver: str, option: Option, text: str) -> OptionValue:
         raise Rejected(f"the {driver} driver's option {option.name} is not a valid {option.kind} value") from None
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     seconds = float(text)
     if not 0 <= seconds < float("inf"):
         raise ValueError(text)

@@ -35,15 +35,15 @@ from swarmbus.agent.drivers.api import (
 from swarmbus.agent.drivers.app_cache import AppCache
 from swarmbus.agent.drivers.process_spec import OPTIONS
 from swarmbus.agent.drivers.process_task import (
-    DriverState,
     ProcessController,
-    as_temporary,
+    SharedDriverState,
+    build_task_handle,
     make_traversable,
-    read_prepared,
-    task_handle,
+    read_prepared_record,
+    translate_to_temporary_errors,
     trees_in_use,
 )
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.drivers.taskd_client import TaskdClient, has_tasks
 from swarmbus.kit.errors import Unavailable
@@ -62,7 +62,7 @@ class ProcessDriver:
     api: ClassVar[int] = API_VERSION
 
     def __init__(self) -> None:
-        self._loaded: DriverState | None = None
+        self._loaded: SharedDriverState | None = None
 
     async def load(self, context: DriverContext) -> None:
         """Initialize the driver, and reserve the ports of existing tasks."""
@@ -71,7 +71,7 @@ class ProcessDriver:
         make_directory(directory)
         ports = context.ports or PortRange(context.node_id, context.addr)
         for each in sorted(directory.iterdir()):
-            prepared = read_prepared(each)
+            prepared = read_prepared_record(each)
             if prepared is not None:
                 ports.reserve(prepared.ports)
             work_dir = each / "work"
@@ -79,7 +79,7 @@ class ProcessDriver:
                 # Make the work directory reachable again, because a node resets its state directory's permissions at
                 # startup.
                 make_traversable(work_dir, context.state_dir)
-        self._loaded = DriverState(
+        self._loaded = SharedDriverState(
             directory=directory,
             state_dir=context.state_dir,
             run_dir=context.run_dir,
@@ -91,7 +91,7 @@ class ProcessDriver:
                 tasks=context.tasks,
             ),
             ports=ports,
-            files=FileStore.of(context.state_dir),
+            files=TaskFileStore.of(context.state_dir),
             programs=AppCache(
                 worker_dir / "programs", partial(trees_in_use, worker_dir / ProcessDriver.name), context.clock
             ),
@@ -121,11 +121,11 @@ class ProcessDriver:
         While taskd is unresponsive, yield an unhealthy fingerprint and retry. Once the driver is healthy, the
         fingerprint doesn't change while the node is up.
         """
-        seen = await self._fingerprint()
+        seen = await self._query_health_status()
         yield seen
         while not seen.healthy:
             await asyncio.sleep(FINGERPRINT_RETRY_S)
-            seen = await self._fingerprint()
+            seen = await self._query_health_status()
             yield seen
         await asyncio.get_running_loop().create_future()
 
@@ -136,39 +136,39 @@ class ProcessDriver:
         """
         client, started = self._state.client, set[str]()
         if has_tasks(client.tasks_dir):
-            with as_temporary():
+            with translate_to_temporary_errors():
                 tasks = await client.list_tasks()
             for info in tasks:
-                if self._is_ours(info.id):
+                if self._owns_task(info.id):
                     started.add(info.id)
-                    yield Recovered(task_id=TaskId(info.id), handle=task_handle(info), running=info.exit is None)
+                    yield Recovered(task_id=TaskId(info.id), handle=build_task_handle(info), running=info.exit is None)
         for directory in sorted(self._state.directory.iterdir()):
             if directory.name not in started:
                 yield Recovered(task_id=TaskId(directory.name), handle=Handle(b"prepared"), running=False)
 
     async def controller(self, bundle: TaskBundle, handle: Handle | None = None) -> Controller:
         """Return a task's controller. Everything is looked up by task ID, so the handle isn't needed."""
-        return self._controller(bundle.id, bundle)
+        return self._create_controller(bundle.id, bundle)
 
     async def discard(self, orphan: Recovered) -> None:
-        await self._controller(orphan.task_id, None).remove()
+        await self._create_controller(orphan.task_id, None).remove()
 
     @property
-    def _state(self) -> DriverState:
+    def _state(self) -> SharedDriverState:
         assert self._loaded is not None, "the driver must be loaded first"
         return self._loaded
 
-    def _controller(self, task_id: TaskId, bundle: TaskBundle | None) -> ProcessController:
+    def _create_controller(self, task_id: TaskId, bundle: TaskBundle | None) -> ProcessController:
         return ProcessController(task_id, bundle, self._state)
 
-    def _is_ours(self, task_id: str) -> bool:
+    def _owns_task(self, task_id: str) -> bool:
         """Return whether a task in taskd belongs to this driver, which owns all tasks that no other driver claims."""
         return not (self._state.state_dir / "worker" / OCI / task_id).exists()
 
-    async def _fingerprint(self) -> Fingerprint:
+    async def _query_health_status(self) -> Fingerprint:
         state = self._state
         try:
-            version = await state.client.abilities()
+            version = await state.client.get_version_and_capabilities()
         except Unavailable as error:
             return Fingerprint(healthy=False, reason=error.message)
         return Fingerprint(

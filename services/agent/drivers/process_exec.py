@@ -21,17 +21,17 @@ import msgspec
 from msgspec import Struct
 
 from swarmbus.agent.drivers.api import Command, ExecSession, Failed, TaskGone
-from swarmbus.agent.drivers.sandbox import OWNER, enter_sandbox, open_owner
+from swarmbus.agent.drivers.sandbox import OWNER, build_enter_sandbox_command, open_owning_user_namespace
 from swarmbus.agent.taskd.launch import (
     DEFAULT_SIGNALS,
     LAUNCH_FAILED,
+    build_privilege_drop_args,
+    build_task_environment,
     find_setpriv,
     oom_score_step,
-    privilege_args,
-    task_environment,
     ulimit_args,
 )
-from swarmbus.agent.taskd.processes import members, read_stat, sandbox_main_pid, started_by
+from swarmbus.agent.taskd.processes import filter_descendants, members, read_proc_stat, sandbox_main_pid
 from swarmbus.agent.taskd.records import TaskSpec, User
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -41,7 +41,7 @@ QUEUED_CHUNKS_MAX: Final = 4
 SANDBOX_CHECK_INTERVAL_S: Final = 0.01
 
 
-class _Start(Struct, frozen=True, kw_only=True):
+class _ExecLaunchSettings(Struct, frozen=True, kw_only=True):
     """The settings that start a command in its task's context."""
 
     steps: tuple[tuple[str, str], ...]
@@ -56,21 +56,23 @@ class _Start(Struct, frozen=True, kw_only=True):
     """An open file descriptor that is passed to the command so that it can enter the sandbox without root."""
 
 
-class _StartRecord(msgspec.Struct, frozen=True):
+class _TaskPidRecord(msgspec.Struct, frozen=True):
     """The fields that this module needs from ``pid.json``, which taskd writes when it starts a task."""
 
     pid: int
     groups: list[tuple[str, int, list[str]]] = []
 
 
-async def run_inside(spec: TaskSpec, task_dir: Path, command: Command, capabilities: Iterable[str] = ()) -> ExecSession:
+async def exec_in_running_task(
+    spec: TaskSpec, task_dir: Path, command: Command, capabilities: Iterable[str] = ()
+) -> ExecSession:
     """Start a command alongside a task, in its sandbox if it has one. Raises Failed or TaskGone.
 
     ``capabilities`` apply to a task that runs as root in a sandbox.
     """
     try:
-        start_record = msgspec.json.decode((task_dir / "pid.json").read_bytes(), type=_StartRecord)
-        environment = task_environment(spec)
+        start_record = msgspec.json.decode((task_dir / "pid.json").read_bytes(), type=_TaskPidRecord)
+        environment = build_task_environment(spec)
     except FileNotFoundError:
         raise TaskGone("cannot access the task: it was not started or has exited") from None
     if command.user:
@@ -79,26 +81,29 @@ async def run_inside(spec: TaskSpec, task_dir: Path, command: Command, capabilit
     enter: tuple[str, ...] = ()
     owner = None
     if spec.sandbox:
-        inside = await _process_inside(spec, start_record.pid, groups)
+        inside = await _find_sandbox_main_pid(spec, start_record.pid, groups)
         try:
-            enter = (*_privilege_args(), *enter_sandbox(inside, command.dir or spec.directory, capabilities, spec.user))
+            enter = (
+                *_build_privilege_drop_args(),
+                *build_enter_sandbox_command(inside, command.dir or spec.directory, capabilities, spec.user),
+            )
             if command.terminal:
                 # Start a new session inside the sandbox. A shell needs its terminal to be the controlling terminal of
                 # its session, and it can't see a session that was created outside the sandbox.
                 enter = (*enter, "setsid", "--ctty")
-            owner = open_owner(inside)
+            owner = open_owning_user_namespace(inside)
         except (FileNotFoundError, ProcessLookupError):
             raise TaskGone("cannot run the command: the task has exited") from None
-    start = _Start(
-        steps=tuple(_steps(spec, groups, "/" if enter else command.dir or spec.directory)),
-        wrapper_args=(*ulimit_args(spec), *spec.network, *enter, *_privilege_args(spec)),
+    start = _ExecLaunchSettings(
+        steps=tuple(_build_shell_setup_steps(spec, groups, "/" if enter else command.dir or spec.directory)),
+        wrapper_args=(*ulimit_args(spec), *spec.network, *enter, *_build_privilege_drop_args(spec)),
         env=environment,
         user=spec.user,
         is_sandboxed=bool(enter),
         owner=owner,
     )
     try:
-        return await (_with_terminal(start, command) if command.terminal else _with_pipes(start, command))
+        return await (_spawn_with_terminal(start, command) if command.terminal else _spawn_with_pipes(start, command))
     except OSError as error:
         raise Failed(f"cannot run {command.argv[0]}: {error}") from error
     finally:
@@ -106,30 +111,30 @@ async def run_inside(spec: TaskSpec, task_dir: Path, command: Command, capabilit
             os.close(owner)
 
 
-async def run_unstarted(spec: TaskSpec, command: Command) -> ExecSession:
+async def exec_before_task_start(spec: TaskSpec, command: Command) -> ExecSession:
     """Start a command with the environment and user of a task that hasn't started; raises Failed and OSError."""
     if spec.sandbox:
         raise Failed("cannot run a command before a sandboxed task starts: use --isolation none")
-    start = _Start(
-        steps=tuple(_steps(spec, (), spec.directory)),
-        wrapper_args=(*ulimit_args(spec), *spec.network, *_privilege_args(spec)),
-        env=task_environment(spec),
+    start = _ExecLaunchSettings(
+        steps=tuple(_build_shell_setup_steps(spec, (), spec.directory)),
+        wrapper_args=(*ulimit_args(spec), *spec.network, *_build_privilege_drop_args(spec)),
+        env=build_task_environment(spec),
         user=spec.user,
         is_sandboxed=False,
     )
-    return await _with_pipes(start, command)
+    return await _spawn_with_pipes(start, command)
 
 
-def _steps(spec: TaskSpec, groups: tuple[str, ...], directory: str) -> Iterator[tuple[str, str]]:
+def _build_shell_setup_steps(spec: TaskSpec, groups: tuple[str, ...], directory: str) -> Iterator[tuple[str, str]]:
     yield from (('echo 0 >"$1/cgroup.procs"', group) for group in groups if Path(group).is_dir())
     yield from oom_score_step(spec)
     yield 'cd "$1"', directory
 
 
-async def _process_inside(spec: TaskSpec, pid: int, groups: tuple[str, ...]) -> int:
+async def _find_sandbox_main_pid(spec: TaskSpec, pid: int, groups: tuple[str, ...]) -> int:
     """Return the PID of a sandbox's main process, which appears shortly after the start. Raises TaskGone."""
-    while not (inside := sandbox_main_pid(started_by(pid, _processes(spec, groups)))):
-        held = read_stat(pid)
+    while not (inside := sandbox_main_pid(filter_descendants(pid, _list_task_pids(spec, groups)))):
+        held = read_proc_stat(pid)
         if held is None or held.state in "ZX":
             raise TaskGone("cannot run the command: the task has exited")
         # Poll, because the kernel sends no notification when the sandbox's main process starts.
@@ -137,19 +142,19 @@ async def _process_inside(spec: TaskSpec, pid: int, groups: tuple[str, ...]) -> 
     return inside
 
 
-def _processes(spec: TaskSpec, groups: tuple[str, ...]) -> list[int]:
+def _list_task_pids(spec: TaskSpec, groups: tuple[str, ...]) -> list[int]:
     for group in groups:
         with contextlib.suppress(OSError):
             return [int(line) for line in (Path(group) / "cgroup.procs").read_text().split()]
     return members(spec.id, 0)
 
 
-async def _with_terminal(start: _Start, command: Command) -> _ProcessExecSession:
+async def _spawn_with_terminal(start: _ExecLaunchSettings, command: Command) -> _ProcessExecSession:
     with contextlib.ExitStack() as child_resources, contextlib.ExitStack() as parent_resources:
         master, slave = os.openpty()
         child_resources.callback(os.close, slave)
-        reader = await _reader(master, parent_resources)
-        writer = await _writer(os.dup(master), parent_resources) if command.input else None
+        reader = await _open_pipe_reader(master, parent_resources)
+        writer = await _open_pipe_writer(os.dup(master), parent_resources) if command.input else None
         name = os.ttyname(slave)
         if start.user is not None:
             os.fchown(slave, start.user.uid, -1)
@@ -160,17 +165,17 @@ async def _with_terminal(start: _Start, command: Command) -> _ProcessExecSession
         )
 
 
-async def _with_pipes(start: _Start, command: Command) -> _ProcessExecSession:
+async def _spawn_with_pipes(start: _ExecLaunchSettings, command: Command) -> _ProcessExecSession:
     with contextlib.ExitStack() as child_resources, contextlib.ExitStack() as parent_resources:
         stdin, to_stdin = os.pipe2(os.O_CLOEXEC)
         child_resources.callback(os.close, stdin)
-        writer = await _writer(to_stdin, parent_resources)
+        writer = await _open_pipe_writer(to_stdin, parent_resources)
         pipes, readers = [stdin], []
         for stream in (LogStream.STDOUT, LogStream.STDERR):
             read, write = os.pipe2(os.O_CLOEXEC)
             child_resources.callback(os.close, write)
             pipes.append(write)
-            readers.append((stream, await _reader(read, parent_resources)))
+            readers.append((stream, await _open_pipe_reader(read, parent_resources)))
         # Don't await after this point. A cancellation between spawning and returning would leak the process.
         pid = _spawn(start, command, pipes=tuple(pipes))
         if not command.input:
@@ -181,7 +186,7 @@ async def _with_pipes(start: _Start, command: Command) -> _ProcessExecSession:
 
 
 def _spawn(
-    start: _Start,
+    start: _ExecLaunchSettings,
     command: Command,
     *,
     pipes: tuple[int, ...] = (),
@@ -218,11 +223,11 @@ def _spawn(
     )
 
 
-def _privilege_args(spec: TaskSpec | None = None) -> tuple[str, ...]:
+def _build_privilege_drop_args(spec: TaskSpec | None = None) -> tuple[str, ...]:
     """Return the arguments that drop a task's privileges and kill the command when its parent exits."""
     if find_setpriv() is None:
         return ()
-    return privilege_args(spec or TaskSpec("", ()), "--pdeathsig", "KILL")
+    return build_privilege_drop_args(spec or TaskSpec("", ()), "--pdeathsig", "KILL")
 
 
 class _ProcessExecSession:
@@ -304,7 +309,7 @@ class _ProcessExecSession:
         self._code.set_result(code if code >= 0 else 128 - code)
 
 
-async def _reader(descriptor: int, held: contextlib.ExitStack) -> asyncio.StreamReader:
+async def _open_pipe_reader(descriptor: int, held: contextlib.ExitStack) -> asyncio.StreamReader:
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(CHUNK_BYTES_MAX)
     transport, _ = await loop.connect_read_pipe(
@@ -314,7 +319,7 @@ async def _reader(descriptor: int, held: contextlib.ExitStack) -> asyncio.Stream
     return reader
 
 
-async def _writer(descriptor: int, held: contextlib.ExitStack) -> asyncio.StreamWriter:
+async def _open_pipe_writer(descriptor: int, held: contextlib.ExitStack) -> asyncio.StreamWriter:
     loop = asyncio.get_running_loop()
     transport, protocol = await loop.connect_write_pipe(
         asyncio.streams.FlowControlMixin, os.fdopen(descriptor, "wb", 0)

@@ -21,7 +21,7 @@ It maps to 127.0.0.1, because the task uses the host's network.
 """
 
 
-def hosts_text(known: str, given: Iterable[str]) -> str:
+def merge_hosts_entries(known: str, given: Iterable[str]) -> str:
     """Merge ``given`` entries (``name:address`` or ``address name``) into a hosts file.
 
     The given names take precedence.
@@ -34,14 +34,14 @@ def hosts_text(known: str, given: Iterable[str]) -> str:
     return "".join(f"{' '.join(fields)}\n" for fields in (*remaining, *own) if len(fields) > 1)
 
 
-def write_hosts(directory: Path, given: Iterable[str]) -> None:
+def write_hosts_file(directory: Path, given: Iterable[str]) -> None:
     known = _HOSTS.read_text(errors="replace") if _HOSTS.is_file() else ""
     file = directory / _HOSTS.name
-    file.write_text(hosts_text(known, given))
+    file.write_text(merge_hosts_entries(known, given))
     file.chmod(0o644)
 
 
-def hosts_mount(directory: Path) -> Mount:
+def build_hosts_file_mount(directory: Path) -> Mount:
     """Return the mount that replaces the task's /etc/hosts with the file in its directory."""
     return Mount(type=MountType.BIND, source=str(directory / _HOSTS.name), target=str(_HOSTS), read_only=True)
 

@@ -19,34 +19,38 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.agent.core.bundle import TaskBundle
-from swarmbus.agent.core.ports import fill_ports
-from swarmbus.agent.core.resources import resource_environment
+from swarmbus.agent.core.ports import substitute_ports_in_spec
+from swarmbus.agent.core.resources import build_resource_env_vars
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
 from swarmbus.agent.drivers.argument_paths import (
     existing_referenced_paths,
     references_user_directory,
     search_path_directories,
 )
-from swarmbus.agent.drivers.dynamic_users import volumes_group
-from swarmbus.agent.drivers.isolation import Isolation
+from swarmbus.agent.drivers.dynamic_users import get_volumes_group_id
+from swarmbus.agent.drivers.isolation import IsolationSettings
 from swarmbus.agent.drivers.options import read_options
-from swarmbus.agent.drivers.process_hosts import hosts_mount
-from swarmbus.agent.drivers.process_volumes import inaccessible_ancestor, mount_requiring_sandbox, volume_environment
+from swarmbus.agent.drivers.process_hosts import build_hosts_file_mount
+from swarmbus.agent.drivers.process_volumes import (
+    build_volume_env_vars,
+    find_inaccessible_parent_dir,
+    mount_requiring_sandbox,
+)
 from swarmbus.agent.drivers.sandbox import (
+    build_sandbox_command,
     check_sandbox,
     is_sandboxed,
-    sandbox_command,
     unsupported_in_sandbox,
 )
-from swarmbus.agent.drivers.task_network import TaskNetwork, unreachable_networks
-from swarmbus.agent.drivers.task_ports import ChosenPort, port_environment, port_numbers
+from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, find_unsupported_networks
+from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars, port_numbers_by_name
 from swarmbus.agent.drivers.taskd_client import INHERITED_ENV
 from swarmbus.agent.taskd.launch import find_prlimit, find_setpriv
 from swarmbus.agent.taskd.records import LOG_BYTES_MAX, LOG_FILES_MAX, TaskSpec, User
 from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Ulimit
-from swarmbus.kit.model.workloads.driver_fields import NONE, set_fields, unsupported_fields
-from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, missing_capabilities_of
+from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
+from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 
 DRIVER: Final = "process"
 OPTIONS: Final = (
@@ -96,7 +100,7 @@ Real-time signals are included because systemd uses RTMIN+3 as its stop signal.
 """
 
 
-class TaskContext(Struct, frozen=True, kw_only=True):
+class PreparedTaskResources(Struct, frozen=True, kw_only=True):
     """The node-local resources that were prepared for a task."""
 
     work_dir: Path
@@ -107,9 +111,9 @@ class TaskContext(Struct, frozen=True, kw_only=True):
     """The node's state directories, which are hidden from a sandboxed task."""
     volumes: Mapping[int, Path] = field(default_factory=dict)
     """The directories of the task's volume mounts, by mount index."""
-    isolation: Isolation | None = None
+    isolation: IsolationSettings | None = None
     """The user and sandbox that the driver chose for the task by default, as opposed to those that the spec requests."""
-    network: TaskNetwork | None = None
+    network: TaskNetworkNamespace | None = None
     """The task's network namespace if it is attached to overlay networks, and otherwise None."""
     python: Path | None = None
     """The Python interpreter that was deployed with the application."""
@@ -117,15 +121,15 @@ class TaskContext(Struct, frozen=True, kw_only=True):
     """Path of the file with the variables that reference secrets or configs."""
 
 
-def check(bundle: TaskBundle, no_sandbox: str) -> None:
+def check_task_supported(bundle: TaskBundle, no_sandbox: str) -> None:
     """Verify that the task can run as a native process as specified. Raises Unsupported or Rejected.
 
     ``no_sandbox`` is the reason that this node can't create sandboxes, or empty if it can.
     """
     task, container = bundle.spec.task, bundle.container
-    if fields := _unsupported(bundle):
+    if fields := _find_unsupported_fields(bundle):
         raise Unsupported(DRIVER, tuple(sorted(fields)))
-    log_limits(task.driver_options)
+    parse_log_limits(task.driver_options)
     if not (*container.command, *container.args):
         raise Rejected("the process driver needs a command")
     if is_sandboxed(container):
@@ -134,21 +138,25 @@ def check(bundle: TaskBundle, no_sandbox: str) -> None:
         check_sandbox(container)
     elif container.mounts:
         _check_mounts(bundle, no_sandbox)
-    _check_directory(container)
-    stop_signal(container)
+    _check_working_directory(container)
+    parse_stop_signal(container)
     for index, limit in enumerate(container.ulimits):
-        _check_limit(f"container.ulimits[{index}]", limit)
+        _check_ulimit(f"container.ulimits[{index}]", limit)
 
 
-def _unsupported(bundle: TaskBundle) -> set[str]:
+def _find_unsupported_fields(bundle: TaskBundle) -> set[str]:
     task, container = bundle.spec.task, bundle.container
-    fields = {*unsupported_fields(task, container), *_unsupported_payloads(bundle), *unreachable_networks(bundle)}
+    fields = {
+        *find_unsupported_fields(task, container),
+        *_find_unsupported_file_owners(bundle),
+        *find_unsupported_networks(bundle),
+    }
     if is_sandboxed(container):
         fields.update(unsupported_in_sandbox(bundle))
     if container.ulimits and find_prlimit() is None:
         fields.add("container.ulimits")
     if _needs_setpriv(container) and find_setpriv() is None:
-        named = {"user", "groups"} & set_fields(container) or {"privileges.no_new_privileges"}
+        named = {"user", "groups"} & get_non_default_fields(container) or {"privileges.no_new_privileges"}
         fields.update(f"container.{name}" for name in named)
     return fields
 
@@ -163,14 +171,14 @@ def _check_mounts(bundle: TaskBundle, no_sandbox: str) -> None:
             raise Rejected(
                 f"container.mounts: mounting at {target} requires a sandbox, but {no_sandbox_reason}; {hint}"
             )
-        if inaccessible := inaccessible_ancestor(bundle):
+        if inaccessible := find_inaccessible_parent_dir(bundle):
             reason = f"this node's volumes are under {inaccessible}, which the task's user cannot access"
             raise Rejected(f"container.mounts: {reason}; a sandbox would provide access, but {no_sandbox_reason}")
     if not no_sandbox:
         check_sandbox(container)
 
 
-def _check_directory(container: ContainerSpec) -> None:
+def _check_working_directory(container: ContainerSpec) -> None:
     directory = Path(container.dir or "/")
     if not directory.is_absolute():
         raise Rejected(f"container.dir: {container.dir!r} is not absolute")
@@ -179,17 +187,17 @@ def _check_directory(container: ContainerSpec) -> None:
         raise Rejected(f"container.dir: there is no directory {container.dir} on this node")
 
 
-def make_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context: TaskContext) -> TaskSpec:
+def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context: PreparedTaskResources) -> TaskSpec:
     task = bundle.spec.task
-    container = fill_ports(bundle.container, port_numbers(ports))
-    user = user_of(container, context.isolation)
+    container = substitute_ports_in_spec(bundle.container, port_numbers_by_name(ports))
+    user = get_effective_user(container, context.isolation)
     limits = task.resources.limits
-    bytes_max, files_max = log_limits(task.driver_options)
-    path = search_path(container)
+    bytes_max, files_max = parse_log_limits(task.driver_options)
+    path = get_executable_search_path(container)
     sandbox_args: tuple[str, ...] = ()
-    if in_sandbox(container, context.isolation):
-        own_hosts = (hosts_mount(context.work_dir.parent),) if container.hosts else ()
-        sandbox_args = sandbox_command(
+    if runs_in_sandbox(container, context.isolation):
+        own_hosts = (build_hosts_file_mount(context.work_dir.parent),) if container.hosts else ()
+        sandbox_args = build_sandbox_command(
             bundle,
             replace(container, mounts=(*container.mounts, *own_hosts)),
             user=user,
@@ -205,11 +213,11 @@ def make_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context: TaskCo
             ),
         )
     elif user is not None and any(container.mounts[index].source for index in context.volumes):
-        user = user._replace(groups=(*user.groups, volumes_group()))
+        user = user._replace(groups=(*user.groups, get_volumes_group_id()))
     return TaskSpec(
         id=bundle.id,
         command=(*container.command, *container.args),
-        env=_environment(bundle, container, ports, context),
+        env=_build_environment(bundle, container, ports, context),
         directory=container.dir or str(context.work_dir),
         user=user,
         memory_bytes=limits.memory_bytes,
@@ -217,11 +225,11 @@ def make_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context: TaskCo
         pids=container.pids_limit,
         no_new_privileges=container.privileges.no_new_privileges or context.isolation is not None,
         oom_score_adj=container.oom_score_adj,
-        stop_signal=stop_signal(container),
+        stop_signal=parse_stop_signal(container),
         log_bytes_max=bytes_max,
         log_files_max=files_max,
         ulimits=tuple(
-            f"--{each.name}={_format_limit(each.soft)}:{_format_limit(each.hard)}" for each in container.ulimits
+            f"--{each.name}={_format_ulimit(each.soft)}:{_format_ulimit(each.hard)}" for each in container.ulimits
         ),
         sandbox=sandbox_args,
         low_ports=context.isolation is not None
@@ -232,12 +240,12 @@ def make_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context: TaskCo
     )
 
 
-def search_path(container: ContainerSpec) -> str:
+def get_executable_search_path(container: ContainerSpec) -> str:
     own = dict(entry.partition("=")[::2] for entry in container.env)
     return own.get("PATH") or os.environ.get("PATH") or DEFAULT_PATH
 
 
-def stop_signal(container: ContainerSpec) -> int:
+def parse_stop_signal(container: ContainerSpec) -> int:
     """Return the number of the stop signal, given as a number or as a name with or without SIG; raises Rejected."""
     number = _SIGNALS.get(container.stop_signal.upper().removeprefix("SIG") or "TERM")
     if number is None:
@@ -245,7 +253,7 @@ def stop_signal(container: ContainerSpec) -> int:
     return number
 
 
-def log_limits(options: Mapping[str, str]) -> tuple[int, int]:
+def parse_log_limits(options: Mapping[str, str]) -> tuple[int, int]:
     """Return the maximum size and number of log files. Raises Unsupported or Rejected."""
     values = read_options(DRIVER, OPTIONS, options)
     bytes_max, files_max = int(values["log_bytes_max"]), int(values["log_files_max"])
@@ -254,7 +262,7 @@ def log_limits(options: Mapping[str, str]) -> tuple[int, int]:
     return bytes_max, files_max
 
 
-def find_user(container: ContainerSpec) -> User | None:
+def resolve_spec_user(container: ContainerSpec) -> User | None:
     """Return the user that the task runs as, or None for the agent's own user.
 
     Raises Rejected if the user doesn't exist on the node, or if the agent can't switch to it.
@@ -277,12 +285,12 @@ def find_user(container: ContainerSpec) -> User | None:
     raise Rejected(f"container.user: this node's agent {reason}, so it can run tasks only as its own user")
 
 
-def user_of(container: ContainerSpec, isolation: Isolation | None) -> User | None:
+def get_effective_user(container: ContainerSpec, isolation: IsolationSettings | None) -> User | None:
     """Return the user that a task runs as: its dynamic user, or else the user in its spec."""
-    return (isolation and isolation.user) or find_user(container)
+    return (isolation and isolation.user) or resolve_spec_user(container)
 
 
-def in_sandbox(container: ContainerSpec, isolation: Isolation | None) -> bool:
+def runs_in_sandbox(container: ContainerSpec, isolation: IsolationSettings | None) -> bool:
     return is_sandboxed(container) or (isolation is not None and isolation.sandboxed)
 
 
@@ -302,8 +310,8 @@ def _find_group(name: str, path: str) -> int:
         raise Rejected(f"{path}: this node has no group {name!r}") from None
 
 
-def _environment(
-    bundle: TaskBundle, container: ContainerSpec, ports: tuple[ChosenPort, ...], context: TaskContext
+def _build_environment(
+    bundle: TaskBundle, container: ContainerSpec, ports: tuple[ChosenPort, ...], context: PreparedTaskResources
 ) -> tuple[str, ...]:
     variables = {"PATH": DEFAULT_PATH} | {name: os.environ[name] for name in INHERITED_ENV if name in os.environ}
     variables["PATH"] += f":{SWARMBUS_BIN_DIR}"
@@ -318,8 +326,8 @@ def _environment(
         variables["USER"] = "nobody"
         if not references_user_directory(container):
             variables["HOME"] = str(context.work_dir)
-    variables |= port_environment(ports)
-    variables |= volume_environment(bundle)
+    variables |= build_port_env_vars(ports)
+    variables |= build_volume_env_vars(bundle)
     variables |= context.files
     if container.image:
         variables["SWARMBUS_VERSION"] = split_image(container.image)[1]
@@ -327,23 +335,27 @@ def _environment(
         variables["PATH"] = f"{context.python}/bin:{variables['PATH']}"
         if certificates := next(filter(os.path.exists, CERTIFICATES), ""):
             variables["SSL_CERT_FILE"] = certificates
-    variables |= resource_environment(bundle.task.generic)
+    variables |= build_resource_env_vars(bundle.task.generic)
     # Apply the variables from the task's spec last, so that they override the ones above.
     variables |= dict(entry.partition("=")[::2] for entry in container.env)
     return tuple(f"{name}={value}" for name, value in variables.items())
 
 
 def _needs_setpriv(container: ContainerSpec) -> bool:
-    return container.privileges.no_new_privileges or find_user(container) is not None
+    return container.privileges.no_new_privileges or resolve_spec_user(container) is not None
 
 
-def _unsupported_payloads(bundle: TaskBundle) -> list[str]:
+def _find_unsupported_file_owners(bundle: TaskBundle) -> list[str]:
     if can_switch_users():
         return []
-    return [f"container.{payload.kind}s.target.uid" for payload in bundle.payloads if not _is_ours(payload.target)]
+    return [
+        f"container.{payload.kind}s.target.uid"
+        for payload in bundle.payloads
+        if not _is_owned_by_agent_user(payload.target)
+    ]
 
 
-def _is_ours(target: FileTarget) -> bool:
+def _is_owned_by_agent_user(target: FileTarget) -> bool:
     """Return whether a file's requested owner is the agent's user or is unspecified. The default is 0."""
     return target.uid in {"0", str(os.geteuid())} and target.gid in {"0", str(os.getegid())}
 
@@ -354,9 +366,9 @@ def check_limit_name(path: str, name: str) -> None:
         raise Rejected(f"{path}.name: {name!r} must be one of {', '.join(sorted(LIMITS))}")
 
 
-def _check_limit(path: str, limit: Ulimit) -> None:
+def _check_ulimit(path: str, limit: Ulimit) -> None:
     check_limit_name(path, limit.name)
-    if not missing_capabilities_of(RAISE_LIMITS):
+    if not find_missing_capabilities(RAISE_LIMITS):
         return
     hard_limit = resource.getrlimit(LIMITS[limit.name])[1]
     if hard_limit != resource.RLIM_INFINITY and not 0 <= limit.hard <= hard_limit:
@@ -365,5 +377,5 @@ def _check_limit(path: str, limit: Ulimit) -> None:
         )
 
 
-def _format_limit(value: int) -> str:
+def _format_ulimit(value: int) -> str:
     return str(value) if value >= 0 else "unlimited"

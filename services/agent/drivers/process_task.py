@@ -23,7 +23,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmbus.agent.core.driver_results import exit_from_code
-from swarmbus.agent.core.ports import PortNeed, has_marks, marked_ports
+from swarmbus.agent.core.ports import PortNeed, find_port_placeholders, has_port_placeholders
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     AlreadyStarted,
@@ -40,25 +40,44 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
     Temporary,
 )
-from swarmbus.agent.drivers.app_cache import AppCache, Trees
-from swarmbus.agent.drivers.isolation import Isolation, choose_isolation
+from swarmbus.agent.drivers.app_cache import AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.isolation import IsolationSettings, choose_isolation
 from swarmbus.agent.drivers.linux_capabilities import effective_capabilities
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
-from swarmbus.agent.drivers.process_exec import run_inside, run_unstarted
-from swarmbus.agent.drivers.process_hosts import write_hosts
-from swarmbus.agent.drivers.process_spec import TaskContext, check, in_sandbox, make_spec, search_path, user_of
-from swarmbus.agent.drivers.process_volumes import check_owners, open_volumes
+from swarmbus.agent.drivers.process_exec import exec_before_task_start, exec_in_running_task
+from swarmbus.agent.drivers.process_hosts import write_hosts_file
+from swarmbus.agent.drivers.process_spec import (
+    PreparedTaskResources,
+    build_taskd_spec,
+    check_task_supported,
+    get_effective_user,
+    get_executable_search_path,
+    runs_in_sandbox,
+)
+from swarmbus.agent.drivers.process_volumes import check_volume_ownership, grant_group_access_to_volumes
 from swarmbus.agent.drivers.sandbox import may_read_keys
 from swarmbus.agent.drivers.task_files import (
     CONFIGS_VARIABLE,
     SECRETS_VARIABLE,
-    FileStore,
+    TaskFileStore,
+    encode_secret_env_vars,
     files_by_name,
-    secret_environment,
 )
-from swarmbus.agent.drivers.task_logs import TAIL_BYTES, TAIL_GROWTH_FACTOR, LogReader, Tail, log_end
-from swarmbus.agent.drivers.task_network import TaskNetwork, task_network_of
-from swarmbus.agent.drivers.task_ports import FIRST_PORT, ChosenPort, PortRange, port_numbers, port_statuses
+from swarmbus.agent.drivers.task_logs import (
+    TAIL_BYTES,
+    TAIL_GROWTH_FACTOR,
+    LogReader,
+    LogTailBuffer,
+    find_log_end_position,
+)
+from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, get_task_network_namespace
+from swarmbus.agent.drivers.task_ports import (
+    FIRST_PORT,
+    ChosenPort,
+    PortRange,
+    build_port_statuses,
+    port_numbers_by_name,
+)
 from swarmbus.agent.drivers.taskd_client import TaskdClient
 from swarmbus.agent.taskd.launch import LAUNCH_FAILED
 from swarmbus.agent.taskd.records import TaskInfo, TaskSpec
@@ -67,7 +86,7 @@ from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.validation.secret_variables import secret_variables
+from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
@@ -78,14 +97,14 @@ NOT_FOUND: Final = 127
 _PIPES: Final = ("stdout.fifo", "stderr.fifo")
 
 
-class Prepared(Value, frozen=True, kw_only=True):
+class PreparedTaskRecord(Value, frozen=True, kw_only=True):
     """The ports, files, and isolation that ``prepare`` chose for a task. Stored on disk in ``prepared.json``."""
 
     ports: tuple[ChosenPort, ...] = ()
     files: dict[str, str] = {}
-    isolation: Isolation | None = msgspec.field(default=None, name="apart")
+    isolation: IsolationSettings | None = msgspec.field(default=None, name="apart")
     """The user and sandbox that the driver chose for the task by default, as opposed to those that the spec requests."""
-    network: TaskNetwork | None = None
+    network: TaskNetworkNamespace | None = None
     """The task's network namespace if it is attached to overlay networks, and otherwise None."""
     program: str = ""
     """The name of the directory in the application cache that contains the application's files."""
@@ -93,7 +112,7 @@ class Prepared(Value, frozen=True, kw_only=True):
     """The name of the directory in the application cache that contains the application's bundled Python."""
 
 
-class DriverState(Struct, frozen=True, kw_only=True):
+class SharedDriverState(Struct, frozen=True, kw_only=True):
     """State that all tasks of one driver share."""
 
     directory: Path
@@ -102,7 +121,7 @@ class DriverState(Struct, frozen=True, kw_only=True):
     run_dir: Path
     client: TaskdClient
     ports: PortRange
-    files: FileStore
+    files: TaskFileStore
     programs: AppCache
     log: Log
     no_sandbox: str = ""
@@ -116,7 +135,7 @@ class DriverState(Struct, frozen=True, kw_only=True):
 
 
 class ProcessController:
-    def __init__(self, task_id: TaskId, bundle: TaskBundle | None, state: DriverState) -> None:
+    def __init__(self, task_id: TaskId, bundle: TaskBundle | None, state: SharedDriverState) -> None:
         self._id = task_id
         self._bundle = bundle
         self._state = state
@@ -138,45 +157,47 @@ class ProcessController:
 
     async def prepare(self) -> None:
         """Validate the spec, choose ports, write secrets and configs, and create the task's directory."""
-        bundle = self._known_bundle()
+        bundle = self._require_bundle()
         async with self._state.prepare_lock:
             await asyncio.sleep(0)
-        self._admit(bundle)
-        if read_prepared(self._directory) is not None:
+        self._validate_task(bundle)
+        if read_prepared_record(self._directory) is not None:
             raise AlreadyPrepared("the task is already prepared")
-        program = await self._fetch_app(bundle)
+        program = await self._download_app_files(bundle)
         ports = self._choose_ports(bundle)
         loop = asyncio.get_running_loop()
         try:
             # Write the files in a thread so that the event loop isn't blocked. Disks are slow, and a thousand tasks may
             # arrive simultaneously.
-            await await_completion(loop.run_in_executor(None, self._write_everything, bundle, ports, program))
+            await await_completion(loop.run_in_executor(None, self._prepare_task_on_disk, bundle, ports, program))
         except BaseException:
-            if read_prepared(self._directory) is None:
+            if read_prepared_record(self._directory) is None:
                 self._ports.release(ports)
             raise
 
     async def start(self) -> Handle:
-        if self._may_exist():
+        if self._may_exist_in_taskd():
             with contextlib.suppress(NotFound):
-                raise AlreadyStarted(task_handle(await self._client.inspect(self._id)))
-        prepared = read_prepared(self._directory)
+                raise AlreadyStarted(build_task_handle(await self._client.inspect(self._id)))
+        prepared = read_prepared_record(self._directory)
         if prepared is None:
             raise Failed("cannot start the task: start was called before prepare")
-        self._restore_files(prepared)
-        spec = self._spec(prepared)
+        self._restore_missing_files(prepared)
+        spec = self._build_taskd_spec(prepared)
         with as_driver_errors():
-            return task_handle(await self._client.start(spec._replace(scratch=self._scratch_paths())))
+            return build_task_handle(
+                await self._client.start(spec._replace(scratch=self._paths_to_delete_on_removal()))
+            )
 
     async def inspect(self) -> Observed:
-        info = await self._info()
-        prepared = read_prepared(self._directory) or Prepared()
+        info = await self._fetch_task_info()
+        prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
         address = prepared.network.address if prepared.network is not None else ""
-        return Observed(pid=info.pid, ports=port_statuses(prepared.ports), address=address)
+        return Observed(pid=info.pid, ports=build_port_statuses(prepared.ports), address=address)
 
     async def wait(self) -> Exit:
-        self._must_exist()
-        with as_driver_errors(), pipes_held(self._task_dir):
+        self._raise_if_task_gone()
+        with as_driver_errors(), keep_output_pipes_open(self._task_dir):
             info = await self._client.wait(self._id)
         # Delete the task's secret files, which it doesn't need after it exits. Its log is kept until the task is
         # removed.
@@ -185,21 +206,21 @@ class ProcessController:
 
     async def shutdown(self, grace_s: float) -> None:
         """Send the stop signal, and kill all of the task's processes after the grace period."""
-        if self._may_exist():
-            with contextlib.suppress(NotFound), as_temporary():
+        if self._may_exist_in_taskd():
+            with contextlib.suppress(NotFound), translate_to_temporary_errors():
                 await self._client.stop(self._id, grace_s)
 
     async def terminate(self) -> None:
-        if self._may_exist():
-            with contextlib.suppress(NotFound), as_temporary():
+        if self._may_exist_in_taskd():
+            with contextlib.suppress(NotFound), translate_to_temporary_errors():
                 await self._client.kill(self._id)
 
     async def remove(self) -> None:
         """Stop the task if necessary, delete its directories, log, and files, and release its ports."""
-        if self._may_exist():
-            with contextlib.suppress(NotFound), as_temporary():
+        if self._may_exist_in_taskd():
+            with contextlib.suppress(NotFound), translate_to_temporary_errors():
                 await self._client.remove(self._id)
-        prepared = read_prepared(self._directory)
+        prepared = read_prepared_record(self._directory)
         if prepared is not None:
             self._ports.release(prepared.ports)
         self._files.remove(self._id)
@@ -216,12 +237,12 @@ class ProcessController:
         With ``follow``, continue until the task exits. Otherwise, stop at the current end of the log, because a task
         may write faster than the caller reads.
         """
-        end = log_end(self._task_dir)
+        end = find_log_end_position(self._task_dir)
         reader = LogReader(self._task_dir, since=options.since, streams=options.streams)
         if options.tail >= 0:
-            reader, last = await self._last_lines(options, end)
+            reader, last = await self._read_log_tail(options, end)
             if not options.follow:
-                last.add(reader.finish())
+                last.add(reader.flush_partial_lines())
             if lines := last.lines():
                 yield lines
         ended = not options.follow
@@ -236,15 +257,18 @@ class ProcessController:
             elif ended:
                 break
             else:
-                ended = await self._log_ended(*position)
-        if rest := reader.finish():
+                ended = await self._wait_for_output_or_exit(*position)
+        if rest := reader.flush_partial_lines():
             yield rest
 
-    async def _last_lines(self, options: LogOptions, end: tuple[int, int]) -> tuple[LogReader, Tail]:
+    async def _read_log_tail(self, options: LogOptions, end: tuple[int, int]) -> tuple[LogReader, LogTailBuffer]:
         """Return a reader positioned at ``end``, and the last lines before that position."""
         left = TAIL_BYTES
         while True:
-            reader, last = LogReader(self._task_dir, since=options.since, streams=options.streams), Tail(options.tail)
+            reader, last = (
+                LogReader(self._task_dir, since=options.since, streams=options.streams),
+                LogTailBuffer(options.tail),
+            )
             has_more = reader.skip(left)
             while reader.position < end and (batch := reader.read()):
                 last.add(batch)
@@ -257,85 +281,85 @@ class ProcessController:
         self._on_progress = report
 
     async def signal(self, number: int) -> None:
-        self._must_exist()
+        self._raise_if_task_gone()
         with as_driver_errors():
             await self._client.signal(self._id, number)
 
     async def stats(self) -> Stats:
-        self._must_exist()
+        self._raise_if_task_gone()
         with as_driver_errors():
             usage = await self._client.stats(self._id)
         return Stats(cpu_s=usage.cpu_s, memory_bytes=usage.memory_bytes, pids=usage.pids)
 
     async def open_exec(self, command: Command) -> ExecSession:
         """Run a command in the task's cgroups, with the task's environment, directory, and user."""
-        prepared = read_prepared(self._directory)
+        prepared = read_prepared_record(self._directory)
         if prepared is None:
             raise TaskGone("the task does not exist")
-        if (await self._info()).exit is not None:
+        if (await self._fetch_task_info()).exit is not None:
             raise TaskGone("the task has exited")
-        capabilities = effective_capabilities(self._known_bundle().container)
-        return await run_inside(self._spec(prepared), self._task_dir, command, capabilities)
+        capabilities = effective_capabilities(self._require_bundle().container)
+        return await exec_in_running_task(self._build_taskd_spec(prepared), self._task_dir, command, capabilities)
 
-    async def open_preflight(self, *arguments: str) -> ExecSession:
+    async def start_preflight_command(self, *arguments: str) -> ExecSession:
         """Run a prepared task's command with additional arguments as a preliminary check, without starting the task."""
-        prepared = read_prepared(self._directory)
+        prepared = read_prepared_record(self._directory)
         if prepared is None:
             raise Failed("the task is not prepared: prepare() must be called first")
-        self._restore_files(prepared)
-        spec = self._spec(prepared)
-        return await run_unstarted(spec, Command(argv=(*spec.command, *arguments)))
+        self._restore_missing_files(prepared)
+        spec = self._build_taskd_spec(prepared)
+        return await exec_before_task_start(spec, Command(argv=(*spec.command, *arguments)))
 
     # -- hooks that the oci driver overrides
 
-    def _app_image(self, bundle: TaskBundle) -> str:
+    def _get_app_image_name(self, bundle: TaskBundle) -> str:
         """Return the image that contains the application's files, or an empty string if the task runs a local
         executable.
         """
         return bundle.container.image
 
-    def _admit(self, bundle: TaskBundle) -> None:
-        check(bundle, self._state.no_sandbox)
+    def _validate_task(self, bundle: TaskBundle) -> None:
+        check_task_supported(bundle, self._state.no_sandbox)
 
-    def _make_directory(self, bundle: TaskBundle, isolation: Isolation | None) -> None:
-        user = user_of(bundle.container, isolation)
+    def _create_task_directory(self, bundle: TaskBundle, isolation: IsolationSettings | None) -> None:
+        user = get_effective_user(bundle.container, isolation)
         work_dir = self._directory / "work"
         make_directory(work_dir)
-        volumes = self._volumes(bundle, isolation)
+        volumes = self._ensure_volume_directories(bundle, isolation)
         if isolation is not None and isolation.uid:
-            check_owners(bundle, isolation.uid, volumes)
-        if volumes and user is not None and not in_sandbox(bundle.container, isolation):
-            open_volumes(self._state.volumes_dir)
+            check_volume_ownership(bundle, isolation.uid, volumes)
+        if volumes and user is not None and not runs_in_sandbox(bundle.container, isolation):
+            grant_group_access_to_volumes(self._state.volumes_dir)
         if bundle.container.hosts:
-            self._write_hosts(bundle, isolation)
+            self._write_hosts_file(bundle, isolation)
         if user is not None:
             os.chown(work_dir, user.uid, user.gid)
             make_traversable(work_dir, self._state.state_dir)
 
-    def _write_hosts(self, bundle: TaskBundle, isolation: Isolation | None) -> None:
-        if not in_sandbox(bundle.container, isolation):
+    def _write_hosts_file(self, bundle: TaskBundle, isolation: IsolationSettings | None) -> None:
+        if not runs_in_sandbox(bundle.container, isolation):
             hint = self._state.no_sandbox or "choose isolation process without a user, or isolation sandbox"
             raise Rejected(f"container.hosts: a process needs a sandbox to have its own hosts file: {hint}")
-        write_hosts(self._directory, bundle.container.hosts)
+        write_hosts_file(self._directory, bundle.container.hosts)
 
-    def _spec(self, prepared: Prepared) -> TaskSpec:
-        bundle = self._known_bundle()
-        context = TaskContext(
+    def _build_taskd_spec(self, prepared: PreparedTaskRecord) -> TaskSpec:
+        bundle = self._require_bundle()
+        context = PreparedTaskResources(
             work_dir=self._directory / "work",
             files=prepared.files,
             hidden=(self._state.state_dir, self._state.run_dir),
-            volumes=self._volumes(bundle, prepared.isolation),
+            volumes=self._ensure_volume_directories(bundle, prepared.isolation),
             isolation=prepared.isolation,
             network=prepared.network,
-            python=self._state.programs.tree_path(prepared.python) if prepared.python else None,
-            environment="".join(self._environment()),
+            python=self._state.programs.cached_directory_path(prepared.python) if prepared.python else None,
+            environment="".join(self._get_secret_env_files()),
         )
-        return make_spec(bundle, prepared.ports, context)
+        return build_taskd_spec(bundle, prepared.ports, context)
 
-    def _choose_isolation(self, bundle: TaskBundle) -> Isolation | None:
+    def _choose_isolation(self, bundle: TaskBundle) -> IsolationSettings | None:
         """Choose the task's isolation, and log a warning if the task runs as root and can read a manager's keys."""
-        isolation = choose_isolation(bundle, self._state.no_sandbox, search_path(bundle.container))
-        user = user_of(bundle.container, isolation)
+        isolation = choose_isolation(bundle, self._state.no_sandbox, get_executable_search_path(bundle.container))
+        user = get_effective_user(bundle.container, isolation)
         is_root = os.geteuid() == 0 and (user is None or user.uid == 0)
         if is_root and may_read_keys(bundle.container) and (self._state.state_dir / "raft" / "data.key").exists():
             self._state.log.warning(
@@ -348,13 +372,13 @@ class ProcessController:
 
     # -- internals
 
-    def _known_bundle(self) -> TaskBundle:
+    def _require_bundle(self) -> TaskBundle:
         assert self._bundle is not None, "only an orphan has no bundle, and an orphan can only be removed"
         return self._bundle
 
     def _choose_ports(self, bundle: TaskBundle) -> tuple[ChosenPort, ...]:
         chosen: list[ChosenPort] = []
-        path = task_network_of(bundle)
+        path = get_task_network_namespace(bundle)
 
         def choose(need: PortNeed) -> ChosenPort:
             if path is not None:
@@ -364,63 +388,69 @@ class ProcessController:
         try:
             chosen.extend(map(choose, bundle.ports))
             unfilled = (*(each.data for each in bundle.payloads), *bundle.secret_env)
-            if not chosen and (marked_ports(bundle.container) or any(map(has_marks, unfilled))):
+            if not chosen and (find_port_placeholders(bundle.container) or any(map(has_port_placeholders, unfilled))):
                 chosen.append(replace(choose(PortNeed(target_port=0)), published=False))
         except ResourceExhausted as error:
             self._ports.release(tuple(chosen))
             raise Rejected(error.message) from error
         return tuple(chosen)
 
-    async def _fetch_app(self, bundle: TaskBundle) -> Trees:
+    async def _download_app_files(self, bundle: TaskBundle) -> CachedAppDirectories:
         """Download the application's files to this node, and return the names of their directories in the cache."""
-        image = self._app_image(bundle)
+        image = self._get_app_image_name(bundle)
         if not image:
-            return Trees("")
+            return CachedAppDirectories("")
         loop, programs = asyncio.get_running_loop(), self._state.programs
 
-        def report(message: str) -> None:
+        def report_progress(message: str) -> None:
             loop.call_soon_threadsafe(self._on_progress, message)
 
-        return await loop.run_in_executor(programs.threads, programs.get, image, report)
+        return await loop.run_in_executor(programs.threads, programs.get, image, report_progress)
 
-    def _write_everything(self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], program: Trees) -> None:
+    def _prepare_task_on_disk(
+        self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], program: CachedAppDirectories
+    ) -> None:
         """Create everything that ``start`` needs, and write prepared.json last. Runs in a thread."""
         isolation = self._choose_isolation(bundle)
-        self._make_directory(bundle, isolation)
+        self._create_task_directory(bundle, isolation)
         if program.app:
-            self._state.programs.fill(self._directory / "work", program.app, user_of(bundle.container, isolation))
-        if program.python and user_of(bundle.container, isolation) is not None:
-            make_traversable(self._state.programs.tree_path(program.python), self._state.state_dir)
-        files = self._write_files(bundle, ports, isolation)
-        prepared = Prepared(
+            self._state.programs.copy_app_to_task_directory(
+                self._directory / "work", program.app, get_effective_user(bundle.container, isolation)
+            )
+        if program.python and get_effective_user(bundle.container, isolation) is not None:
+            make_traversable(self._state.programs.cached_directory_path(program.python), self._state.state_dir)
+        files = self._write_secrets_and_configs(bundle, ports, isolation)
+        prepared = PreparedTaskRecord(
             ports=ports,
             files=files,
             isolation=isolation,
-            network=task_network_of(bundle),
+            network=get_task_network_namespace(bundle),
             program=program.app,
             python=program.python,
         )
         write_atomic(self._directory / "prepared.json", msgspec.json.encode(prepared))
 
-    def _write_files(
-        self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], isolation: Isolation | None = None
+    def _write_secrets_and_configs(
+        self, bundle: TaskBundle, ports: tuple[ChosenPort, ...], isolation: IsolationSettings | None = None
     ) -> dict[str, str]:
         """Write secrets and configs, and return the variables that point to their directories, if there are any."""
-        user = user_of(bundle.container, isolation)
+        user = get_effective_user(bundle.container, isolation)
         owner = (user.uid, user.gid) if user is not None else None
         try:
-            numbers = port_numbers(ports)
+            numbers = port_numbers_by_name(ports)
             files = files_by_name(bundle, numbers)
             # Files without an explicit owner belong to the task's user.
             given = (file.with_default_owner(owner) for file in files) if isolation and owner else files
-            self._files.write(self._id, given, owner, secret_environment(bundle, numbers))
+            self._files.write(self._id, given, owner, encode_secret_env_vars(bundle, numbers))
         except OSError as error:
             raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
-        top = self._files.directory(self._id)
+        top = self._files.get_task_directory(self._id)
         paths = {SECRETS_VARIABLE: top / "secrets", CONFIGS_VARIABLE: top / "configs"}
         return {name: str(path) for name, path in paths.items() if path.exists()}
 
-    def _volumes(self, bundle: TaskBundle, isolation: Isolation | None = None) -> dict[int, Path]:
+    def _ensure_volume_directories(
+        self, bundle: TaskBundle, isolation: IsolationSettings | None = None
+    ) -> dict[int, Path]:
         """Return the directories of the task's volumes, creating missing ones with the task's user as the owner."""
 
         def set_owner(mount: Mount, volume: Path) -> None:
@@ -432,33 +462,39 @@ class ProcessController:
                 chown_if_unused(mount, Path(mount.source), set_owner)
         return make_volumes(mounts, named=self._state.volumes_dir, own=own, give=set_owner)
 
-    def _set_volume_owner(self, bundle: TaskBundle, isolation: Isolation | None, mount: Mount, volume: Path) -> None:
-        user = user_of(bundle.container, isolation)
+    def _set_volume_owner(
+        self, bundle: TaskBundle, isolation: IsolationSettings | None, mount: Mount, volume: Path
+    ) -> None:
+        user = get_effective_user(bundle.container, isolation)
         if user is not None:
             os.chown(volume, user.uid, user.gid)
 
-    def _restore_files(self, prepared: Prepared) -> None:
+    def _restore_missing_files(self, prepared: PreparedTaskRecord) -> None:
         """Rewrite the task's secret and config files if they are missing.
 
         They are held in memory, so a reboot loses them.
         """
-        if not all(Path(path).exists() for path in (*prepared.files.values(), *self._environment())):
-            self._write_files(self._known_bundle(), prepared.ports, prepared.isolation)
+        if not all(Path(path).exists() for path in (*prepared.files.values(), *self._get_secret_env_files())):
+            self._write_secrets_and_configs(self._require_bundle(), prepared.ports, prepared.isolation)
 
-    def _scratch_paths(self) -> tuple[str, ...]:
+    def _paths_to_delete_on_removal(self) -> tuple[str, ...]:
         """Return the paths that taskd must delete if it removes the task without the agent."""
-        return (str(self._directory), str(self._files.directory(self._id)), *self._environment())
+        return (str(self._directory), str(self._files.get_task_directory(self._id)), *self._get_secret_env_files())
 
-    def _environment(self) -> tuple[str, ...]:
+    def _get_secret_env_files(self) -> tuple[str, ...]:
         """Return the path of the file with the variables that reference secrets or configs, if there are any."""
-        return (str(self._files.environment(self._id)),) if secret_variables(self._known_bundle().spec.task) else ()
+        return (
+            (str(self._files.get_env_file_path(self._id)),)
+            if find_secret_env_templates(self._require_bundle().spec.task)
+            else ()
+        )
 
-    async def _info(self) -> TaskInfo:
-        self._must_exist()
+    async def _fetch_task_info(self) -> TaskInfo:
+        self._raise_if_task_gone()
         with as_driver_errors():
             return await self._client.inspect(self._id)
 
-    def _may_exist(self) -> bool:
+    def _may_exist_in_taskd(self) -> bool:
         """Return whether taskd may have a record of the task.
 
         This is always true while connected to taskd, because a canceled start request may still be on its way there.
@@ -466,14 +502,14 @@ class ProcessController:
         """
         return self._client.is_connected or self._task_dir.exists()
 
-    def _must_exist(self) -> None:
+    def _raise_if_task_gone(self) -> None:
         """Raise TaskGone if taskd can't have the task. This avoids starting taskd only to query it."""
-        if not self._may_exist():
+        if not self._may_exist_in_taskd():
             raise TaskGone("the task does not exist")
 
-    async def _log_ended(self, segment: int, records: int) -> bool:
+    async def _wait_for_output_or_exit(self, segment: int, records: int) -> bool:
         try:
-            return await self._client.await_log(self._id, segment, records)
+            return await self._client.wait_for_output_or_exit(self._id, segment, records)
         except NotFound:
             return True
 
@@ -494,7 +530,7 @@ def make_traversable(work_dir: Path, state_dir: Path) -> None:
 
 
 @contextlib.contextmanager
-def as_temporary() -> Iterator[None]:
+def translate_to_temporary_errors() -> Iterator[None]:
     """Convert errors from an unreachable taskd or a full disk to Temporary."""
     try:
         yield
@@ -505,7 +541,7 @@ def as_temporary() -> Iterator[None]:
 @contextlib.contextmanager
 def as_driver_errors() -> Iterator[None]:
     """Convert the taskd client's errors to driver errors."""
-    with as_temporary():
+    with translate_to_temporary_errors():
         try:
             yield
         except NotFound as error:
@@ -515,7 +551,7 @@ def as_driver_errors() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def pipes_held(task_dir: Path) -> Iterator[None]:
+def keep_output_pipes_open(task_dir: Path) -> Iterator[None]:
     """Hold a task's pipes open, so that its last output isn't lost if it exits while taskd is down."""
     with contextlib.ExitStack() as held:
         for name in _PIPES:
@@ -525,7 +561,7 @@ def pipes_held(task_dir: Path) -> Iterator[None]:
         yield
 
 
-def task_handle(info: TaskInfo) -> Handle:
+def build_task_handle(info: TaskInfo) -> Handle:
     """Return the handle of a started task. It is only informational, because everything is looked up by task ID."""
     return Handle(f"{info.pid}@{info.started_at:.3f}".encode())
 
@@ -544,9 +580,9 @@ def exit_status(info: TaskInfo) -> Exit:
     return exit_from_code(end.code, oom_killed=end.oom, finished_at=end.at, message=message)
 
 
-def read_prepared(directory: Path) -> Prepared | None:
+def read_prepared_record(directory: Path) -> PreparedTaskRecord | None:
     try:
-        return msgspec.json.decode((directory / "prepared.json").read_bytes(), type=Prepared)
+        return msgspec.json.decode((directory / "prepared.json").read_bytes(), type=PreparedTaskRecord)
     except FileNotFoundError:
         return None
 
@@ -554,6 +590,6 @@ def read_prepared(directory: Path) -> Prepared | None:
 def trees_in_use(directory: Path) -> Iterator[str]:
     """Yield the names of the application cache directories that are used by the tasks in a driver's directory."""
     for each in directory.glob("*"):
-        prepared = read_prepared(each)
+        prepared = read_prepared_record(each)
         if prepared is not None:
             yield from filter(None, (prepared.program, prepared.python))

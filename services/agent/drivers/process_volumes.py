@@ -21,8 +21,8 @@ from typing import Final
 
 from swarmbus.agent.core.bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.agent.drivers.argument_paths import referenced_paths
-from swarmbus.agent.drivers.dynamic_users import is_dynamic_user, user_for, volumes_group
+from swarmbus.agent.drivers.argument_paths import find_referenced_host_paths
+from swarmbus.agent.drivers.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
@@ -36,7 +36,7 @@ Tasks can already traverse these levels, so only the directories above them need
 """
 
 
-def volume_environment(bundle: TaskBundle) -> dict[str, str]:
+def build_volume_env_vars(bundle: TaskBundle) -> dict[str, str]:
     """Return an environment variable for each volume, such as SWARMBUS_VOLUME_DATA."""
     return {f"{VARIABLE}{re.sub('[^A-Za-z0-9]', '_', name).upper()}": path for name, path in bundle.volumes.items()}
 
@@ -47,16 +47,16 @@ def mount_requiring_sandbox(container: ContainerSpec) -> str:
     """
     for mount in container.mounts:
         works_by_path = mount.type is MountType.VOLUME and mount.source and not mount.read_only
-        if not works_by_path or _is_referenced(container, Path(mount.target)):
+        if not works_by_path or _is_mount_target_referenced(container, Path(mount.target)):
             return mount.target
     return ""
 
 
-def _is_referenced(container: ContainerSpec, target: Path) -> bool:
-    return any(target in (path, *path.parents) for path in referenced_paths(container))
+def _is_mount_target_referenced(container: ContainerSpec, target: Path) -> bool:
+    return any(target in (path, *path.parents) for path in find_referenced_host_paths(container))
 
 
-def inaccessible_ancestor(bundle: TaskBundle) -> Path | None:
+def find_inaccessible_parent_dir(bundle: TaskBundle) -> Path | None:
     """Return the ancestor of the state directory that keeps a task's user from reaching its volumes, or None.
 
     This happens, for example, if the node runs in root's home directory.
@@ -72,7 +72,7 @@ def inaccessible_ancestor(bundle: TaskBundle) -> Path | None:
 
 def owner_of_data(bundle: TaskBundle) -> int:
     """Return the user ID for a task that specifies no user."""
-    data = sorted(filter(_is_data, bundle.container.mounts), key=lambda mount: mount.read_only)
+    data = sorted(filter(_is_persistent_mount, bundle.container.mounts), key=lambda mount: mount.read_only)
     for mount in data:
         try:
             uid = _host_path(bundle, mount).stat().st_uid
@@ -80,10 +80,10 @@ def owner_of_data(bundle: TaskBundle) -> int:
             continue  # Skip a source that doesn't exist yet. It will be created for this task.
         if is_dynamic_user(uid):
             return uid
-    return user_for(data[0].source if data else bundle.id)
+    return derive_user_id(data[0].source if data else bundle.id)
 
 
-def _is_data(mount: Mount) -> bool:
+def _is_persistent_mount(mount: Mount) -> bool:
     return bool(mount.source) and mount.type in {MountType.VOLUME, MountType.BIND}
 
 
@@ -91,7 +91,7 @@ def _host_path(bundle: TaskBundle, mount: Mount) -> Path:
     return Path(mount.source if mount.type is MountType.BIND else f"{bundle.node.volumes_dir}/{mount.source}")
 
 
-def check_owners(bundle: TaskBundle, uid: int, volumes: Mapping[int, Path]) -> None:
+def check_volume_ownership(bundle: TaskBundle, uid: int, volumes: Mapping[int, Path]) -> None:
     """Raise Rejected if a volume belongs to another user and is inaccessible to a task that specifies no user."""
     for index, volume in volumes.items():
         mount, found = bundle.container.mounts[index], volume.stat()
@@ -101,7 +101,7 @@ def check_owners(bundle: TaskBundle, uid: int, volumes: Mapping[int, Path]) -> N
             raise Rejected(f"container.mounts[{index}]: volume {mount.source} belongs to user {found.st_uid}: {hint}")
 
 
-def open_volumes(volumes_dir: Path) -> None:
+def grant_group_access_to_volumes(volumes_dir: Path) -> None:
     """Let members of the volumes group reach the node's volumes by path. Other users still can't."""
-    os.chown(volumes_dir, -1, volumes_group())
+    os.chown(volumes_dir, -1, get_volumes_group_id())
     volumes_dir.chmod(0o710)

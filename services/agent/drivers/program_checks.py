@@ -31,7 +31,7 @@ PYTHON_LIMITS: Final = Limits(64 << 30, 1_000_000)
 """Limits for a bundled Python interpreter with its packages, which can include large GPU libraries."""
 
 
-class Budget:
+class UnpackLimitTracker:
     """Enforces the limits on the number and total size of files in one directory tree. It is thread-safe."""
 
     def __init__(self, limits: Limits, name: str) -> None:
@@ -56,9 +56,9 @@ class Budget:
         raise Rejected(f"cannot unpack {self._name}: it has more than {exceeded}; move data files to a volume")
 
 
-def check_tree(top: Path, limits: Limits, name: str) -> None:
+def check_unpacked_directory(top: Path, limits: Limits, name: str) -> None:
     """Raise Rejected if an assembled tree, including cached layers, exceeds a limit or has a link that points outside."""
-    budget = Budget(limits, name)
+    budget = UnpackLimitTracker(limits, name)
     links: dict[tuple[str, ...], str] = {}
     directories: list[tuple[str, ...]] = [()]
     for directory in directories:  # The loop appends subdirectories to this list, so it visits the whole tree.
@@ -72,11 +72,11 @@ def check_tree(top: Path, limits: Limits, name: str) -> None:
                 else:
                     budget.add(entry.name, entry.stat().st_size)
     for link in sorted(links):
-        if _escapes(link, links):
+        if _resolves_outside_root(link, links):
             raise Rejected(f"cannot unpack {name}: link {'/'.join(link)!r} points outside its directory")
 
 
-def _escapes(path: tuple[str, ...], links: Mapping[tuple[str, ...], str]) -> bool:
+def _resolves_outside_root(path: tuple[str, ...], links: Mapping[tuple[str, ...], str]) -> bool:
     """Return whether resolving a path leaves the tree at any step. Missing components count as directories, because a
     task can create them."""
     resolved: tuple[str, ...] = ()

@@ -17,10 +17,10 @@ from typing import Final
 
 from swarmbus.agent.core.bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi, parse_device
-from swarmbus.agent.drivers.isolation import device_args, expose_paths_args, parent_directory_args
+from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi_device, parse_device
+from swarmbus.agent.drivers.isolation import build_bubblewrap_device_args, expose_paths_args, parent_directory_args
 from swarmbus.agent.drivers.linux_capabilities import MASKED, READ_ONLY, effective_capabilities
-from swarmbus.agent.drivers.local_volumes import creates_source
+from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.taskd.launch import SHELL
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
@@ -90,7 +90,7 @@ def unsupported_in_sandbox(bundle: TaskBundle) -> list[str]:
         fields += [f"container.{name}" for name in ("capability_add", "devices") if getattr(container, name)]
     for device in (*container.devices, *bundle.devices):
         # A sandbox has no device cgroup, so it can't grant less than full (rwm) access to a device.
-        if is_cdi(device) or device.startswith(GPUS) or parse_device(device)["CgroupPermissions"] != "rwm":
+        if is_cdi_device(device) or device.startswith(GPUS) or parse_device(device)["CgroupPermissions"] != "rwm":
             fields.append("container.devices")
     return fields
 
@@ -100,15 +100,17 @@ def check_sandbox(container: ContainerSpec) -> None:
     effective_capabilities(container)
     for index, mount in enumerate(container.mounts):
         path = f"container.mounts[{index}]"
-        if not mount.target.startswith("/") or _resolved_target(mount) == Path("/"):
+        if not mount.target.startswith("/") or _resolve_mount_target(mount) == Path("/"):
             raise Rejected(f"{path}.target: {mount.target!r} is not a valid mount target")
-        source_exists = mount.source.startswith("/") and (creates_source(mount) or Path(mount.source).exists())
+        source_exists = mount.source.startswith("/") and (
+            should_create_bind_source(mount) or Path(mount.source).exists()
+        )
         if mount.type is MountType.BIND and not source_exists:
             raise Rejected(f"{path}.source: there is no {mount.source or 'source'} on this node")
     _directories_to_expand(container.mounts)
 
 
-def sandbox_command(
+def build_sandbox_command(
     bundle: TaskBundle,
     container: ContainerSpec,
     *,
@@ -134,13 +136,16 @@ def sandbox_command(
     covered = [str(path) for path in dict.fromkeys(hidden)]
     args = [program, "--unshare-pid", "--unshare-ipc"]
     args += ["--unshare-uts", "--hostname", container.hostname or bundle.id] if referenced is None else []
-    args += _capabilities(container, user)
-    args += _mirror_directory(Path("/"), expanded)
+    args += _build_capability_args(container, user)
+    args += _bind_directory_entries(Path("/"), expanded)
     args += ["--proc", "/proc", *_protect_kernel_args(), "--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm"]  # noqa: S108 - this path is inside the sandbox, not on the host
     args += ["--perms", "1777", "--tmpfs", "/tmp", "--tmpfs", "/run"]  # noqa: S108 - this path is inside the sandbox, not on the host
-    args += _resolver()
+    args += _build_resolv_conf_args()
     if referenced is not None:
-        args += [*device_args(), *expose_paths_args((*referenced, work_dir), tuple(map(Path, covered)))]
+        args += [
+            *build_bubblewrap_device_args(),
+            *expose_paths_args((*referenced, work_dir), tuple(map(Path, covered))),
+        ]
     for path in covered:
         args += ["--tmpfs", path]
     args += [
@@ -151,8 +156,8 @@ def sandbox_command(
     ]
     for each in visible:
         args += [*parent_directory_args(each), "--ro-bind", str(each), str(each)]
-    for index, mount in sorted(enumerate(container.mounts), key=lambda each: _resolved_target(each[1])):
-        args += _mount(mount, volumes.get(index))
+    for index, mount in sorted(enumerate(container.mounts), key=lambda each: _resolve_mount_target(each[1])):
+        args += _build_mount_args(mount, volumes.get(index))
     for device in (*container.devices, *bundle.devices):
         mapping = parse_device(device)
         args += ["--dev-bind", str(mapping["PathOnHost"]), str(mapping["PathInContainer"])]
@@ -161,10 +166,12 @@ def sandbox_command(
     return (*args, "--chdir", container.dir or str(work_dir), "--")
 
 
-def enter_sandbox(pid: int, directory: str, capabilities: Iterable[str], user: User | None) -> tuple[str, ...]:
+def build_enter_sandbox_command(
+    pid: int, directory: str, capabilities: Iterable[str], user: User | None
+) -> tuple[str, ...]:
     """Return the arguments that run a command in a process's sandbox, with no more privileges than that process.
 
-    If the agent isn't root, the command needs the result of ``open_owner`` as its descriptor ``OWNER``.
+    If the agent isn't root, the command needs the result of ``open_owning_user_namespace`` as its descriptor ``OWNER``.
     """
     nsenter, setpriv = (_find(program) or program for program in ("nsenter", "setpriv"))
     # Skip the namespaces that the task shares with the agent, because only root may enter a namespace that it is
@@ -172,7 +179,11 @@ def enter_sandbox(pid: int, directory: str, capabilities: Iterable[str], user: U
     # as a file instead of using --target. With --target, nsenter from util-linux 2.41 and later enters them before the
     # user namespace that owns them.
     args = [nsenter]
-    args += [f"--{option}=/proc/{pid}/ns/{name}" for option, name in _NAMESPACES.items() if not _is_shared(pid, name)]
+    args += [
+        f"--{option}=/proc/{pid}/ns/{name}"
+        for option, name in _NAMESPACES.items()
+        if not _shares_namespace_with_agent(pid, name)
+    ]
     if os.geteuid() != 0:
         # Enter two user namespaces in order. bubblewrap creates the sandbox as root of an outer user namespace, and
         # then creates a nested one for the task. The outer one has no processes left, but it owns all of the sandbox's
@@ -194,7 +205,7 @@ def enter_sandbox(pid: int, directory: str, capabilities: Iterable[str], user: U
     return (*args, "--")
 
 
-def open_owner(pid: int) -> int | None:
+def open_owning_user_namespace(pid: int) -> int | None:
     """Return a descriptor of the user namespace that owns a process's sandbox, or None for root, which doesn't need it."""
     if os.geteuid() == 0:
         return None
@@ -202,7 +213,7 @@ def open_owner(pid: int) -> int | None:
         return fcntl.ioctl(namespace, _NS_GET_USERNS)
 
 
-def _is_shared(pid: int, namespace: str) -> bool:
+def _shares_namespace_with_agent(pid: int, namespace: str) -> bool:
     return os.path.samefile(f"/proc/{pid}/ns/{namespace}", f"/proc/self/ns/{namespace}")
 
 
@@ -210,7 +221,7 @@ def _find(program: str) -> str | None:
     return shutil.which(program, path=SYSTEM_PATH)
 
 
-def _capabilities(container: ContainerSpec, user: User | None) -> Iterator[str]:
+def _build_capability_args(container: ContainerSpec, user: User | None) -> Iterator[str]:
     if os.geteuid() != 0:
         return  # Without root, no arguments are needed, because bubblewrap drops all capabilities.
     yield from ("--cap-drop", "ALL")
@@ -228,7 +239,7 @@ def _protect_kernel_args() -> Iterator[str]:
         yield from ("--tmpfs", path, "--remount-ro", path) if os.path.isdir(path) else ("--ro-bind", os.devnull, path)
 
 
-def _mirror_directory(directory: Path, expanded: frozenset[Path]) -> Iterator[str]:
+def _bind_directory_entries(directory: Path, expanded: frozenset[Path]) -> Iterator[str]:
     """Mount each entry of a directory separately, and recurse into those in which a new mount point must be created."""
     for entry in sorted(directory.iterdir()):
         if entry in _PRIVATE_PATHS:
@@ -236,7 +247,7 @@ def _mirror_directory(directory: Path, expanded: frozenset[Path]) -> Iterator[st
         if entry.is_symlink():
             yield from ("--symlink", str(entry.readlink()), str(entry))
         elif entry in expanded:
-            yield from ("--dir", str(entry), *_mirror_directory(entry, expanded))
+            yield from ("--dir", str(entry), *_bind_directory_entries(entry, expanded))
         elif entry.is_dir() or entry.is_file():
             yield from ("--ro-bind", str(entry), str(entry))
 
@@ -245,7 +256,7 @@ def _directories_to_expand(mounts: tuple[Mount, ...]) -> frozenset[Path]:
     """Return the host directories that must be mounted entry by entry to hold new mount points. Raises Rejected."""
     expanded: set[Path] = set()
     for mount in mounts:
-        target = _resolved_target(mount)
+        target = _resolve_mount_target(mount)
         if target.exists() or not _PRIVATE_PATHS.isdisjoint(target.parents):
             continue
         ancestor = next(parent for parent in target.parents if parent.exists())
@@ -259,13 +270,13 @@ def _directories_to_expand(mounts: tuple[Mount, ...]) -> frozenset[Path]:
     return frozenset(expanded)
 
 
-def _resolved_target(mount: Mount) -> Path:
+def _resolve_mount_target(mount: Mount) -> Path:
     """Return a mount's target with the host's symbolic links resolved, because the sandbox has the same links."""
     return Path(os.path.realpath(mount.target))
 
 
-def _mount(mount: Mount, volume: Path | None) -> Iterator[str]:
-    target = str(_resolved_target(mount))
+def _build_mount_args(mount: Mount, volume: Path | None) -> Iterator[str]:
+    target = str(_resolve_mount_target(mount))
     if volume is not None and mount.source:
         # Also mount the volume at its host path, because every task is given that path, whether it is sandboxed or not.
         yield from (
@@ -285,7 +296,7 @@ def _mount(mount: Mount, volume: Path | None) -> Iterator[str]:
         yield from ("--remount-ro", target)
 
 
-def _resolver() -> Iterator[str]:
+def _build_resolv_conf_args() -> Iterator[str]:
     """Keep DNS working if /etc/resolv.conf is a link into /run."""
     real = os.path.realpath("/etc/resolv.conf")
     if real.startswith("/run/") and Path(real).is_file():

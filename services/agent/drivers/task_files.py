@@ -29,7 +29,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from swarmbus.agent.core.bundle import Payload, TaskBundle
-from swarmbus.agent.core.ports import fill_marks
+from swarmbus.agent.core.ports import substitute_ports_in_bytes
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.runtime.files import write_atomic
@@ -63,20 +63,20 @@ class TaskFile:
         return replace(self, payload=replace(self.payload, target=structs.replace(target, uid=uid, gid=gid)))
 
 
-class FileStore(Struct, frozen=True, kw_only=True):
+class TaskFileStore(Struct, frozen=True, kw_only=True):
     """Stores the secret and config files of a node's tasks."""
 
     state_dir: Path
     in_memory: bool
 
     @classmethod
-    def of(cls, state_dir: Path) -> FileStore:
+    def of(cls, state_dir: Path) -> TaskFileStore:
         """Return the store for a node, in memory if possible."""
         in_memory = os.path.ismount(SHARED_MEMORY) and os.access(SHARED_MEMORY, os.W_OK)
         return cls(state_dir=state_dir, in_memory=in_memory)
 
     @property
-    def base(self) -> Path:
+    def base_directory(self) -> Path:
         if not self.in_memory:
             return self.state_dir / "worker" / "files"
         try:
@@ -85,14 +85,14 @@ class FileStore(Struct, frozen=True, kw_only=True):
             name = f"swarmbus-{os.geteuid()}-{zlib.crc32(str(self.state_dir.resolve()).encode()):08x}"
         return SHARED_MEMORY / name
 
-    def directory(self, task_id: str) -> Path:
-        return self.base / task_id
+    def get_task_directory(self, task_id: str) -> Path:
+        return self.base_directory / task_id
 
-    def environment(self, task_id: str) -> Path:
+    def get_env_file_path(self, task_id: str) -> Path:
         """Return the path of the file with a task's secret and config variables, formatted like
         ``/proc/<pid>/environ``.
         """
-        return self.base / f"{task_id}.environ"
+        return self.base_directory / f"{task_id}.environ"
 
     def write(
         self, task_id: str, files: Iterable[TaskFile], owner: tuple[int, int] | None, environment: bytes = b""
@@ -105,37 +105,39 @@ class FileStore(Struct, frozen=True, kw_only=True):
         if not self.in_memory and any(file.payload.sensitive for file in wanted):
             raise Rejected(f"this node has no in-memory file system ({SHARED_MEMORY}) for secrets")
         with _BASE_LOCK:
-            if self.in_memory and _is_foreign(self.base):
+            if self.in_memory and _is_untrusted_path(self.base_directory):
                 name = f"swarmbus-{os.geteuid()}-{secrets.token_hex(8)}"
                 write_atomic(self.state_dir / "worker" / _DIRECTORY_NAME_FILE, name.encode())
-            top = self.directory(task_id)
-            _make_private(self.base, 0o711, None)
-            _make_private(top, 0o700, owner)
+            top = self.get_task_directory(task_id)
+            _create_private_directory(self.base_directory, 0o711, None)
+            _create_private_directory(top, 0o700, owner)
         for file in wanted:
-            _write(top / file.name, file.payload.target, file.data)
+            _write_task_file(top / file.name, file.payload.target, file.data)
         if environment:
-            descriptor = os.open(self.environment(task_id), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(
+                self.get_env_file_path(task_id), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600
+            )
             with os.fdopen(descriptor, "wb") as written:
                 written.write(environment)
 
     def remove(self, task_id: str) -> None:
         """Delete a task's files if they exist, and the base directory if it becomes empty."""
-        shutil.rmtree(self.directory(task_id), ignore_errors=True)
+        shutil.rmtree(self.get_task_directory(task_id), ignore_errors=True)
         with suppress(FileNotFoundError, NotADirectoryError):
-            self.environment(task_id).unlink()
+            self.get_env_file_path(task_id).unlink()
         self.remove_base_if_empty()
 
     def remove_base_if_empty(self) -> None:
         """Delete the base directory if it is empty."""
         try:
             with _BASE_LOCK:
-                self.base.rmdir()
+                self.base_directory.rmdir()
         except OSError:
             # The directory still contains other tasks' files, or doesn't exist. Neither is an error.
             return
 
 
-def _is_foreign(path: Path) -> bool:
+def _is_untrusted_path(path: Path) -> bool:
     """Return whether the path exists but isn't a directory owned by the agent's user."""
     try:
         seen = path.stat(follow_symlinks=False)
@@ -144,16 +146,16 @@ def _is_foreign(path: Path) -> bool:
     return seen.st_uid != os.geteuid() or not stat.S_ISDIR(seen.st_mode)
 
 
-def _make_private(path: Path, mode: int, owner: tuple[int, int] | None) -> None:
+def _create_private_directory(path: Path, mode: int, owner: tuple[int, int] | None) -> None:
     path.mkdir(exist_ok=True, mode=0o700)
-    if _is_foreign(path):
+    if _is_untrusted_path(path):
         raise Rejected(f"cannot store the task's secrets and configs: {path} belongs to another user")
     if owner is not None:
         os.chown(path, *owner)
     path.chmod(mode)
 
 
-def _write(path: Path, target: FileTarget, data: bytes) -> None:
+def _write_task_file(path: Path, target: FileTarget, data: bytes) -> None:
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     if not (target.uid.isdecimal() and target.gid.isdecimal()):
         raise Rejected(f"file {target.name!r}: its owner must be numeric, not {target.uid}:{target.gid}")
@@ -174,18 +176,18 @@ def files_by_name(bundle: TaskBundle, numbers: Mapping[str, int]) -> Iterator[Ta
         name = payload.target.name
         if Path(name).is_absolute() or ".." in Path(name).parts:
             raise Rejected(f"file name {name!r}: a process's secrets and configs must be inside their own directory")
-        yield TaskFile(f"{payload.kind}s/{name}", payload, fill_marks(payload.data, numbers))
+        yield TaskFile(f"{payload.kind}s/{name}", payload, substitute_ports_in_bytes(payload.data, numbers))
 
 
 def files_by_index(bundle: TaskBundle, numbers: Mapping[str, int]) -> Iterator[TaskFile]:
     """Yield the files named by their index in the bundle, for drivers that mount each file at its target."""
     for index, payload in enumerate(bundle.payloads):
-        yield TaskFile(str(index), payload, fill_marks(payload.data, numbers))
+        yield TaskFile(str(index), payload, substitute_ports_in_bytes(payload.data, numbers))
 
 
-def secret_environment(bundle: TaskBundle, numbers: Mapping[str, int]) -> bytes:
+def encode_secret_env_vars(bundle: TaskBundle, numbers: Mapping[str, int]) -> bytes:
     """Return the variables that reference secrets or configs, in the format of ``FileStore.write``. Raises Rejected."""
-    entries = [fill_marks(entry, numbers) for entry in bundle.secret_env]
+    entries = [substitute_ports_in_bytes(entry, numbers) for entry in bundle.secret_env]
     for entry in entries:
         name = entry.partition(b"=")[0].decode()
         if b"\0" in entry:

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.agent.drivers.api import Line
-from swarmbus.agent.drivers.log_offsets import Unfinished, near_end
-from swarmbus.agent.taskd.logs import RECORD, STDERR, STDOUT, index_name, segment_name, segments
+from swarmbus.agent.drivers.log_offsets import Unfinished, find_offset_near_end
+from swarmbus.agent.taskd.logs import RECORD, STDERR, STDOUT, index_file_name, list_segment_numbers, segment_file_name
 from swarmbus.kit.model.states import LogStream
 
 BATCH_BYTES: Final = 64 << 10
@@ -33,7 +33,7 @@ TAIL_GROWTH_FACTOR: Final = 4
 _STREAMS: Final = {STDOUT: LogStream.STDOUT, STDERR: LogStream.STDERR}
 
 
-class Tail:
+class LogTailBuffer:
     """Collects the last lines of a log. A long line that was split into fragments counts as one line.
 
     Its memory use is limited by the size of the task's log files.
@@ -61,11 +61,11 @@ class Tail:
         return tuple(chain.from_iterable(self._lines))
 
 
-def log_end(directory: Path) -> tuple[int, int]:
+def find_log_end_position(directory: Path) -> tuple[int, int]:
     """Return the position of the current end of the log."""
-    number = max(segments(str(directory)), default=0)
+    number = max(list_segment_numbers(str(directory)), default=0)
     try:
-        return number, (directory / index_name(number)).stat().st_size // RECORD.size
+        return number, (directory / index_file_name(number)).stat().st_size // RECORD.size
     # The index file is missing if the task has written nothing yet, or if log rotation just deleted the segment.
     except FileNotFoundError:
         return number, 0
@@ -96,7 +96,7 @@ class LogReader:
 
         Returns whether any skipped lines may be recent enough to match the ``since`` filter.
         """
-        position = near_end(self._directory, remaining_bytes, LINE_BYTES_MAX)
+        position = find_offset_near_end(self._directory, remaining_bytes, LINE_BYTES_MAX)
         if position is None:
             return False
         self._segment, self._records, self._offset = position.segment, position.records, position.offset
@@ -108,28 +108,28 @@ class LogReader:
         lines: list[Line] = []
         taken = 0
         while not lines or taken < BATCH_BYTES:
-            count = self._step(lines)
+            count = self._read_next_chunk(lines)
             if not count:
                 break
             taken += count
         return tuple(lines)
 
-    def finish(self) -> tuple[Line, ...]:
+    def flush_partial_lines(self) -> tuple[Line, ...]:
         """Return the remaining lines that have no trailing newline."""
         lines: list[Line] = []
         for stream, (time, data) in sorted(self._unfinished.items()):
-            self._emit(lines, stream, time, bytes(data))
+            self._append_line_if_selected(lines, stream, time, bytes(data))
         self._unfinished.clear()
         return tuple(lines)
 
-    def _step(self, lines: list[Line]) -> int:
+    def _read_next_chunk(self, lines: list[Line]) -> int:
         """Read one chunk of the log, or move to the next segment file.
 
         Returns the number of bytes read, 1 if the position advanced without any data, or 0 at the current end of the
         log.
         """
-        later = [number for number in segments(str(self._directory)) if number > self._segment]
-        record = self._next_record()
+        later = [number for number in list_segment_numbers(str(self._directory)) if number > self._segment]
+        record = self._read_next_index_record()
         if record is None:
             # If a later segment exists, this one is complete and can be left. That is safe because the segments were
             # listed before the attempt to read a record.
@@ -138,7 +138,7 @@ class LogReader:
             self._segment, self._records, self._offset = later[0], 0, 0
             return 1
         time, end, stream = record
-        data = self._read_data(end)
+        data = self._read_segment_bytes(end)
         if not data:
             # The segment was deleted during the read, or its data was lost. Skip this chunk.
             self._records += 1
@@ -147,39 +147,41 @@ class LogReader:
         self._offset += len(data)
         if self._offset == end:
             self._records += 1
-        self._split(lines, stream, time, data)
+        self._split_into_lines(lines, stream, time, data)
         return len(data)
 
-    def _next_record(self) -> tuple[float, int, int] | None:
+    def _read_next_index_record(self) -> tuple[float, int, int] | None:
         try:
-            with (self._directory / index_name(self._segment)).open("rb") as file:
+            with (self._directory / index_file_name(self._segment)).open("rb") as file:
                 packed = os.pread(file.fileno(), RECORD.size, self._records * RECORD.size)
         except FileNotFoundError:
             return None
         return RECORD.unpack(packed) if len(packed) == RECORD.size else None
 
-    def _read_data(self, end: int) -> bytes:
+    def _read_segment_bytes(self, end: int) -> bytes:
         try:
-            with (self._directory / segment_name(self._segment)).open("rb") as file:
+            with (self._directory / segment_file_name(self._segment)).open("rb") as file:
                 return os.pread(file.fileno(), min(end - self._offset, BATCH_BYTES), self._offset)
         except FileNotFoundError:
             return b""
 
-    def _split(self, lines: list[Line], stream: int, time: float, data: bytes) -> None:
+    def _split_into_lines(self, lines: list[Line], stream: int, time: float, data: bytes) -> None:
         is_continuation = stream in self._unfinished
         started_at, buffer = self._unfinished.pop(stream, (time, bytearray()))
         *whole, rest = data.split(b"\n")
         for fragment in whole:
             buffer += fragment
-            self._emit(lines, stream, started_at, bytes(buffer))
+            self._append_line_if_selected(lines, stream, started_at, bytes(buffer))
             is_continuation, started_at, buffer = False, time, bytearray()
         buffer += rest
         if len(buffer) >= LINE_BYTES_MAX:
-            self._emit(lines, stream, started_at, bytes(buffer), unfinished=True)
+            self._append_line_if_selected(lines, stream, started_at, bytes(buffer), unfinished=True)
             buffer = bytearray()
         if is_continuation or rest:
             self._unfinished[stream] = (started_at, buffer)
 
-    def _emit(self, lines: list[Line], stream: int, time: float, data: bytes, *, unfinished: bool = False) -> None:
+    def _append_line_if_selected(
+        self, lines: list[Line], stream: int, time: float, data: bytes, *, unfinished: bool = False
+    ) -> None:
         if time >= self._since and _STREAMS[stream] in self._streams:
             lines.append(Line(time, _STREAMS[stream], data, unfinished))

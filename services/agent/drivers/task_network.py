@@ -14,7 +14,7 @@ from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.docker_networks import is_overlay
 from swarmbus.agent.taskd.launch import LAUNCH_FAILED, SHELL
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.host.system_commands import path_of
+from swarmbus.kit.runtime.host.system_commands import find_command_path
 
 RESOLVER: Final = "/etc/resolv.conf"
 _BIND_RESOLVER_SCRIPT: Final = f'"$0" --bind "$1" {RESOLVER} || exit {LAUNCH_FAILED}; shift; exec "$@"'
@@ -24,7 +24,7 @@ _BIND_RESOLVER_SCRIPT: Final = f'"$0" --bind "$1" {RESOLVER} || exit {LAUNCH_FAI
 """
 
 
-class TaskNetwork(Value, frozen=True, kw_only=True):
+class TaskNetworkNamespace(Value, frozen=True, kw_only=True):
     """A task's network namespace and address."""
 
     namespace: str
@@ -36,14 +36,14 @@ class TaskNetwork(Value, frozen=True, kw_only=True):
         return Path("/run/netns") / self.namespace
 
     @property
-    def resolver(self) -> Path:
+    def resolv_conf_path(self) -> Path:
         """The file that the task must see as ``/etc/resolv.conf``."""
         return Path("/etc/netns") / self.namespace / "resolv.conf"
 
     @property
     def command(self) -> tuple[str, ...]:
         """The arguments that prefix a command to run it in this namespace."""
-        enter, unshare, mount = (path_of(program) for program in ("nsenter", "unshare", "mount"))
+        enter, unshare, mount = (find_command_path(program) for program in ("nsenter", "unshare", "mount"))
         if not (enter and unshare and mount):
             raise Rejected("networks: nsenter, unshare, and mount must all be installed on this node")
         own_mounts = (unshare, "--mount", "--propagation=slave", "--")
@@ -56,23 +56,25 @@ class TaskNetwork(Value, frozen=True, kw_only=True):
             "-c",
             _BIND_RESOLVER_SCRIPT,
             mount,
-            str(self.resolver),
+            str(self.resolv_conf_path),
         )
 
 
-def task_network_of(bundle: TaskBundle) -> TaskNetwork | None:
+def get_task_network_namespace(bundle: TaskBundle) -> TaskNetworkNamespace | None:
     """Return a task's overlay network namespace, or None if the task uses the node's network."""
     if bundle.overlay is None or not bundle.overlay.namespace:
         return None
     addresses = [address for each in bundle.attachments for address in each.addresses]
     # Prefer an IPv4 address, because the node has routes only to the tasks' IPv4 addresses.
-    return TaskNetwork(namespace=bundle.overlay.namespace, address=min(addresses, key=lambda address: ":" in address))
+    return TaskNetworkNamespace(
+        namespace=bundle.overlay.namespace, address=min(addresses, key=lambda address: ":" in address)
+    )
 
 
-def unreachable_networks(bundle: TaskBundle) -> list[str]:
+def find_unsupported_networks(bundle: TaskBundle) -> list[str]:
     """Return the networks that a task without an engine can't join, as field paths in its template."""
     return [
         f"networks.{each.network.name}"
         for each in bundle.attachments
-        if not is_overlay(each) or task_network_of(bundle) is None
+        if not is_overlay(each) or get_task_network_namespace(bundle) is None
     ]

@@ -94,7 +94,7 @@ def _can_bind(addr: str, number: int, protocol: Protocol) -> bool:
     return False
 
 
-def port_environment(ports: tuple[ChosenPort, ...]) -> dict[str, str]:
+def build_port_env_vars(ports: tuple[ChosenPort, ...]) -> dict[str, str]:
     """Return a task's port variables.
 
     PORT is the first port. Each port also gets PORT_<target port> (such as PORT_53_UDP), and PORT_<NAME> if it is
@@ -111,15 +111,15 @@ def port_environment(ports: tuple[ChosenPort, ...]) -> dict[str, str]:
     return variables | {f"PORT_{re.sub('[^A-Za-z0-9]', '_', name).upper()}": number for name, number in named.items()}
 
 
-def port_numbers(ports: tuple[ChosenPort, ...]) -> Mapping[str, int]:
-    """Return the port numbers by name for ``fill_ports``. The empty name maps to the first port."""
+def port_numbers_by_name(ports: tuple[ChosenPort, ...]) -> Mapping[str, int]:
+    """Return the port numbers by name for ``substitute_ports_in_spec``. The empty name maps to the first port."""
     numbers = {port.need.name: port.number for port in ports if port.need.name}
     if ports:
         numbers[""] = ports[0].number
     return numbers
 
 
-def port_statuses(ports: tuple[ChosenPort, ...]) -> tuple[PortStatus, ...]:
+def build_port_statuses(ports: tuple[ChosenPort, ...]) -> tuple[PortStatus, ...]:
     return tuple(
         PortStatus(
             name=port.need.name,

@@ -15,23 +15,23 @@ from pathlib import Path
 from typing import Final, cast
 
 from swarmbus.agent.taskd import __file__ as taskd_package
-from swarmbus.agent.taskd.build import build_number
-from swarmbus.agent.taskd.cgroups import Cgroups
+from swarmbus.agent.taskd.build import compute_source_checksum
+from swarmbus.agent.taskd.cgroups import NodeCgroups
 from swarmbus.agent.taskd.launch import PYTHON_OPTIONS
 from swarmbus.agent.taskd.records import (
-    BadRecord,
     Json,
+    MalformedRecord,
+    TaskdVersionInfo,
     TaskInfo,
+    TaskResourceUsage,
     TaskSpec,
-    Usage,
-    Version,
     info_from_json,
     spec_to_json,
     usage_from_json,
     version_from_json,
 )
-from swarmbus.agent.taskd.subreaper import find_keepers
-from swarmbus.agent.taskd.wire import FULL, INVALID, NOT_FOUND, PROTOCOL, Unpacker, pack
+from swarmbus.agent.taskd.subreaper import find_subreaper_pids
+from swarmbus.agent.taskd.wire import FULL, INVALID, NOT_FOUND, PROTOCOL, FrameDecoder, encode_frame
 from swarmbus.kit.errors import (
     Internal,
     InvalidArgument,
@@ -85,7 +85,7 @@ class TaskdClient:
         idle_exit_s: float = IDLE_EXIT_S,
     ) -> None:
         self.tasks_dir = worker_dir / "tasks"
-        self.version: Version | None = None
+        self.version: TaskdVersionInfo | None = None
         """The version of the most recently connected taskd."""
         self._log_file = worker_dir / "taskd.log"
         self._socket = socket
@@ -110,7 +110,7 @@ class TaskdClient:
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
-    async def abilities(self) -> Version:
+    async def get_version_and_capabilities(self) -> TaskdVersionInfo:
         """Return taskd's version and capabilities on this node. Raises Unavailable if taskd fails to start.
 
         If the node has no tasks, the result is computed without starting taskd. The exception is if an earlier taskd
@@ -118,13 +118,20 @@ class TaskdClient:
         earlier one must be stopped.
         """
         is_idle = not self._socket.exists() and not has_tasks(self.tasks_dir)
-        if is_idle and not find_keepers(str(self.tasks_dir.absolute())):
-            groups = Cgroups.of(str(self.tasks_dir))
+        if is_idle and not find_subreaper_pids(str(self.tasks_dir.absolute())):
+            groups = NodeCgroups.of(str(self.tasks_dir))
             groups.remove()
-            return Version(PROTOCOL, build_number(), 0, str(self.tasks_dir), groups.kill_by, groups.unenforced)
+            return TaskdVersionInfo(
+                PROTOCOL,
+                compute_source_checksum(),
+                0,
+                str(self.tasks_dir),
+                groups.kill_mechanism,
+                groups.unenforced_limits,
+            )
         return await self.connect()
 
-    async def connect(self) -> Version:
+    async def connect(self) -> TaskdVersionInfo:
         """Connect, starting or upgrading taskd if needed. Raises Unavailable if it fails to start."""
         await self._ensure_connected()
         assert self.version is not None, "every connection starts with a version request"
@@ -166,11 +173,11 @@ class TaskdClient:
         """Stop a task if necessary and delete its directory. Raises NotFound."""
         await self._request("remove", id=task_id)
 
-    async def await_log(self, task_id: str, segment: int, records: int) -> bool:
+    async def wait_for_output_or_exit(self, task_id: str, segment: int, records: int) -> bool:
         """Wait until the log grows past a position or the task exits. Return whether the task has exited."""
         return bool((await self._request("await_log", id=task_id, segment=segment, records=records))["ended"])
 
-    async def stats(self, task_id: str) -> Usage:
+    async def stats(self, task_id: str) -> TaskResourceUsage:
         return usage_from_json(await self._request("stats", id=task_id))
 
     async def stop_all(self, grace_s: float) -> None:
@@ -186,7 +193,7 @@ class TaskdClient:
     async def close(self) -> None:
         """Close the connection. taskd and its tasks keep running."""
         self._closed = True
-        self._drop()
+        self._drop_connection()
         if self._reader_task is not None:
             self._reader_task.cancel()
             await asyncio.gather(self._reader_task, return_exceptions=True)
@@ -212,7 +219,7 @@ class TaskdClient:
         response: asyncio.Future[Json] = asyncio.get_running_loop().create_future()
         self._pending[seq] = response
         try:
-            self._writer.write(pack({"seq": seq, "op": operation, **fields}))
+            self._writer.write(encode_frame({"seq": seq, "op": operation, **fields}))
             return await response
         finally:
             self._pending.pop(seq, None)
@@ -224,22 +231,22 @@ class TaskdClient:
             if self._closed:
                 raise Unavailable("the connection to the task process monitor (taskd) is closed")
             deadline = self._clock.monotonic() + CONNECT_LIMIT_S
-            while not await self._open():
+            while not await self._try_connect():
                 if self._clock.monotonic() > deadline:
                     raise Unavailable(f"the task process monitor (taskd) did not start in time; see {self._log_file}")
-                if not await self._start_taskd():
+                if not await self._start_or_wait_for_taskd():
                     # Wait before retrying. The new taskd exited, or a previous taskd that is shutting down still holds
                     # the lock file.
                     await asyncio.sleep(_RETRY_S)
 
-    async def _open(self) -> bool:
+    async def _try_connect(self) -> bool:
         """Connect to a taskd of this build, upgrading an older one. Return False if nothing is listening."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket)
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         self._writer = writer
-        self._reader_task = self._owner.spawn("taskd-line", self._receive(reader, writer))
+        self._reader_task = self._owner.spawn("taskd-line", self._read_responses(reader, writer))
         is_current = False
         try:
             is_current = await self._check_version()
@@ -248,15 +255,17 @@ class TaskdClient:
             return False
         finally:
             if not is_current:
-                self._drop()
+                self._drop_connection()
         # If a re-exec was requested, connect again. taskd keeps its listening socket across the re-exec, so the new
         # connection waits until the upgraded taskd accepts it.
-        return is_current or await self._open()
+        return is_current or await self._try_connect()
 
     async def _check_version(self) -> bool:
         """Check taskd's version. If it is older or its directory was renamed, request a re-exec and return False."""
         self.version = version_from_json(await self._request_once("version"))
-        is_current = self.version.build == build_number() and _is_same(self.version.tasks_dir, self.tasks_dir)
+        is_current = self.version.build == compute_source_checksum() and _is_same_directory(
+            self.version.tasks_dir, self.tasks_dir
+        )
         if is_current or self._reexecs >= REEXECS_MAX:
             return True
         self._log.info(
@@ -267,17 +276,17 @@ class TaskdClient:
         await self._request_once("reexec", executable=sys.executable, main=str(MAIN_FILE), **paths)
         return False
 
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        unpacker = Unpacker()
+    async def _read_responses(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        unpacker = FrameDecoder()
         try:
             while data := await reader.read(_READ_BYTES):
                 for message in unpacker.feed(data):
                     self._on_message(message)
-        except (ConnectionError, BadRecord) as error:
+        except (ConnectionError, MalformedRecord) as error:
             self._log.warning("failed to read from the task process monitor (taskd)", error=str(error))
         finally:
             if self._writer is writer:
-                self._drop()
+                self._drop_connection()
 
     def _on_message(self, message: Json) -> None:
         response = self._pending.get(int(str(message.get("seq") or 0)))
@@ -291,7 +300,7 @@ class TaskdClient:
             details = cast("dict[str, str]", error)
             response.set_exception(_ERRORS.get(details["kind"], Internal)(details["message"]))
 
-    def _drop(self) -> None:
+    def _drop_connection(self) -> None:
         writer, self._writer = self._writer, None
         if writer is not None:
             writer.close()
@@ -301,7 +310,7 @@ class TaskdClient:
 
     # -- process management
 
-    async def _start_taskd(self) -> bool:
+    async def _start_or_wait_for_taskd(self) -> bool:
         """Start taskd, or wait while another driver starts it.
 
         Return False if the caller should delay its next attempt.
@@ -311,12 +320,12 @@ class TaskdClient:
             return True
         started = _STARTING[self._socket] = asyncio.Event()
         try:
-            return await self._spawn()
+            return await self._spawn_taskd()
         finally:
             del _STARTING[self._socket]
             started.set()
 
-    async def _spawn(self) -> bool:
+    async def _spawn_taskd(self) -> bool:
         """Start taskd in a new session.
 
         Return True once it listens, or False if it exited or another taskd holds the lock.
@@ -334,7 +343,7 @@ class TaskdClient:
         self._reap_on_exit(pid)
         try:
             async with asyncio.timeout(CONNECT_LIMIT_S):
-                await until_readable(ready)
+                await wait_until_readable(ready)
                 # taskd writes to the pipe once it is listening. EOF means that it closed the pipe without doing so.
                 return os.read(ready, 1) != b""
         except TimeoutError:
@@ -383,7 +392,7 @@ class TaskdClient:
         os.close(pidfd)
 
 
-def _is_same(reported_dir: str, tasks_dir: Path) -> bool:
+def _is_same_directory(reported_dir: str, tasks_dir: Path) -> bool:
     try:
         return tasks_dir.samefile(reported_dir)
     except FileNotFoundError:
@@ -395,7 +404,7 @@ def has_tasks(tasks_dir: Path) -> bool:
     return tasks_dir.is_dir() and any(not entry.name.startswith(".") for entry in tasks_dir.iterdir())
 
 
-async def until_readable(descriptor: int) -> None:
+async def wait_until_readable(descriptor: int) -> None:
     loop = asyncio.get_running_loop()
     readable: asyncio.Future[None] = loop.create_future()
 

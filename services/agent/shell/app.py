@@ -12,29 +12,29 @@ from pathlib import Path
 from swarmbus.agent.config import AgentSettings
 from swarmbus.agent.core.bundle import NodeFacts
 from swarmbus.agent.core.credentials import Credentials
-from swarmbus.agent.core.node_description import HostFacts, describe_node, parse_generic, platform_of
+from swarmbus.agent.core.node_description import HostFacts, describe_node, get_host_platform, parse_generic_resources
 from swarmbus.agent.core.resources import parse_devices
-from swarmbus.agent.drivers import create_driver, wanted_drivers
+from swarmbus.agent.drivers import create_driver, select_drivers_to_load
 from swarmbus.agent.drivers.api import Driver, DriverContext
 from swarmbus.agent.drivers.task_ports import PortRange
-from swarmbus.agent.shell.backup_tasks import Copies
+from swarmbus.agent.shell.backup_tasks import VolumeCopyContext
 from swarmbus.agent.shell.database import TaskDatabase
-from swarmbus.agent.shell.disk_usage import Disks
-from swarmbus.agent.shell.drivers import Drivers
-from swarmbus.agent.shell.health import Health
+from swarmbus.agent.shell.disk_usage import DiskUsageMonitor
+from swarmbus.agent.shell.drivers import TaskDriverRegistry
+from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.image_retention import retain_images
-from swarmbus.agent.shell.local_volumes import LocalVolumes
-from swarmbus.agent.shell.outbox import Outbox
+from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
+from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.overlay import OverlayClient
-from swarmbus.agent.shell.secrets import SecretDrivers
-from swarmbus.agent.shell.session import Session
-from swarmbus.agent.shell.tasks import Tasks
-from swarmbus.agent.shell.volumes import Volumes
+from swarmbus.agent.shell.secrets import SecretDriverClient
+from swarmbus.agent.shell.session import DispatcherSession
+from swarmbus.agent.shell.tasks import TaskRunner
+from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.session import ManagerLink
-from swarmbus.kit.lifecycle.app import ReadyLater, Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies, DeferredReadinessMixin
 from swarmbus.kit.model.objects import NodeDescription
-from swarmbus.kit.runtime.drivers.volume_driver import VolumeDrivers
+from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.host.local_address import own_address
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
 from swarmbus.kit.runtime.log import Log
@@ -45,44 +45,44 @@ NANO = 1_000_000_000
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
-class AgentApp(ReadyLater):
+class AgentApp(DeferredReadinessMixin):
     """The agent application. It signals readiness itself, once its first session is registered."""
 
     def __init__(
         self,
         settings: AgentSettings,
-        runtime: Runtime,
+        runtime: AppDependencies,
         *,
-        volume_drivers: VolumeDrivers | None = None,
+        volume_drivers: VolumeDriverRegistry | None = None,
         create_driver: Callable[[str], Driver] = create_driver,
     ) -> None:
         self._settings = settings
         self._runtime = runtime
         self._owner = TaskOwner("agent")
-        outbox = Outbox()
-        self._generic = parse_generic(settings.generic_resources)
+        outbox = TaskStatusOutbox()
+        self._generic = parse_generic_resources(settings.generic_resources)
         self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng)
         self._credentials = Credentials()
-        advertised = self._advertised()
+        advertised = self._get_advertise_address()
         self._local = own_address(advertised) if advertised else ""
         """The local address on which task ports are opened. Empty means all of the host's addresses."""
-        self._drivers = Drivers(self._driver_context(), create_driver)
+        self._drivers = TaskDriverRegistry(self._build_driver_context(), create_driver)
         self._database = TaskDatabase(settings.state_dir / "worker")
-        self._volumes = Volumes(
+        self._volumes = ClusterVolumeMounter(
             clock=runtime.clock,
             owner=self._owner,
-            programs=volume_drivers or VolumeDrivers(settings.volume_drivers),
+            programs=volume_drivers or VolumeDriverRegistry(settings.volume_drivers),
             directory=settings.state_dir / "worker" / "cluster-volumes",
             node_id=runtime.node.facts.node_id,
-            used=lambda: self.tasks.used_volumes(),  # noqa: PLW0108 - self.tasks is created below
-            secrets=lambda: self.tasks.secret_data(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
+            used=lambda: self.tasks.get_cluster_volumes_in_use(),  # noqa: PLW0108 - self.tasks is created below
+            secrets=lambda: self.tasks.secret_values_by_id(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
-        self._local_volumes = LocalVolumes(
+        self._local_volumes = LocalVolumeTracker(
             clock=runtime.clock,
             owner=self._owner,
             worker_dir=settings.state_dir / "worker",
-            engines=self._drivers.with_volumes,
-            mounted=lambda: self.tasks.mounted_volumes(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
+            engines=self._drivers.get_volume_capable_drivers,
+            mounted=lambda: self.tasks.get_local_volumes_in_use(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
         self._overlay = OverlayClient(
             runtime.bus,
@@ -90,28 +90,30 @@ class AgentApp(ReadyLater):
             start=lambda: runtime.node.start_process("overlay"),
             join_requests=lambda: self.tasks.overlay_join_requests(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
-        self.tasks = Tasks(
+        self.tasks = TaskRunner(
             clock=runtime.clock,
             owner=self._owner,
             drivers=self._drivers,
             database=self._database,
-            node=self._node_facts(),
-            secret_drivers=SecretDrivers(settings.secret_drivers, self._node_facts()),
+            node=self._build_node_facts(),
+            secret_drivers=SecretDriverClient(settings.secret_drivers_path, self._build_node_facts()),
             outbox=outbox,
-            health=Health(runtime.clock, self._local),
+            health=HealthCheckRunner(runtime.clock, self._local),
             volume_path=self._volumes.machine.path,
-            on_finished=self._volumes.notify,
-            on_mount=self._local_volumes.notify,
+            on_finished=self._volumes.notify_tasks_changed,
+            on_mount=self._local_volumes.request_scan,
             overlay=self._overlay,
-            copies=Copies(
+            copies=VolumeCopyContext(
                 settings.state_dir / "worker",
                 self._local_volumes,
                 lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
-                lambda: self.tasks.retry_blocked(),  # noqa: PLW0108 - self.tasks is created later
+                lambda: self.tasks.retry_volume_blocked_tasks(),  # noqa: PLW0108 - self.tasks is created later
             ),
         )
-        self._disks = Disks(lambda: (str(settings.state_dir.absolute()), *self._drivers.directories()))
-        self._session = Session(
+        self._disks = DiskUsageMonitor(
+            lambda: (str(settings.state_dir.absolute()), *self._drivers.get_storage_directories())
+        )
+        self._session = DispatcherSession(
             runtime=runtime,
             link=self._link,
             tasks=self.tasks,
@@ -127,29 +129,29 @@ class AgentApp(ReadyLater):
 
     def describe_node(self) -> NodeDescription:
         host_facts = read_host_facts(self._settings)
-        facts, has_overlay = self._drivers.facts(), not missing_overlay_requirement()
+        facts, has_overlay = self._drivers.describe_drivers(), not missing_overlay_requirement()
         return describe_node(host_facts, self._generic, facts, self._volumes.drivers, has_overlay=has_overlay)
 
     async def start(self) -> None:
         """Load the drivers and adopt all existing tasks."""
         await self._refresh_drivers()
         await self._volumes.refresh_drivers()
-        self._volumes.adopt()
-        self._local_volumes.adopt()
-        await self.tasks.adopt(self._database.load())
+        self._volumes.load_recorded_volumes()
+        self._local_volumes.load_records_and_scan()
+        await self.tasks.resume_stored_tasks(self._database.load())
 
     async def serve(self) -> None:
         """Maintain a session with the leader, and keep the tasks running."""
         work = [
             self._owner.spawn("session", self._session.run()),
-            self._owner.spawn("facts", self._watch_facts()),
+            self._owner.spawn("facts", self._watch_role_and_certificate()),
             self._owner.spawn("drivers", self._watch_drivers()),
             self._owner.spawn("volumes", self._volumes.run()),
             self._owner.spawn("local volumes", self._local_volumes.run()),
             self._owner.spawn("overlay", self._overlay.run()),
-            self._owner.spawn("describe", self._watch_node()),
+            self._owner.spawn("describe", self._poll_host_changes()),
             self._owner.spawn("disks", self._disks.run()),
-            self._owner.spawn("images", retain_images(self.tasks.images)),
+            self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
         ]
         try:
             raise await self._owner.failed()
@@ -170,7 +172,7 @@ class AgentApp(ReadyLater):
         await self._link.close()
         self._database.close()
 
-    async def _watch_facts(self) -> None:
+    async def _watch_role_and_certificate(self) -> None:
         """Register with the dispatcher again after the node's role changes or its expired certificate is replaced.
 
         A routine certificate renewal keeps the current session.
@@ -186,42 +188,42 @@ class AgentApp(ReadyLater):
     async def _watch_drivers(self) -> None:
         seen = 0
         while True:
-            seen = await self._drivers.next_change(seen)
-            self._local_volumes.notify()
+            seen = await self._drivers.wait_for_status_change(seen)
+            self._local_volumes.request_scan()
             await self.tasks.recover_orphans()
-            self._session.refresh_description()
+            self._session.reopen_if_description_changed()
 
     async def _refresh_drivers(self) -> None:
         """Load newly installed or unblocked drivers, and unload those that were removed or blocked."""
-        file = self._settings.blocked_drivers
+        file = self._settings.blocked_drivers_file
         blocked = file.read_text(errors="replace") if file.exists() else ""
-        await self._drivers.reconcile(wanted_drivers(self._settings.drivers, blocked), self.tasks.release)
+        await self._drivers.reconcile(select_drivers_to_load(self._settings.drivers, blocked), self.tasks.release)
 
-    async def _watch_node(self) -> None:
+    async def _poll_host_changes(self) -> None:
         """Poll for host changes that produce no notification."""
         while True:
             await asyncio.sleep(self._settings.describe_interval_s)
             await self._refresh_drivers()
             await self._volumes.refresh_drivers()
-            self._session.refresh_description()
+            self._session.reopen_if_description_changed()
 
-    def _node_facts(self) -> NodeFacts:
+    def _build_node_facts(self) -> NodeFacts:
         host_facts = read_host_facts(self._settings)
         return NodeFacts(
             id=self._runtime.node.facts.node_id,
             hostname=host_facts.hostname,
-            platform=platform_of(host_facts),
+            platform=get_host_platform(host_facts),
             devices=parse_devices(self._settings.resource_devices),
             volumes_dir=str(self._settings.state_dir.absolute() / "worker" / "volumes"),
         )
 
-    def _advertised(self) -> str:
+    def _get_advertise_address(self) -> str:
         """Return the host name or address that other nodes use, or an empty string if the dispatcher must detect it."""
         addr = self._runtime.node.facts.remote_addr
         host = parse_address(addr).host if addr else ""
         return "" if host in WILDCARD_ADDRESSES else host
 
-    def _driver_context(self) -> DriverContext:
+    def _build_driver_context(self) -> DriverContext:
         facts = self._runtime.node.facts
         return DriverContext(
             node_id=facts.node_id,
@@ -246,11 +248,11 @@ def read_host_facts(settings: AgentSettings) -> HostFacts:
         architecture=platform.machine(),
         os=platform.system(),
         nano_cpus=settings.nano_cpus or len(os.sched_getaffinity(0)) * NANO,
-        memory_bytes=settings.memory_bytes or _memory_bytes(),
+        memory_bytes=settings.memory_bytes or _read_memory_capacity(),
     )
 
 
-def _memory_bytes() -> int:
+def _read_memory_capacity() -> int:
     """Return the host's memory, or the enclosing cgroup's limit if that is lower."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for name in _CGROUP_LIMITS:

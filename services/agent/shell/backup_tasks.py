@@ -1,6 +1,6 @@
 """Manages tasks that copy a volume while other tasks use it, such as backups.
 
-The task's driver runs the copy command (``addons/volume_backups``), and a ``CopyController`` wraps the driver's
+The task's driver runs the copy command (``addons/volume_backups``), and a ``VolumeCopyController`` wraps the driver's
 controller. A backup can define two hooks, which are shell commands that run inside the task that uses the volume. The
 ``before`` hook runs before the copy starts, and the ``after`` hook runs when the copy exits.
 
@@ -41,7 +41,7 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
 )
 from swarmbus.agent.drivers.process_task import ProcessController
-from swarmbus.agent.shell.local_volumes import LocalVolumes
+from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.logs import LogOptions
@@ -58,9 +58,9 @@ from swarmbus.kit.model.storage.volume_backups import (
     RESTORING_PREFIX,
     RESULT,
     VOLUME_PATH_VARIABLE,
-    shell_command,
+    build_shell_command,
 )
-from swarmbus.kit.model.workloads.system_tasks import Backup, system_task
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -89,11 +89,11 @@ FindUser = Callable[[VolumeCopy], Awaitable[tuple[str, Controller] | None]]
 """Returns the name and controller of a running task that uses a volume."""
 
 
-class Copies:
+class VolumeCopyContext:
     """State that a node's volume copy tasks share."""
 
     def __init__(
-        self, worker_dir: Path, volumes: LocalVolumes, find_user: FindUser, on_read: Callable[[], None]
+        self, worker_dir: Path, volumes: LocalVolumeTracker, find_user: FindUser, on_read: Callable[[], None]
     ) -> None:
         """``on_read`` is called when a backup has finished with its volume, so that other tasks may write to it again."""
         self._directory = worker_dir / "copies"
@@ -105,37 +105,37 @@ class Copies:
     async def volume_path(self, copied: VolumeCopy) -> Path:
         """Return the path of a volume, or the path where a new one will be created. Raises Rejected."""
         while_unused = copied.stop or copied.is_new or bool(copied.moves_to)
-        return await self.volumes.find(_key(copied), create=copied.is_new, while_unused=while_unused)
+        return await self.volumes.find(_build_volume_key(copied), create=copied.is_new, while_unused=while_unused)
 
     def with_copy_environment(self, bundle: TaskBundle, source_dir: Path) -> TaskBundle:
         """Return the bundle with environment variables for the source directory, result file, and cache."""
         paths = {
             VOLUME_PATH_VARIABLE: source_dir,
-            RESULT: self.task_file(bundle.id, _RESULT),
+            RESULT: self.get_task_file_path(bundle.id, _RESULT),
             CACHE: self._directory / _CACHE,
         }
         env = (*bundle.container.env, *(f"{name}={path}" for name, path in paths.items()))
         return replace(bundle, container=msgspec.structs.replace(bundle.container, env=env))
 
-    def task_file(self, task_id: str, name: str) -> Path:
+    def get_task_file_path(self, task_id: str, name: str) -> Path:
         return self._directory / task_id / name
 
-    def has_read(self, task_id: str) -> bool:
+    def has_finished_reading_volume(self, task_id: str) -> bool:
         """Return whether a backup has finished with its volume, because it has a clone or has read all data."""
-        return any(self.task_file(task_id, name).exists() for name in (_CLONE, READ_FILE, _RESULT))
+        return any(self.get_task_file_path(task_id, name).exists() for name in (_CLONE, READ_FILE, _RESULT))
 
 
-class CopyController:
+class VolumeCopyController:
     """Controls a task that copies a volume."""
 
-    def __init__(self, inner: Controller, bundle: TaskBundle, copied: VolumeCopy, copies: Copies) -> None:
+    def __init__(self, inner: Controller, bundle: TaskBundle, copied: VolumeCopy, copies: VolumeCopyContext) -> None:
         self._id = bundle.id
         self._bundle = bundle
         self._copy = copied
         self._inner = inner
         self._copies = copies
-        self._after_marker = copies.task_file(self._id, _AFTER)
-        self._clone = copies.task_file(self._id, _CLONE)
+        self._after_marker = copies.get_task_file_path(self._id, _AFTER)
+        self._clone = copies.get_task_file_path(self._id, _CLONE)
         """A symbolic link to the reflink clone of the volume, which exists only if the backup reads from a clone."""
         self._on_progress: Callable[[str], None] = lambda _: None
 
@@ -148,21 +148,21 @@ class CopyController:
         # The task is already prepared if the agent restarted during the repository check below.
         with suppress(AlreadyPrepared):
             await self._inner.prepare()
-        if self._copy.stop and isinstance(system_task(self._bundle.spec.task), Backup):
-            await self._preflight(source_dir)
+        if self._copy.stop and isinstance(classify_system_task(self._bundle.spec.task), Backup):
+            await self._check_repository_usable(source_dir)
 
-    async def _preflight(self, source_dir: Path) -> None:
+    async def _check_repository_usable(self, source_dir: Path) -> None:
         """Verify that the repository is usable; raises Failed."""
         if not isinstance(self._inner, ProcessController):
             return
         self._on_progress("checking the backup destination")
         await self._inner.update(self._copies.with_copy_environment(self._bundle, source_dir))
         try:
-            code, output = await _run_to_exit(self._inner.open_preflight(PREFLIGHT), PREFLIGHT_S)
+            code, output = await _run_to_exit(self._inner.start_preflight_command(PREFLIGHT), PREFLIGHT_S)
         except TimeoutError:
             raise Failed(f"the backup destination did not respond within {PREFLIGHT_S:g} seconds") from None
         if code != 0:
-            raise Failed(self._message() or _one_line(output), Exit(code=code))
+            raise Failed(self._read_task_message() or _collapse_to_one_line(output), Exit(code=code))
 
     async def start(self) -> Handle:
         """Run the ``before`` hook unless the copy is already running, and then start the copy.
@@ -192,7 +192,7 @@ class CopyController:
                     await self._run_after_hook()
                     raise
                 logged = "".join(f"before: {line}\n" for line in output.splitlines())
-                self._copies.task_file(self._id, HOOK_OUTPUT_FILE).write_text(logged)
+                self._copies.get_task_file_path(self._id, HOOK_OUTPUT_FILE).write_text(logged)
             if self._copy.stop and not self._copy.moves_to:
                 source_dir = await self._clone_directory(source_dir)
             await self._inner.update(self._copies.with_copy_environment(self._bundle, source_dir))
@@ -204,7 +204,7 @@ class CopyController:
         Returns the directory itself if the file system doesn't support clones.
         """
         top = source_dir.with_name(f".copy-{self._id}")
-        await _remove(top)
+        await _remove_directory(top)
         try:
             top.mkdir(mode=0o700)
         # Skip the clone. If the volume is a symbolic link, its target's parent directory can be read-only or belong to
@@ -220,7 +220,7 @@ class CopyController:
             await process.wait()
             raise
         if code:
-            await _remove(top)
+            await _remove_directory(top)
             return source_dir
         self._clone.unlink(missing_ok=True)
         self._clone.symlink_to(top)
@@ -241,10 +241,10 @@ class CopyController:
             await self._run_after_hook()
             raise
         problem = await self._run_after_hook()
-        await self._drop_clone()
+        await self._remove_volume_clone()
         if self._copy.is_new and not end.ok:
             await self._remove_empty_volume()
-        message, end = self._message(), replace(end, saved=self._saved())
+        message, end = self._read_task_message(), replace(end, saved=self._read_backup_results())
         if end.ok and not problem:
             return replace(end, warning=message)
         causes = "; ".join(filter(None, (message or ("" if end.ok else end.reason), problem)))
@@ -255,7 +255,7 @@ class CopyController:
 
         Those tasks don't need to wait for the backup's remaining work on the repository.
         """
-        while not self._copies.has_read(self._id):  # noqa: ASYNC110 - the backup command signals through a file
+        while not self._copies.has_finished_reading_volume(self._id):  # noqa: ASYNC110 - the backup command signals through a file
             await asyncio.sleep(CHECK_INTERVAL_S)
         self._copies.on_read()
 
@@ -272,8 +272,8 @@ class CopyController:
             await self._inner.terminate()
             await self._run_after_hook()
         await self._inner.remove()
-        await self._drop_clone()
-        await _remove(self._after_marker.parent)
+        await self._remove_volume_clone()
+        await _remove_directory(self._after_marker.parent)
 
     async def close(self) -> None:
         await self._inner.close()
@@ -294,28 +294,28 @@ class CopyController:
         """Remove the empty volume after a failed restore, because it could be mistaken for the real data."""
         try:
             source_dir = await self._copies.volume_path(self._copy)
-            await _remove(source_dir.with_name(f"{RESTORING_PREFIX}{source_dir.name}"))
-            await self._copies.volumes.remove_if_empty(_key(self._copy))
+            await _remove_directory(source_dir.with_name(f"{RESTORING_PREFIX}{source_dir.name}"))
+            await self._copies.volumes.remove_if_empty(_build_volume_key(self._copy))
         except (SwarmError, OSError) as error:
             self._copies.log.warning("failed to remove empty volume", volume=self._copy.name, reason=str(error))
 
-    async def _drop_clone(self) -> None:
+    async def _remove_volume_clone(self) -> None:
         if self._clone.is_symlink():
-            await _remove(self._clone.readlink())
+            await _remove_directory(self._clone.readlink())
             self._clone.unlink()
 
-    def _saved(self) -> tuple[SavedVolume, ...]:
+    def _read_backup_results(self) -> tuple[SavedVolume, ...]:
         try:
             return msgspec.json.decode(
-                self._copies.task_file(self._id, _RESULT).read_bytes(), type=tuple[SavedVolume, ...]
+                self._copies.get_task_file_path(self._id, _RESULT).read_bytes(), type=tuple[SavedVolume, ...]
             )
         except (FileNotFoundError, msgspec.DecodeError):
             return ()
 
-    def _message(self) -> str:
+    def _read_task_message(self) -> str:
         """Return the error or warnings that the copy command reported."""
         try:
-            return self._copies.task_file(self._id, MESSAGE_FILE).read_text(errors="replace")
+            return self._copies.get_task_file_path(self._id, MESSAGE_FILE).read_text(errors="replace")
         except FileNotFoundError:
             return ""
 
@@ -329,11 +329,13 @@ class CopyController:
             raise Failed(f"{name}: the driver of {user} does not support exec")
         self._on_progress(f"running the {name} hook in {user}")
         try:
-            code, output = await _run_to_exit(controller.open_exec(Command(argv=shell_command(line))), HOOK_TIMEOUT_S)
+            code, output = await _run_to_exit(
+                controller.open_exec(Command(argv=build_shell_command(line))), HOOK_TIMEOUT_S
+            )
         except (SwarmError, OSError, TimeoutError) as error:
             raise Failed(f"{name}: cannot run the backup hook in {user}: {error}") from error
         if code != 0:
-            summary = _one_line(output)
+            summary = _collapse_to_one_line(output)
             raise _HookFailed(
                 f"{name}: the backup hook exited with code {code} in {user}" + (f": {summary}" if summary else "")
             )
@@ -385,15 +387,15 @@ async def _run_to_exit(opening: Awaitable[ExecSession], timeout_s: float) -> tup
             await session.close()
 
 
-def _one_line(output: str) -> str:
+def _collapse_to_one_line(output: str) -> str:
     return " / ".join(filter(None, map(str.strip, output.splitlines())))[-ERROR_CHARACTERS_MAX:]
 
 
-def _key(copied: VolumeCopy) -> VolumeKey:
+def _build_volume_key(copied: VolumeCopy) -> VolumeKey:
     return VolumeKey(engine=copied.engine, name=copied.name)
 
 
-async def _remove(directory: Path) -> None:
+async def _remove_directory(directory: Path) -> None:
     """Remove a directory in a subprocess, so that a large one doesn't block the event loop."""
     process = await asyncio.create_subprocess_exec(
         "rm", "-rf", "--one-file-system", "--", str(directory), stdin=DEVNULL

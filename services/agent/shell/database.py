@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from swarmbus.agent.core.driver_results import Handle
 from swarmbus.kit.errors import DataLoss
-from swarmbus.kit.model.ids import SpecVersionId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import SpecVersionId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
@@ -44,7 +44,7 @@ class StoredTask(Struct, frozen=True, kw_only=True):
     unassigned: bool
 
 
-class StatusWrite(Struct, frozen=True):
+class TaskStatusChange(Struct, frozen=True):
     """A change to a task's status."""
 
     task_id: TaskId
@@ -61,9 +61,9 @@ class TaskDatabase:
         try:
             self._connection = self._open()
         except sqlite3.DatabaseError as error:
-            self._replace_damaged(error)
+            self._replace_corrupt_database(error)
 
-    def _replace_damaged(self, error: sqlite3.DatabaseError) -> None:
+    def _replace_corrupt_database(self, error: sqlite3.DatabaseError) -> None:
         """Move a corrupt file aside and create a new database. Any other error is reraised."""
         if isinstance(error, sqlite3.OperationalError):
             raise error
@@ -99,13 +99,13 @@ class TaskDatabase:
 
     def load(self) -> tuple[StoredTask, ...]:
         try:
-            return self._load()
+            return self._read_all_tasks()
         except sqlite3.DatabaseError as error:
             self._connection.close()
-            self._replace_damaged(error)
+            self._replace_corrupt_database(error)
             return ()
 
-    def _load(self) -> tuple[StoredTask, ...]:
+    def _read_all_tasks(self) -> tuple[StoredTask, ...]:
         specs = {
             SpecVersionId(spec_id): decode(SpecVersion, data)
             for spec_id, data in self._connection.execute("SELECT id, spec FROM specs")
@@ -130,7 +130,12 @@ class TaskDatabase:
                 self._connection.execute(
                     "INSERT INTO tasks (id, spec_id, task, status) VALUES (?, ?, ?, ?)"
                     " ON CONFLICT (id) DO UPDATE SET task = excluded.task, taken_away = 0",
-                    (task.id, spec_version_id(task.service_id, task.spec_version), encode(task), encode(task.status)),
+                    (
+                        task.id,
+                        build_spec_version_id(task.service_id, task.spec_version),
+                        encode(task),
+                        encode(task.status),
+                    ),
                 )
 
     def unassign(self, task_ids: Iterable[TaskId]) -> None:
@@ -139,7 +144,7 @@ class TaskDatabase:
                 "UPDATE tasks SET taken_away = 1 WHERE id = ?", [(task_id,) for task_id in task_ids]
             )
 
-    def write(self, writes: Iterable[StatusWrite], removed: Iterable[TaskId] = ()) -> None:
+    def write(self, writes: Iterable[TaskStatusChange], removed: Iterable[TaskId] = ()) -> None:
         """Store new statuses, and delete fully removed tasks along with the templates that only they used."""
         gone = [(task_id,) for task_id in removed]
         with self._transaction():

@@ -25,7 +25,7 @@ ENTRIES_MAX = 1_000_000
 """Only this many entries count toward a directory's reported size."""
 
 
-class Extent(Struct):
+class DirectoryUsage(Struct):
     """The total size and latest modification time of the entries that have been scanned so far in a directory tree."""
 
     size_bytes: int = 0
@@ -40,17 +40,17 @@ async def run_throttled(steps: Iterator[None], clock: Clock, *, share: float) ->
     loop = asyncio.get_running_loop()
     while True:
         started_at = clock.monotonic()
-        taken = await loop.run_in_executor(None, _advance, steps)
+        taken = await loop.run_in_executor(None, _run_step_batch, steps)
         if taken < STEPS_PER_BATCH:
             return
         await asyncio.sleep((clock.monotonic() - started_at) * (1 / share - 1))
 
 
-def _advance(steps: Iterator[None]) -> int:
+def _run_step_batch(steps: Iterator[None]) -> int:
     return sum(1 for _ in islice(steps, STEPS_PER_BATCH))
 
 
-def measure(directory: Path, extent: Extent) -> Iterator[None]:
+def measure_disk_usage(directory: Path, extent: DirectoryUsage) -> Iterator[None]:
     """Sum the disk usage of the files in a directory tree, with one step per entry."""
     pending, remaining = [str(directory)], ENTRIES_MAX
     while pending and remaining:
@@ -67,7 +67,7 @@ def measure(directory: Path, extent: Extent) -> Iterator[None]:
                         extent.size_bytes += found.st_blocks * 512
 
 
-def clear(directory: Path) -> Iterator[None]:
+def remove_tree_incrementally(directory: Path) -> Iterator[None]:
     """Remove a directory tree, with one step per entry. Raises OSError.
 
     Subdirectories are moved into one staging directory before they are emptied, so that a tree of any depth needs only
@@ -75,36 +75,36 @@ def clear(directory: Path) -> Iterator[None]:
     """
     # Use mkdtemp, so that the staging directory's name can't collide with an existing entry.
     staging_path = mkdtemp(dir=directory)
-    with _opened(str(directory)) as top, _opened(staging_path) as staging_fd:
+    with _force_open_directory(str(directory)) as top, _force_open_directory(staging_path) as staging_fd:
         numbers = count()
-        yield from _empty(top, staging_fd, numbers, excluded=os.path.basename(staging_path))
-        while names := _names(staging_fd):
+        yield from _empty_directory(top, staging_fd, numbers, excluded=os.path.basename(staging_path))
+        while names := _list_entry_names_batch(staging_fd):
             for name in names:
-                with _opened(name, staging_fd) as directory_fd:
-                    yield from _empty(directory_fd, staging_fd, numbers)
+                with _force_open_directory(name, staging_fd) as directory_fd:
+                    yield from _empty_directory(directory_fd, staging_fd, numbers)
                 os.rmdir(name, dir_fd=staging_fd)
     os.rmdir(staging_path)
     directory.rmdir()
 
 
-def _empty(directory_fd: int, staging_fd: int, numbers: Iterator[int], excluded: str = "") -> Iterator[None]:
+def _empty_directory(directory_fd: int, staging_fd: int, numbers: Iterator[int], excluded: str = "") -> Iterator[None]:
     """Delete a directory's files, and move its subdirectories to the staging directory."""
-    while names := [name for name in _names(directory_fd) if name != excluded]:
+    while names := [name for name in _list_entry_names_batch(directory_fd) if name != excluded]:
         for name in names:
             yield
             if stat.S_ISDIR(os.stat(name, dir_fd=directory_fd, follow_symlinks=False).st_mode):
-                _move(name, directory_fd, str(next(numbers)), staging_fd)
+                _move_to_staging_directory(name, directory_fd, str(next(numbers)), staging_fd)
             else:
                 os.unlink(name, dir_fd=directory_fd)
 
 
-def _names(directory_fd: int) -> list[str]:
+def _list_entry_names_batch(directory_fd: int) -> list[str]:
     with os.scandir(directory_fd) as entries:
         return [entry.name for entry in islice(entries, STEPS_PER_BATCH)]
 
 
 @contextmanager
-def _opened(name: str, directory_fd: int | None = None) -> Iterator[int]:
+def _force_open_directory(name: str, directory_fd: int | None = None) -> Iterator[int]:
     """Open a directory, even if its owner has removed their own permissions."""
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
@@ -122,7 +122,7 @@ def _opened(name: str, directory_fd: int | None = None) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _move(name: str, directory_fd: int, number: str, staging_fd: int) -> None:
+def _move_to_staging_directory(name: str, directory_fd: int, number: str, staging_fd: int) -> None:
     try:
         os.rename(name, number, src_dir_fd=directory_fd, dst_dir_fd=staging_fd)
     except PermissionError:

@@ -11,7 +11,7 @@ from swarmbus.kit.messages.session import DiskUsage
 INTERVAL_S = 30.0
 
 
-class Disks:
+class DiskUsageMonitor:
     def __init__(self, directories: Callable[[], Iterable[str]]) -> None:
         """``directories`` returns the directories to monitor. Each disk is reported under the first of its directories."""
         self._directories = directories
@@ -20,11 +20,11 @@ class Disks:
     async def run(self) -> None:
         while True:
             # Measure in a thread, because a call to a network file system can block for minutes.
-            self.latest = await asyncio.to_thread(measure, tuple(self._directories()))
+            self.latest = await asyncio.to_thread(measure_disk_usage, tuple(self._directories()))
             await asyncio.sleep(INTERVAL_S)
 
 
-def measure(directories: Iterable[str]) -> tuple[DiskUsage, ...]:
+def measure_disk_usage(directories: Iterable[str]) -> tuple[DiskUsage, ...]:
     found: dict[int, DiskUsage] = {}
     for directory in directories:
         try:

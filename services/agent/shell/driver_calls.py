@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from swarmbus.agent.core.task import (
     BecameReady,
+    DriverOperation,
     Event,
     Exited,
-    Operation,
     OperationFailed,
     Prepared,
     Removed,
@@ -26,7 +26,7 @@ from swarmbus.agent.drivers.api import (
     TaskGone,
     Temporary,
 )
-from swarmbus.agent.shell.health import Health
+from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.taskd.wire import FULL_ERRORS
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import TaskSpec
@@ -34,10 +34,10 @@ from swarmbus.kit.model.specs import TaskSpec
 DISK_RETRY_S = 1.0
 
 
-async def perform(
-    operation: Operation,
+async def run_driver_operation(
+    operation: DriverOperation,
     controller: Controller,
-    health: Health,
+    health: HealthCheckRunner,
     task: TaskSpec,
     *,
     started: bool,
@@ -52,32 +52,34 @@ async def perform(
     """
     container = task.container
     match operation:
-        case Operation.PREPARE:
-            health.admit(controller, task.driver, container)
+        case DriverOperation.PREPARE:
+            health.validate_health_check(controller, task.driver, container)
             await controller.prepare()
             return Prepared()
-        case Operation.START:
+        case DriverOperation.START:
             try:
                 handle = await controller.start()
             except AlreadyStarted as error:
                 handle = error.handle
-            return Started(handle, await controller.inspect(), gated=health.gates_readiness(controller, container))
-        case Operation.READY:
+            return Started(
+                handle, await controller.inspect(), gated=health.requires_readiness_check(controller, container)
+            )
+        case DriverOperation.READY:
             await health.wait_until_healthy(controller, container, on_stop)
             return BecameReady(await controller.inspect())
-        case Operation.WAIT:
+        case DriverOperation.WAIT:
             return Exited(await health.wait_for_exit(controller, container, on_stop))
-        case Operation.SHUTDOWN:
+        case DriverOperation.SHUTDOWN:
             on_stop()
             await controller.shutdown(max(container.stop_grace_period_s, grace_s))
-            return Stopped(await _exit_status(controller) if started else None)
-        case Operation.REMOVE:
+            return Stopped(await _wait_for_exit_status(controller) if started else None)
+        case DriverOperation.REMOVE:
             await controller.remove()
             await controller.close()
             return Removed()
 
 
-def error_to_event(error: Exception, operation: Operation) -> Event | None:
+def error_to_event(error: Exception, operation: DriverOperation) -> Event | None:
     """Return the task event for an error, or None if the error is unexpected."""
     match error:
         case AlreadyPrepared():
@@ -90,7 +92,7 @@ def error_to_event(error: Exception, operation: Operation) -> Event | None:
             return OperationFailed(f"{operation} timed out", retry_after_s=0.0)
         case Failed():
             return OperationFailed(str(error), exit=error.end)
-        case NoSpace() if operation is Operation.PREPARE:
+        case NoSpace() if operation is DriverOperation.PREPARE:
             return OperationFailed(str(error), is_stopped=True, is_disk_full=True)
         case SwarmError():
             return OperationFailed(str(error))
@@ -101,7 +103,7 @@ def error_to_event(error: Exception, operation: Operation) -> Event | None:
             return None
 
 
-async def _exit_status(controller: Controller) -> Exit | None:
+async def _wait_for_exit_status(controller: Controller) -> Exit | None:
     try:
         return await controller.wait()
     except TaskGone:

@@ -29,7 +29,7 @@ from swarmbus.agent.drivers.api import (
 )
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 FINGERPRINT_TIMEOUT_S = 5.0
@@ -41,7 +41,7 @@ class NoSuchDriver(Rejected):
     """This node has no driver of that name."""
 
 
-class _Loaded(Struct):
+class _LoadedDriver(Struct):
     driver: Driver
     fingerprint: Fingerprint
     last_healthy: Fingerprint
@@ -55,14 +55,14 @@ class _Loaded(Struct):
     """Whether the driver's background work has failed, so that it must be reloaded."""
 
 
-class Drivers:
+class TaskDriverRegistry:
     def __init__(self, context: DriverContext, create_driver: Callable[[str], Driver] = create_driver) -> None:
         self._create_driver = create_driver
         self._changes = 0
-        self._changed = Changes()
+        self._changed = ChangeNotifier()
         self._context = context
         self._log = Log("drivers")
-        self._loaded: dict[str, _Loaded] = {}
+        self._loaded: dict[str, _LoadedDriver] = {}
         self._failed: dict[str, str] = {}
         """The reason that each driver failed to load at the last refresh, by name."""
 
@@ -75,16 +75,16 @@ class Drivers:
         for name in to_remove:
             loaded = self._loaded.pop(name)
             await release(name)
-            await self._unload(loaded)
+            await self._unload_and_stop_watching(loaded)
         to_load = [name for name in wanted if name not in self._loaded]
         before = len(self._loaded)
         await asyncio.gather(*(self._load(name) for name in to_load))
-        if to_remove or len(self._loaded) > before or self.unrecovered():
-            self._announce()
+        if to_remove or len(self._loaded) > before or self.get_drivers_pending_recovery():
+            self._notify_status_change()
 
     async def unload(self) -> None:
         for loaded in self._loaded.values():
-            await self._unload(loaded)
+            await self._unload_and_stop_watching(loaded)
 
     def find(self, name: str) -> Driver:
         loaded = self._loaded.get(name)
@@ -94,7 +94,7 @@ class Drivers:
             )
         return loaded.driver
 
-    def has(self, name: str) -> bool:
+    def is_loaded(self, name: str) -> bool:
         return name in self._loaded
 
     def problem(self, name: str) -> str:
@@ -104,12 +104,12 @@ class Drivers:
             return self._failed.get(name, f"this node has no driver {name!r}")
         return "" if loaded.fingerprint.healthy else loaded.fingerprint.reason
 
-    def with_volumes(self) -> dict[str, SupportsVolumes]:
+    def get_volume_capable_drivers(self) -> dict[str, SupportsVolumes]:
         """Return the drivers whose engines manage volumes, by name."""
         drivers = {name: loaded.driver for name, loaded in self._loaded.items()}
         return {name: driver for name, driver in drivers.items() if isinstance(driver, SupportsVolumes)}
 
-    def facts(self) -> dict[str, DriverFacts]:
+    def describe_drivers(self) -> dict[str, DriverFacts]:
         """Return the availability, resources, and engine details of each driver, for the node's description.
 
         While an engine is unreachable, its tasks keep running. The resources and engine details therefore come from the
@@ -125,17 +125,17 @@ class Drivers:
             for name, loaded in self._loaded.items()
         }
 
-    def directories(self) -> tuple[str, ...]:
+    def get_storage_directories(self) -> tuple[str, ...]:
         """Return the host directories in which the drivers store files."""
         return tuple(each for loaded in self._loaded.values() for each in loaded.last_healthy.directories)
 
-    async def next_change(self, seen: int) -> int:
+    async def wait_for_status_change(self, seen: int) -> int:
         """Wait until the total number of driver status changes exceeds ``seen``, and return that number."""
         while self._changes <= seen:
             await self._changed.wait()
         return self._changes
 
-    def unrecovered(self) -> list[_Loaded]:
+    def get_drivers_pending_recovery(self) -> list[_LoadedDriver]:
         """Return the healthy drivers that haven't listed their tasks yet."""
         return [each for _, each in sorted(self._loaded.items()) if each.fingerprint.healthy and not each.recovered]
 
@@ -147,7 +147,7 @@ class Drivers:
         If ``found`` is given, each task is added to it as soon as a driver reports it.
         """
         found = {} if found is None else found
-        for loaded in self.unrecovered():
+        for loaded in self.get_drivers_pending_recovery():
             try:
                 async with asyncio.timeout(CALL_TIMEOUT_S), aclosing(loaded.driver.recover()) as items:
                     async for item in items:
@@ -184,12 +184,12 @@ class Drivers:
             self._failed[name] = reason
             return
         self._failed.pop(name, None)
-        loaded = self._loaded[name] = _Loaded(driver, first, first, owner)
-        self._report(loaded)
-        owner.spawn("fingerprint", self._watch_fingerprints(loaded, fingerprints))
-        loaded.watch = self._context.tasks.spawn(f"watch driver {name}", self._watch(loaded))
+        loaded = self._loaded[name] = _LoadedDriver(driver, first, first, owner)
+        self._log_driver_availability(loaded)
+        owner.spawn("fingerprint", self._watch_driver_health(loaded, fingerprints))
+        loaded.watch = self._context.tasks.spawn(f"watch driver {name}", self._watch_for_driver_failure(loaded))
 
-    async def _unload(self, loaded: _Loaded) -> None:
+    async def _unload_and_stop_watching(self, loaded: _LoadedDriver) -> None:
         name = loaded.driver.name
         self._log.debug("unloading task driver", driver=name)
         await self._unload_driver(loaded.driver)
@@ -207,15 +207,15 @@ class Drivers:
                 "task driver failed to unload", driver=driver.name, reason=str(error) or type(error).__name__
             )
 
-    async def _watch(self, loaded: _Loaded) -> None:
+    async def _watch_for_driver_failure(self, loaded: _LoadedDriver) -> None:
         """Mark the driver as broken when its background work fails."""
         error = await loaded.owner.failed()
         self._log.crash("driver crashed", error, driver=loaded.driver.name)
         loaded.broken = True
         loaded.fingerprint = Fingerprint(healthy=False, reason=f"its background work failed: {error}")
-        self._announce()
+        self._notify_status_change()
 
-    async def _watch_fingerprints(self, loaded: _Loaded, fingerprints: AsyncGenerator[Fingerprint]) -> None:
+    async def _watch_driver_health(self, loaded: _LoadedDriver, fingerprints: AsyncGenerator[Fingerprint]) -> None:
         async with aclosing(fingerprints):
             async for fingerprint in fingerprints:
                 if fingerprint == loaded.fingerprint:
@@ -223,14 +223,14 @@ class Drivers:
                 loaded.recovered = loaded.recovered and fingerprint.healthy
                 loaded.fingerprint = fingerprint
                 loaded.last_healthy = fingerprint if fingerprint.healthy else loaded.last_healthy
-                self._report(loaded)
-                self._announce()
+                self._log_driver_availability(loaded)
+                self._notify_status_change()
 
-    def _announce(self) -> None:
+    def _notify_status_change(self) -> None:
         self._changes += 1
-        self._changed.announce()
+        self._changed.notify_all()
 
-    def _report(self, loaded: _Loaded) -> None:
+    def _log_driver_availability(self, loaded: _LoadedDriver) -> None:
         fingerprint = loaded.fingerprint
         self._log.info(
             "task driver available" if fingerprint.healthy else "task driver unavailable",

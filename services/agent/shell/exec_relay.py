@@ -15,8 +15,8 @@ from contextlib import aclosing
 
 from swarmbus.agent.drivers.api import Controller, ExecSession, Failed, SupportsStats
 from swarmbus.agent.shell.exec_sessions import open_exec_session
-from swarmbus.agent.shell.outbox import publish
-from swarmbus.agent.shell.tasks import Tasks
+from swarmbus.agent.shell.outbox import publish_output_with_retry
+from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import exec as messages
@@ -35,7 +35,9 @@ STATS_INTERVAL_MIN_S = 0.5
 
 
 class ExecRelay:
-    def __init__(self, *, connection: Connection, tasks: Tasks, clock: Clock, node_addr: str, owner: TaskOwner) -> None:
+    def __init__(
+        self, *, connection: Connection, tasks: TaskRunner, clock: Clock, node_addr: str, owner: TaskOwner
+    ) -> None:
         self._connection = connection
         self._tasks = tasks
         self._clock = clock
@@ -54,17 +56,17 @@ class ExecRelay:
             rejection = (
                 f"the limit is {SESSIONS_MAX} exec sessions on this node" if len(self._running) >= SESSIONS_MAX else ""
             )
-            task = self._owner.spawn(f"exec {exec_id}", self._run(request, rejection))
+            task = self._owner.spawn(f"exec {exec_id}", self._run_session_and_report_exit(request, rejection))
             self._running[exec_id] = task
             task.add_done_callback(lambda _: self._running.pop(exec_id, None))
 
-    async def _run(self, request: ExecRequest, rejection: str) -> None:
+    async def _run_session_and_report_exit(self, request: ExecRequest, rejection: str) -> None:
         log_start = self._log.debug if isinstance(request.act, messages.Measure) else self._log.info
         log_start("exec session started", conversation=request.conversation_id, task=request.task_id)
         try:
             if rejection:
                 raise Failed(rejection)
-            exit_code = await self._serve(request)
+            exit_code = await self._relay_session(request)
             last = ExecOutput(conversation_id=request.conversation_id, done=True, exit_code=exit_code)
         except (SwarmError, OSError) as error:
             last = ExecOutput(conversation_id=request.conversation_id, done=True, error=str(error))
@@ -72,16 +74,16 @@ class ExecRelay:
             self._log.crash("driver crashed", error, task=request.task_id)
             last = ExecOutput(conversation_id=request.conversation_id, done=True, error="the task's driver crashed")
         try:
-            await self._publish(last)
+            await self._publish_output(last)
         except SwarmError as error:
             self._log.debug(
                 "failed to send exec session result", conversation=request.conversation_id, reason=str(error)
             )
 
-    async def _serve(self, request: ExecRequest) -> int | None:
-        controller = await self._controller(request)
+    async def _relay_session(self, request: ExecRequest) -> int | None:
+        controller = await self._get_running_task_controller(request)
         if isinstance(request.act, messages.Measure):
-            await self._measure(request, controller, request.act.interval_s)
+            await self._stream_task_stats(request, controller, request.act.interval_s)
             return None
         session = await open_exec_session(controller, request.act, self._node_addr)
         try:
@@ -98,7 +100,7 @@ class ExecRelay:
         finally:
             await session.close()
 
-    async def _controller(self, request: ExecRequest) -> Controller:
+    async def _get_running_task_controller(self, request: ExecRequest) -> Controller:
         found = self._tasks.find(request.task_id)
         if found is None or not TaskState.STARTING <= found[1] <= TaskState.RUNNING:
             raise Failed(f"task {request.task_id} is not running on this node")
@@ -120,12 +122,12 @@ class ExecRelay:
         """
         buffer = _OutputBuffer()
         async with TaskOwner("output") as owner:
-            reading = owner.spawn("read", buffer.fill(session))
-            async for chunks in buffer.batches():
-                await self._publish(ExecOutput(conversation_id=exec_id, pieces=chunks))
+            reading = owner.spawn("read", buffer.read_from_session(session))
+            async for chunks in buffer.iter_batches():
+                await self._publish_output(ExecOutput(conversation_id=exec_id, pieces=chunks))
             await reading
 
-    async def _measure(self, request: ExecRequest, controller: Controller, interval_s: float) -> None:
+    async def _stream_task_stats(self, request: ExecRequest, controller: Controller, interval_s: float) -> None:
         if not isinstance(controller, SupportsStats):
             raise Failed("the driver of this task does not report statistics")
         while True:
@@ -133,13 +135,13 @@ class ExecRelay:
             measured = Measured(
                 at=self._clock.wall(), cpu_s=stats.cpu_s, memory_bytes=stats.memory_bytes, pids=stats.pids
             )
-            await self._publish(ExecOutput(conversation_id=request.conversation_id, measured=measured))
+            await self._publish_output(ExecOutput(conversation_id=request.conversation_id, measured=measured))
             if interval_s <= 0:
                 return
             await asyncio.sleep(max(interval_s, STATS_INTERVAL_MIN_S))
 
-    async def _publish(self, output: ExecOutput) -> None:
-        await publish(self._connection, messages.PUBLISH, output, timeout_s=PUBLISH_TIMEOUT_S)
+    async def _publish_output(self, output: ExecOutput) -> None:
+        await publish_output_with_retry(self._connection, messages.PUBLISH, output, timeout_s=PUBLISH_TIMEOUT_S)
 
 
 async def _apply_input(session: ExecSession, item: ExecInput) -> None:
@@ -160,7 +162,7 @@ class _OutputBuffer:
         self._ended = False
         self._changed = asyncio.Condition()
 
-    async def fill(self, session: ExecSession) -> None:
+    async def read_from_session(self, session: ExecSession) -> None:
         try:
             async with aclosing(session.output()) as output:
                 async for stream, data in output:
@@ -174,7 +176,7 @@ class _OutputBuffer:
                 self._ended = True
                 self._changed.notify_all()
 
-    async def batches(self) -> AsyncIterator[tuple[OutputChunk, ...]]:
+    async def iter_batches(self) -> AsyncIterator[tuple[OutputChunk, ...]]:
         """Yield the buffered output in batches until EOF."""
         while True:
             async with self._changed:

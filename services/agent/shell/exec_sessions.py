@@ -34,7 +34,7 @@ async def open_exec_session(controller: Controller, action: messages.Act, node_a
     """Open the session. Raises Failed with the reason, or a driver error."""
     match action:
         case messages.RunCommand():
-            return await _run(controller, _to_command(action))
+            return await _open_command_session(controller, _build_exec_command(action))
         case messages.Attach():
             if isinstance(controller, SupportsAttach):
                 return await controller.attach()
@@ -44,22 +44,22 @@ async def open_exec_session(controller: Controller, action: messages.Act, node_a
         case messages.ReadFiles(path=path):
             source = PurePosixPath(path)
             argv = ("tar", "-C", str(source.parent), "-cf", "-", "--", source.name or ".")
-            return await _run(controller, Command(argv=argv))
+            return await _open_command_session(controller, Command(argv=argv))
         case messages.WriteFiles(path=path):
-            return await _run(controller, Command(argv=("tar", "-C", path, "-xf", "-"), input=True))
+            return await _open_command_session(controller, Command(argv=("tar", "-C", path, "-xf", "-"), input=True))
         case messages.ForwardPort(port=port):
-            return await Tunnel.open(*await PortLocator(node_addr).locate(port, await controller.inspect()))
+            return await PortForwardSession.open(*await PortLocator(node_addr).locate(port, await controller.inspect()))
         case messages.Measure():
             raise AssertionError("cannot open an exec session for a request that asks only for task statistics")
 
 
-def _to_command(action: messages.RunCommand) -> Command:
+def _build_exec_command(action: messages.RunCommand) -> Command:
     return Command(
         argv=action.argv, env=action.env, dir=action.dir, user=action.user, terminal=action.terminal, input=action.input
     )
 
 
-async def _run(controller: Controller, command: Command) -> ExecSession:
+async def _open_command_session(controller: Controller, command: Command) -> ExecSession:
     if not isinstance(controller, SupportsExec):
         raise Failed("the driver of this task does not support exec")
     if not command.argv:
@@ -99,7 +99,7 @@ class LogFollowSession:
         """Do nothing, because there are no local resources."""
 
 
-class Tunnel:
+class PortForwardSession:
     """A TCP connection to a port of a task."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -107,7 +107,7 @@ class Tunnel:
         self._writer = writer
 
     @classmethod
-    async def open(cls, host: str, port: int) -> Tunnel:
+    async def open(cls, host: str, port: int) -> PortForwardSession:
         """Connect to the port. Raises Failed."""
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):

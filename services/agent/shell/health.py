@@ -15,7 +15,7 @@ from dataclasses import replace
 from msgspec import Struct
 
 from swarmbus.agent.core import health
-from swarmbus.agent.core.health import HealthMachine, format_probe_failure, parse_probe, truncate_reason
+from swarmbus.agent.core.health import HealthCheckStateMachine, format_probe_failure, parse_probe, truncate_reason
 from swarmbus.agent.drivers.api import (
     Command,
     Controller,
@@ -41,18 +41,18 @@ OUTPUT_BYTES_MAX = 4 << 10
 """Command output beyond this limit is read and discarded."""
 
 
-class Health:
+class HealthCheckRunner:
     def __init__(self, clock: Clock, node_addr: str) -> None:
         self._clock = clock
-        self._prober = Prober(node_addr)
+        self._prober = HealthProber(node_addr)
 
-    def admit(self, controller: Controller, driver: str, container: ContainerSpec) -> None:
+    def validate_health_check(self, controller: Controller, driver: str, container: ContainerSpec) -> None:
         """Verify that the task's health check can be run. Raises BadCheck or Unsupported."""
         probe_spec = parse_probe(container)
         if isinstance(probe_spec, health.CommandProbe) and not isinstance(controller, SupportsExec):
             raise Unsupported(driver, ("container.health_check.test",))
 
-    def gates_readiness(self, controller: Controller, container: ContainerSpec) -> bool:
+    def requires_readiness_check(self, controller: Controller, container: ContainerSpec) -> bool:
         """Return whether the task must pass a health or readiness check before it is reported as running."""
         return isinstance(controller, SupportsHealth) or parse_probe(container) is not None
 
@@ -67,12 +67,12 @@ class Health:
             await controller.ready()
         if parse_probe(container) is None:
             return
-        end, reason = await self._watch(controller, container, healthy=False)
+        end, reason = await self._wait_for_exit_or_health_change(controller, container, healthy=False)
         if end is not None:
             raise Failed(f"exited before it became healthy: {end.reason}", end)
         if reason:
             on_stop()
-            end = await _stop(controller, container)
+            end = await _stop_task_and_wait(controller, container)
             raise Failed(f"never healthy: {reason}", end)
 
     async def wait_for_exit(
@@ -83,15 +83,15 @@ class Health:
             return await controller.wait()
         if isinstance(controller, SupportsHealthWatch) and await controller.watch_health():
             return await controller.wait()
-        end, reason = await self._watch(controller, container, healthy=True)
+        end, reason = await self._wait_for_exit_or_health_change(controller, container, healthy=True)
         if end is None:
             on_stop()
-            end = replace(await _stop(controller, container), message=f"unhealthy: {reason}")
+            end = replace(await _stop_task_and_wait(controller, container), message=f"unhealthy: {reason}")
             # An unhealthy task has failed, even if it exited cleanly when it was stopped.
             return replace(end, code=1) if end.ok else end
         return end
 
-    async def _watch(
+    async def _wait_for_exit_or_health_change(
         self, controller: Controller, container: ContainerSpec, *, healthy: bool
     ) -> tuple[Exit | None, str]:
         """Probe a task until it exits or its health changes, and return its exit status and the reason that it is
@@ -112,8 +112,8 @@ class Health:
         assert probe_spec is not None, "only tasks with a health check are probed"
         assert container.health_check is not None, "a probe implies a health check"
         observed = await controller.inspect()
-        machine = HealthMachine(container.health_check, self._clock.monotonic(), healthy=healthy)
-        event: health.Event = health.Due()
+        machine = HealthCheckStateMachine(container.health_check, self._clock.monotonic(), healthy=healthy)
+        event: health.Event = health.ProbeTimerExpired()
         while True:
             for action in machine.step(self._clock.monotonic(), event):
                 match action:
@@ -125,7 +125,7 @@ class Health:
                         event = await self._probe_once(probe_spec, controller, observed, timeout_s)
             if (deadline := machine.deadline()) is not None:
                 await asyncio.sleep(max(0.0, deadline - self._clock.monotonic()))
-                event = health.Due()
+                event = health.ProbeTimerExpired()
 
     async def _probe_once(
         self, probe_spec: health.Probe, controller: Controller, observed: Observed, timeout_s: float
@@ -136,12 +136,12 @@ class Health:
             return health.ProbeSkipped()
 
 
-async def _stop(controller: Controller, container: ContainerSpec) -> Exit:
+async def _stop_task_and_wait(controller: Controller, container: ContainerSpec) -> Exit:
     await controller.shutdown(container.stop_grace_period_s)
     return await controller.wait()
 
 
-class Prober:
+class HealthProber:
     def __init__(self, node_addr: str) -> None:
         self._ports = PortLocator(node_addr)
         self._commands = asyncio.Semaphore(COMMANDS_MAX)
@@ -158,7 +158,7 @@ class Prober:
                 case health.CommandProbe(command):
                     return await self._probe_command(command, controller, timeout_s)
                 case health.TcpProbe(port):
-                    async with asyncio.timeout(timeout_s), self._connected(port, observed):
+                    async with asyncio.timeout(timeout_s), self._connect_to_task_port(port, observed):
                         return ""
                 case health.HttpProbe(port, path):
                     async with asyncio.timeout(timeout_s):
@@ -179,7 +179,7 @@ class Prober:
         return format_probe_failure(result.code, result.output.decode(errors="replace"))
 
     async def _probe_http(self, port: str, path: str, observed: Observed) -> str:
-        async with self._connected(port, observed) as (reader, writer):
+        async with self._connect_to_task_port(port, observed) as (reader, writer):
             writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
             received = b""
             while (
@@ -196,7 +196,7 @@ class Prober:
         return "" if 200 <= int(code) < 400 else truncate_reason(f"HTTP {status}")
 
     @asynccontextmanager
-    async def _connected(
+    async def _connect_to_task_port(
         self, port: str, observed: Observed
     ) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
         host, number = await self._ports.locate(port, observed)

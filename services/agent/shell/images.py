@@ -17,7 +17,7 @@ REGISTRY_DRIVER = "docker"
 
 
 @runtime_checkable
-class SupportsRegistries(Protocol):
+class SupportsImageResolution(Protocol):
     """A driver whose engine can query registries."""
 
     async def resolve_image(self, image: str, registry_auth: str) -> RegistryImage:
@@ -27,7 +27,7 @@ class SupportsRegistries(Protocol):
         """
 
 
-class Images:
+class ImageDigestResolver:
     """Resolves images for the dispatcher, through the driver whose engine queries the registry."""
 
     def __init__(self, connection: Connection, find_driver: Callable[[str], Driver], owner: TaskOwner) -> None:
@@ -43,7 +43,7 @@ class Images:
         found, error = None, ""
         try:
             driver = self._find_driver(REGISTRY_DRIVER)
-            if isinstance(driver, SupportsRegistries):
+            if isinstance(driver, SupportsImageResolution):
                 found = await driver.resolve_image(query.image, query.registry_auth)
             else:
                 error = f"the {REGISTRY_DRIVER} driver of this node cannot query registries"

@@ -16,17 +16,28 @@ from tempfile import mkdtemp
 
 import msgspec
 
-from swarmbus.agent.core.volume_inventory import Found, Inventory, Listing, Note, needs_report
+from swarmbus.agent.core.volume_inventory import (
+    LocalVolumeInventory,
+    LocalVolumeRecord,
+    ScannedVolume,
+    VolumeScanResult,
+    needs_report,
+)
 from swarmbus.agent.drivers.api import Rejected, SupportsVolumes
-from swarmbus.agent.shell.directory_jobs import Extent, clear, measure, run_throttled
+from swarmbus.agent.shell.directory_jobs import (
+    DirectoryUsage,
+    measure_disk_usage,
+    remove_tree_incrementally,
+    run_throttled,
+)
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages.session import ReportVolumes
-from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, HeldVolume, VolumeKey, is_volume_name, key_of
+from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, HeldVolume, VolumeKey, get_volume_key, is_volume_name
 from swarmbus.kit.model.storage.volume_backups import REMOVED
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CHECK_INTERVAL_S = 30.0
@@ -42,7 +53,7 @@ MEASURE_SHARE = 0.02
 REMOVE_SHARE = 0.5
 
 
-class LocalVolumes:
+class LocalVolumeTracker:
     def __init__(
         self,
         *,
@@ -63,8 +74,8 @@ class LocalVolumes:
         self._engines = engines
         self._mounted = mounted
         self._log = Log("volumes")
-        self._inventory = Inventory()
-        self._saved_notes: tuple[Note, ...] = ()
+        self._inventory = LocalVolumeInventory()
+        self._saved_notes: tuple[LocalVolumeRecord, ...] = ()
         """The volume records that are currently saved in ``volumes.json``."""
         self._paths: dict[VolumeKey, str] = {}
         """The host paths of engine volumes."""
@@ -74,16 +85,16 @@ class LocalVolumes:
         """Set once every engine has responded or failed."""
         self._wake = asyncio.Event()
         self._last_report: ReportVolumes | None = None
-        self._changed = Changes()
+        self._changed = ChangeNotifier()
         self._is_truncated = False
         self._purge_lock = asyncio.Lock()
 
-    def adopt(self) -> None:
+    def load_records_and_scan(self) -> None:
         """Load the previous agent's records, and scan the node's own volumes."""
         with suppress(OSError, msgspec.MsgspecError):
-            self._saved_notes = msgspec.json.decode(self._notes_file.read_bytes(), type=tuple[Note, ...])
-        self._inventory = Inventory(self._saved_notes)
-        self._inventory.apply(self._list_directories())
+            self._saved_notes = msgspec.json.decode(self._notes_file.read_bytes(), type=tuple[LocalVolumeRecord, ...])
+        self._inventory = LocalVolumeInventory(self._saved_notes)
+        self._inventory.apply(self._scan_volume_directories())
 
     async def find(self, key: VolumeKey, *, create: bool = False, while_unused: bool = False) -> Path:
         """Return the path of a volume's data, or the path where a new volume will be created. Raises Rejected.
@@ -116,33 +127,33 @@ class LocalVolumes:
             path = await engine.make_volume(key.name)
         elif found is None or not (path := found.path):
             raise Rejected(f"the {key.engine} engine has no volume {key.name} on this node")
-        return _accessible_path(path, key)
+        return _require_accessible_path(path, key)
 
     async def remove_if_empty(self, key: VolumeKey) -> None:
         """Remove an empty engine volume that was created for a failed restore."""
         engine = self._engines().get(key.engine)
         if engine is not None and not any((await self.find(key)).iterdir()):
             await engine.remove_volume(key.name)
-        self.notify()
+        self.request_scan()
 
-    def notify(self) -> None:
+    def request_scan(self) -> None:
         """Trigger a scan, for example because a task was prepared or exited, or an engine reconnected."""
         self._wake.set()
 
     async def run(self) -> None:
         """Periodically scan and measure the volumes."""
-        self._owner.spawn("removed volumes", self._purge_removed())
-        self._owner.spawn("measure volumes", self._measure())
+        self._owner.spawn("removed volumes", self._purge_removed_volumes())
+        self._owner.spawn("measure volumes", self._measure_sizes_periodically())
         while True:
             self._wake.clear()
-            self._inventory.apply(self._list_directories())
+            self._inventory.apply(self._scan_volume_directories())
             for name, engine in self._engines().items():
                 if name not in self._pending_engines:
                     self._pending_engines.add(name)
-                    self._owner.spawn(f"volumes of {name}", self._scan_engine(name, engine))
+                    self._owner.spawn(f"volumes of {name}", self._scan_engine_volumes(name, engine))
             if not self._pending_engines:
                 self._first_scan_done.set()
-            await self._save_notes()
+            await self._save_volume_records()
             await asyncio.sleep(PAUSE_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECK_INTERVAL_S):
@@ -150,7 +161,7 @@ class LocalVolumes:
 
     # -- communication with the leader
 
-    async def next_report(self, *, is_first: bool) -> ReportVolumes:
+    async def wait_for_next_report(self, *, is_first: bool) -> ReportVolumes:
         """Wait for and return the next report for the leader.
 
         A session's first report is returned even if nothing changed.
@@ -165,12 +176,12 @@ class LocalVolumes:
         self._last_report = report
         return report
 
-    def acknowledged(self, report: ReportVolumes) -> None:
-        self._inventory.acknowledged(report)
+    def on_report_acknowledged(self, report: ReportVolumes) -> None:
+        self._inventory.on_report_acknowledged(report)
 
     def remove(self, volume: HeldVolume) -> None:
         """Remove a volume and its data unless a task uses it, and then report the resulting state to the leader."""
-        self._owner.spawn(f"remove volume {volume.name}", self._remove(volume))
+        self._owner.spawn(f"remove volume {volume.name}", self._remove_volume_if_unused(volume))
 
     def _build_report(self) -> ReportVolumes:
         is_truncated = len(self._inventory.volumes) > VOLUMES_MAX
@@ -183,7 +194,7 @@ class LocalVolumes:
 
     # -- scanning
 
-    def _list_directories(self) -> Listing:
+    def _scan_volume_directories(self) -> VolumeScanResult:
         try:
             parent = self._directory.stat()
             with os.scandir(self._directory) as entries:
@@ -191,10 +202,10 @@ class LocalVolumes:
         except FileNotFoundError:
             # If the directory doesn't exist, the node has no volumes yet. If it is a dangling link, its disk may be
             # unmounted, so report the scan as failed.
-            return Listing(location_id="" if os.path.lexists(self._directory) else "none")
+            return VolumeScanResult(location_id="" if os.path.lexists(self._directory) else "none")
         except OSError as error:
             self._log.warning("failed to list volumes", directory=str(self._directory), reason=str(error))
-            return Listing()
+            return VolumeScanResult()
         found, unreadable = [], []
         for entry in candidates:
             try:
@@ -206,36 +217,39 @@ class LocalVolumes:
                 on_own_disk = status.st_dev != parent.st_dev
                 # The directory's creation time is unknown. Use its modification time, which is an upper bound.
                 made_at = min(status.st_mtime, self._clock.wall())
-                found.append(Found(name=entry.name, mark=str(status.st_ino), made_at=made_at, on_own_disk=on_own_disk))
+                found.append(
+                    ScannedVolume(name=entry.name, mark=str(status.st_ino), made_at=made_at, on_own_disk=on_own_disk)
+                )
             else:
                 unreadable.append(entry.name)
         location_id = f"{parent.st_dev}:{parent.st_ino}"
-        return Listing(location_id=location_id, found=tuple(found), unreadable=tuple(unreadable))
+        return VolumeScanResult(location_id=location_id, found=tuple(found), unreadable=tuple(unreadable))
 
-    async def _scan_engine(self, name: str, engine: SupportsVolumes) -> None:
+    async def _scan_engine_volumes(self, name: str, engine: SupportsVolumes) -> None:
         try:
             listing = await engine.volumes()
         except Exception as error:  # noqa: BLE001 - a driver bug must affect only its volume report, not the agent
             if not isinstance(error, SwarmError):
                 self._log.crash("driver crashed", error, driver=name)
-            self._inventory.apply(Listing(engine=name))
+            self._inventory.apply(VolumeScanResult(engine=name))
         else:
             now = self._clock.wall()  # Use the current time as the creation time if the engine doesn't report one.
             found = tuple(
-                Found(name=each.name, mark=str(each.made_at), made_at=each.made_at or now) for each in listing.volumes
+                ScannedVolume(name=each.name, mark=str(each.made_at), made_at=each.made_at or now)
+                for each in listing.volumes
             )
-            self._inventory.apply(Listing(engine=name, location_id=listing.run, found=found))
+            self._inventory.apply(VolumeScanResult(engine=name, location_id=listing.run, found=found))
             others = {key: path for key, path in self._paths.items() if key.engine != name}
             self._paths = others | {VolumeKey(engine=name, name=each.name): each.path for each in listing.volumes}
         self._pending_engines.discard(name)
         if not self._pending_engines:
             self._first_scan_done.set()
-        await self._save_notes()
+        await self._save_volume_records()
 
-    async def _save_notes(self) -> None:
+    async def _save_volume_records(self) -> None:
         """Notify waiters that the volumes may have changed, and save the volume records for the next agent process."""
-        self._changed.announce()
-        notes = self._inventory.notes
+        self._changed.notify_all()
+        notes = self._inventory.records_to_persist
         if notes == self._saved_notes:
             return
         self._saved_notes = notes
@@ -247,15 +261,15 @@ class LocalVolumes:
 
     # -- measuring
 
-    async def _measure(self) -> None:
+    async def _measure_sizes_periodically(self) -> None:
         await asyncio.sleep(MEASURE_AFTER_S)
         while True:
             for held in self._inventory.volumes:
-                key, extent = key_of(held), Extent()
+                key, extent = get_volume_key(held), DirectoryUsage()
                 if (path := self._data_path(key)) is not None:
-                    await run_throttled(measure(path, extent), self._clock, share=MEASURE_SHARE)
-                    self._inventory.measure(key, size_bytes=extent.size_bytes, written_at=extent.written_at)
-            await self._save_notes()
+                    await run_throttled(measure_disk_usage(path, extent), self._clock, share=MEASURE_SHARE)
+                    self._inventory.record_usage(key, size_bytes=extent.size_bytes, written_at=extent.written_at)
+            await self._save_volume_records()
             await asyncio.sleep(MEASURE_S)
 
     def _data_path(self, key: VolumeKey) -> Path | None:
@@ -265,26 +279,26 @@ class LocalVolumes:
 
     # -- removing
 
-    async def _remove(self, volume: HeldVolume) -> None:
+    async def _remove_volume_if_unused(self, volume: HeldVolume) -> None:
         self._log.info("removing volume", volume=volume.name, engine=volume.engine)
         engine = self._engines().get(volume.engine)
         if engine is not None:
-            await self._scan_engine(volume.engine, engine)
-        self._inventory.apply(self._list_directories())
+            await self._scan_engine_volumes(volume.engine, engine)
+        self._inventory.apply(self._scan_volume_directories())
         try:
-            reason = self._inventory.removal_blocker(volume, self._mounted())
+            reason = self._inventory.find_removal_blocker(volume, self._mounted())
             if not reason:
-                await self._remove_from(volume)
-                self._inventory.remove(key_of(volume))
+                await self._remove_from_engine_or_disk(volume)
+                self._inventory.remove(get_volume_key(volume))
         except (SwarmError, OSError) as error:
             reason = str(error)
         if reason:
             self._log.warning("failed to remove volume", volume=volume.name, engine=volume.engine, reason=reason)
         self._last_report = None
-        await self._save_notes()
-        await self._purge_removed()
+        await self._save_volume_records()
+        await self._purge_removed_volumes()
 
-    async def _remove_from(self, volume: HeldVolume) -> None:
+    async def _remove_from_engine_or_disk(self, volume: HeldVolume) -> None:
         if not is_volume_name(volume.name):
             raise InvalidArgument(f"{volume.name!r} is not a valid volume name")
         if volume.engine:
@@ -300,17 +314,17 @@ class LocalVolumes:
         with suppress(FileNotFoundError):
             (self._directory / volume.name).rename(Path(mkdtemp(dir=removed)) / volume.name)
 
-    async def _purge_removed(self) -> None:
+    async def _purge_removed_volumes(self) -> None:
         """Permanently delete the volumes that were moved aside, including by a previous agent."""
         async with self._purge_lock:
             for each in sorted((self._directory / REMOVED).glob("*")):
                 try:
-                    await run_throttled(clear(each), self._clock, share=REMOVE_SHARE)
+                    await run_throttled(remove_tree_incrementally(each), self._clock, share=REMOVE_SHARE)
                 except OSError as error:
                     self._log.error("failed to delete data of removed volume", directory=str(each), reason=str(error))
 
 
-def _accessible_path(path: str, key: VolumeKey) -> Path:
+def _require_accessible_path(path: str, key: VolumeKey) -> Path:
     if not Path(path).is_dir():
         raise Rejected(
             f"the {key.engine} engine stores volume {key.name} in {path}, which is not accessible on this node"

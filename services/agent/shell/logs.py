@@ -1,6 +1,6 @@
 """Handles the dispatcher's log requests: reads task logs through their drivers and publishes them in batches.
 
-Each request has one ``_Subscription``. Backpressure: a subscription has at most one unacknowledged batch, and its
+Each request has one ``_LogSubscription``. Backpressure: a subscription has at most one unacknowledged batch, and its
 readers pause while ``LINES_WAITING_MAX`` lines are queued. Memory use is therefore bounded, even with a verbose task or
 a slow dispatcher.
 """
@@ -15,8 +15,8 @@ from contextlib import aclosing
 from msgspec.structs import replace
 
 from swarmbus.agent.drivers.api import Line, SupportsLogs, TaskGone
-from swarmbus.agent.shell.outbox import publish
-from swarmbus.agent.shell.tasks import Tasks
+from swarmbus.agent.shell.outbox import publish_output_with_retry
+from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages import logs
@@ -39,19 +39,19 @@ SUBSCRIPTIONS_MAX = 64
 """Maximum number of concurrent log subscriptions on a node. Additional subscriptions are rejected with an error."""
 
 
-class Logs:
+class TaskLogPublisher:
     """The log subscriptions of one session with the dispatcher.
 
     The subscriptions close when the session does, and the dispatcher requests them again in the next session.
     """
 
-    def __init__(self, *, connection: Connection, tasks: Tasks, node_id: NodeId, owner: TaskOwner) -> None:
+    def __init__(self, *, connection: Connection, tasks: TaskRunner, node_id: NodeId, owner: TaskOwner) -> None:
         self._connection = connection
         self._tasks = tasks
         self._node_id = node_id
         self._owner = owner
         self._log = Log("logs")
-        self._subscriptions: dict[SubscriptionId, _Subscription] = {}
+        self._subscriptions: dict[SubscriptionId, _LogSubscription] = {}
 
     def request(self, request: LogRequest) -> None:
         """Start a subscription, add tasks to it, or close it."""
@@ -67,16 +67,16 @@ class Logs:
                 done=True,
                 error=f"the limit is {SUBSCRIPTIONS_MAX} log readers on this node",
             )
-            self._owner.spawn(f"reject {request.subscription_id}", self._reject(rejection))
+            self._owner.spawn(f"reject {request.subscription_id}", self._send_rejection(rejection))
         else:
-            self._start(request)
+            self._start_subscription(request)
 
-    def _start(self, request: LogRequest) -> None:
-        subscription = _Subscription(request, self._connection, self._tasks, self._node_id, self._owner)
+    def _start_subscription(self, request: LogRequest) -> None:
+        subscription = _LogSubscription(request, self._connection, self._tasks, self._node_id, self._owner)
         self._subscriptions[request.subscription_id] = subscription
         subscription.start(lambda: self._subscriptions.pop(request.subscription_id, None))
 
-    async def _reject(self, rejection: PublishLogs) -> None:
+    async def _send_rejection(self, rejection: PublishLogs) -> None:
         try:
             await self._connection.call(logs.PUBLISH, rejection, timeout_s=PUBLISH_TIMEOUT_S)
         except SwarmError as error:
@@ -87,11 +87,11 @@ class Logs:
             )
 
 
-class _Subscription:
+class _LogSubscription:
     """One client's subscription to the logs of a set of tasks."""
 
     def __init__(
-        self, request: LogRequest, connection: Connection, tasks: Tasks, node_id: NodeId, owner: TaskOwner
+        self, request: LogRequest, connection: Connection, tasks: TaskRunner, node_id: NodeId, owner: TaskOwner
     ) -> None:
         self._id = request.subscription_id
         self._options = request.options
@@ -110,7 +110,7 @@ class _Subscription:
 
     def start(self, ended: Callable[[], object]) -> None:
         """Start publishing. ``ended`` is called when the subscription finishes."""
-        self._publisher = self._owner.spawn(f"publish {self._id}", self._publish())
+        self._publisher = self._owner.spawn(f"publish {self._id}", self._publish_batches())
         self._publisher.add_done_callback(lambda _: ended())
 
     def add(self, task_ids: tuple[TaskId, ...]) -> None:
@@ -150,7 +150,7 @@ class _Subscription:
             self._errors.append(f"task {task_id}: its driver does not support logs")
             return
 
-        def labeled(line: Line) -> LogLine:
+        def add_task_metadata(line: Line) -> LogLine:
             return LogLine(
                 task_id=task_id,
                 node_id=self._node_id,
@@ -162,29 +162,31 @@ class _Subscription:
                 unfinished=line.unfinished,
             )
 
-        stopped_at = self._tasks.stopped_at(task_id) if self._options.before_stop else 0.0
+        stopped_at = self._tasks.get_stop_time(task_id) if self._options.before_stop else 0.0
         if stopped_at:
-            self._lines.extend(map(labeled, await _lines_before(stopped_at, controller, self._options)))
+            self._lines.extend(
+                map(add_task_metadata, await _read_tail_before_time(stopped_at, controller, self._options))
+            )
             return
         async with aclosing(controller.logs(self._options)) as batches:
             async for batch in batches:
                 async with self._changed:
                     await self._changed.wait_for(lambda: len(self._lines) < LINES_WAITING_MAX)
-                    self._lines.extend(map(labeled, batch))
+                    self._lines.extend(map(add_task_metadata, batch))
                     self._changed.notify_all()
 
-    async def _publish(self) -> None:
+    async def _publish_batches(self) -> None:
         """Send lines one batch at a time, until all are read or the subscriber is gone."""
         try:
             while True:
                 async with self._changed:
-                    await self._changed.wait_for(lambda: self._lines or self._all_read())
+                    await self._changed.wait_for(lambda: self._lines or self._are_all_logs_read())
                     batch = self._next_batch()
-                    done = not self._lines and self._all_read()
+                    done = not self._lines and self._are_all_logs_read()
                     self._changed.notify_all()
                 error = "; ".join(self._errors) if done else ""
                 message = PublishLogs(subscription_id=self._id, lines=batch, done=done, error=error)
-                await publish(self._connection, logs.PUBLISH, message, timeout_s=PUBLISH_TIMEOUT_S)
+                await publish_output_with_retry(self._connection, logs.PUBLISH, message, timeout_s=PUBLISH_TIMEOUT_S)
                 if done:
                     return
         except NotFound:
@@ -195,7 +197,7 @@ class _Subscription:
             for reader in self._readers.values():
                 reader.cancel()
 
-    def _all_read(self) -> bool:
+    def _are_all_logs_read(self) -> bool:
         """Return whether the logs of all of the subscription's tasks have been read to the end.
 
         This is never true with ``follow``, because more tasks can be added to the subscription.
@@ -212,7 +214,7 @@ class _Subscription:
         return tuple(batch)
 
 
-async def _lines_before(cutoff: float, controller: SupportsLogs, options: LogOptions) -> tuple[Line, ...]:
+async def _read_tail_before_time(cutoff: float, controller: SupportsLogs, options: LogOptions) -> tuple[Line, ...]:
     """Return the last lines that were written before a given time, or the last lines overall if there are none."""
     limit = max(0, options.tail)
     before, last = deque[Line](maxlen=limit), deque[Line](maxlen=limit)

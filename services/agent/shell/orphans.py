@@ -10,16 +10,16 @@ from collections.abc import Callable, Container
 
 from swarmbus.agent.core.task import REMOVE_ATTEMPTS_MAX, RETRY_FIRST_S, RETRY_MAX_S
 from swarmbus.agent.drivers.api import Driver, Recovered
-from swarmbus.agent.shell.drivers import Drivers
+from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 
-class Orphans:
+class OrphanTaskTracker:
     def __init__(
-        self, drivers: Drivers, owner: TaskOwner, assigned: Container[TaskId], on_end: Callable[[], None]
+        self, drivers: TaskDriverRegistry, owner: TaskOwner, assigned: Container[TaskId], on_end: Callable[[], None]
     ) -> None:
         """``assigned`` are the tasks that this node has accepted.
 
@@ -37,7 +37,7 @@ class Orphans:
     def __len__(self) -> int:
         return len(self._found)
 
-    async def recover(self) -> None:
+    async def collect_from_drivers(self) -> None:
         """List the tasks of drivers that have become healthy."""
         await self._drivers.recover(self._found)
 
@@ -52,16 +52,16 @@ class Orphans:
         }
         return held | self._stopping
 
-    def discard(self) -> None:
+    def discard_all(self) -> None:
         """Stop and remove all recovered tasks that aren't assigned to this node."""
         for task_id, (driver, orphan) in sorted(self._found.items()):
             if task_id not in self._assigned:
                 if orphan.running:
                     self._stopping.add(task_id)
-                self._owner.spawn(f"discard {task_id}", self._discard(driver, orphan))
+                self._owner.spawn(f"discard {task_id}", self._stop_and_remove_orphan(driver, orphan))
         self._found.clear()
 
-    async def _discard(self, driver: Driver, orphan: Recovered) -> None:
+    async def _stop_and_remove_orphan(self, driver: Driver, orphan: Recovered) -> None:
         self._log.warning(
             "removing leftover task that is not assigned to this node",
             task=orphan.task_id,

@@ -50,7 +50,7 @@ class OverlayClient:
         self._changed = asyncio.Event()
         self._log = Log("overlay")
 
-    def notify(self) -> None:
+    def notify_tasks_changed(self) -> None:
         """Signal that tasks were added or removed."""
         self._changed.set()
 
@@ -62,7 +62,7 @@ class OverlayClient:
         """
         if self._socket.exists():
             self._sent.setdefault(task_id, None)
-        self.notify()
+        self.notify_tasks_changed()
 
     async def join(self, request: JoinNetworks) -> JoinNetworksReply:
         """Join a task to its networks and return the connection details. Raises Temporary while that isn't possible."""
@@ -70,8 +70,8 @@ class OverlayClient:
             raise Temporary(lacks, retry_after_s=RETRY_S)
         try:
             connection = await self._ensure_connected()
-            async with self._task_lock(request.task_id):
-                return await self._join(connection, request)
+            async with self._get_task_lock(request.task_id):
+                return await self._send_join_request(connection, request)
         except SwarmError as error:
             raise Temporary(f"the node's overlay networks are not ready: {error}", retry_after_s=RETRY_S) from error
 
@@ -116,7 +116,7 @@ class OverlayClient:
         back_off = BackOff()
         while True:
             try:
-                return await self._shared.connection()
+                return await self._shared.get_connection()
             except Unavailable:
                 await back_off.wait()
 
@@ -128,22 +128,22 @@ class OverlayClient:
         # as removed.
         join_requests = self._join_requests()
         for task_id in [each for each in self._sent if each not in join_requests]:
-            async with self._task_lock(task_id):
+            async with self._get_task_lock(task_id):
                 await connection.call(overlay.LEAVE, LeaveNetworks(task_id=task_id))
                 del self._sent[task_id]
         failed: SwarmError | None = None
         for task_id, request in join_requests.items():
-            async with self._task_lock(task_id):
+            async with self._get_task_lock(task_id):
                 if self._sent.get(task_id) != request:
                     try:
-                        await self._join(connection, request)
+                        await self._send_join_request(connection, request)
                     # Remember the error and continue, so that one failure doesn't block the other tasks.
                     except SwarmError as error:
                         failed = error
         if failed is not None:
             raise failed
 
-    async def _join(self, connection: Connection, request: JoinNetworks) -> JoinNetworksReply:
+    async def _send_join_request(self, connection: Connection, request: JoinNetworks) -> JoinNetworksReply:
         """Send a task's join request to the overlay process.
 
         The task is recorded before the request is sent. If it exits before the response arrives, a leave request is
@@ -153,10 +153,10 @@ class OverlayClient:
         try:
             reply = await connection.call(overlay.JOIN, request)
         except BaseException:
-            self.notify()
+            self.notify_tasks_changed()
             raise
         self._sent[request.task_id] = request
         return reply
 
-    def _task_lock(self, task_id: TaskId) -> asyncio.Lock:
+    def _get_task_lock(self, task_id: TaskId) -> asyncio.Lock:
         return self._task_locks.setdefault(task_id, asyncio.Lock())

@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.agent.core.driver_results import Observed
-from swarmbus.agent.core.health import BadCheck, find_port
-from swarmbus.agent.taskd.processes import all_pids, descendants, read_stat
+from swarmbus.agent.core.health import InvalidHealthCheck, find_port
+from swarmbus.agent.taskd.processes import all_pids, find_descendant_pids, read_proc_stat
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.port_owners import listeners
-from swarmbus.kit.runtime.host.processes import opened_by
+from swarmbus.kit.runtime.host.processes import list_open_files
 
 VERIFIED_MAX = 4096
 """Maximum number of cached port ownership checks. When the cache reaches this size, it is cleared."""
@@ -38,43 +38,45 @@ class PortLocator:
         # Skip the ownership check if the driver reports no PID, which drivers aren't required to do. Only admins can
         # use drivers that put tasks on the host's network.
         if not is_assigned and observed.pid and (observed.pid, number) not in self._verified:
-            if not await asyncio.to_thread(_may_listen, observed.pid, number):
-                raise BadCheck(f"the task isn't listening on port {number}")
+            if not await asyncio.to_thread(_may_be_listening_on_port, observed.pid, number):
+                raise InvalidHealthCheck(f"the task isn't listening on port {number}")
             if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()
             self._verified.add((observed.pid, number))
         return host, number
 
 
-def _may_listen(pid: int, port: int) -> bool:
+def _may_be_listening_on_port(pid: int, port: int) -> bool:
     """Return whether a task has a listening socket on a port, or has a process whose sockets we can't inspect."""
     sockets = {socket for number, socket in listeners("tcp") if number == port}
     if not sockets:
         return False
-    processes = (Path("/proc", str(each)) for each in _task_processes(pid))
-    return any(_is_hidden(process) or not sockets.isdisjoint(opened_by(process)) for process in processes)
+    processes = (Path("/proc", str(each)) for each in _find_task_pids(pid))
+    return any(
+        _is_process_inaccessible(process) or not sockets.isdisjoint(list_open_files(process)) for process in processes
+    )
 
 
-def _task_processes(pid: int) -> set[int]:
+def _find_task_pids(pid: int) -> set[int]:
     """Return the processes of the task with this main process, including daemons that it started and exec sessions."""
-    main = read_stat(pid)
+    main = read_proc_stat(pid)
     if main is None:
         return set()
-    group = _cgroups_of(pid)
-    if group != _cgroups_of(main.parent):
-        return {*descendants(pid), *(each for each in all_pids() if _cgroups_of(each) == group)}
+    group = _read_process_cgroups(pid)
+    if group != _read_process_cgroups(main.parent):
+        return {*find_descendant_pids(pid), *(each for each in all_pids() if _read_process_cgroups(each) == group)}
     # Without a cgroup for the task, its processes can't be identified exactly. Include all descendants of taskd, which
     # adopts daemons, and of the agent, which starts exec sessions.
-    return {*descendants(main.parent), *descendants(os.getpid())}
+    return {*find_descendant_pids(main.parent), *find_descendant_pids(os.getpid())}
 
 
-def _cgroups_of(pid: int) -> bytes:
+def _read_process_cgroups(pid: int) -> bytes:
     with suppress(OSError):
         return Path("/proc", str(pid), "cgroup").read_bytes()
     return b""
 
 
-def _is_hidden(process: Path) -> bool:
+def _is_process_inaccessible(process: Path) -> bool:
     try:
         # Reading this link requires the same permission as reading the links in /proc/PID/fd, so it serves as a test.
         os.readlink(process / "exe")

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.agent.core.bundle import NodeFacts, display_name
+from swarmbus.agent.core.bundle import NodeFacts, format_task_name
 from swarmbus.agent.drivers.api import Temporary
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.model.objects import Secret, SpecVersion, Task
 from swarmbus.kit.model.validation.validate import SECRET_BYTES_MAX
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.drivers.driver_program import find_program, run_program
+from swarmbus.kit.runtime.drivers.driver_program import find_driver_executable, run_driver_step
 
 RETRY_S = 5.0
 
@@ -39,7 +39,7 @@ class SecretRequest(Value, frozen=True, kw_only=True, omit_defaults=False):
     node_id: str
 
 
-class SecretDrivers:
+class SecretDriverClient:
     """This node's secret drivers, which are the executables in a directory."""
 
     def __init__(self, directory: Path, node: NodeFacts) -> None:
@@ -51,9 +51,9 @@ class SecretDrivers:
 
         Raises NotFound if a driver doesn't exist, and Temporary if one fails.
         """
-        return {secret.id: await self._value(task, spec, secret) for secret in secrets}
+        return {secret.id: await self._fetch_secret_value(task, spec, secret) for secret in secrets}
 
-    async def _value(self, task: Task, spec: SpecVersion, secret: Secret) -> bytes:
+    async def _fetch_secret_value(self, task: Task, spec: SpecVersion, secret: Secret) -> bytes:
         name, driver = secret.name, secret.spec.driver
         request = SecretRequest(
             secret=name,
@@ -62,15 +62,15 @@ class SecretDrivers:
             service=spec.annotations.name,
             service_id=task.service_id,
             service_labels=spec.annotations.labels,
-            task=display_name(task, spec),
+            task=format_task_name(task, spec),
             task_id=task.id,
             slot=task.slot,
             node=self._node.hostname,
             node_id=self._node.id,
         )
-        program = find_program(self._directory, driver.name, "secret")
+        program = find_driver_executable(self._directory, driver.name, "secret")
         try:
-            value = await run_program(program, "get", msgspec.json.encode(request))
+            value = await run_driver_step(program, "get", msgspec.json.encode(request))
         except (FailedPrecondition, DeadlineExceeded) as error:
             raise Temporary(f"secret {name}: {error}", retry_after_s=RETRY_S) from None
         if not 1 <= len(value) <= SECRET_BYTES_MAX:

@@ -1,6 +1,6 @@
 """Maintains the node's session with the leader's dispatcher, by running the actions that ``core.session`` returns.
 
-An ``_Attempt`` represents one attempt to register, and becomes the session if the registration succeeds. It owns the
+An ``_SessionAttempt`` represents one attempt to register, and becomes the session if the registration succeeds. It owns the
 session and assignment streams, heartbeats, status reports, log subscriptions, and exec sessions, and closes them
 together. It sends events to the state machine in ``core.session``. Events from an earlier attempt are dropped.
 """
@@ -17,32 +17,32 @@ from msgspec.structs import replace
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.session import (
     Action,
-    Close,
+    AssignmentMessageMissed,
+    CloseSession,
     Connected,
-    Due,
     Event,
-    Gap,
-    GiveUp,
     HeartbeatAcknowledged,
-    Lost,
-    Open,
-    OpenAssignments,
+    OpenAssignmentsStream,
+    OpenSession,
     Registered,
-    ReportAll,
+    ResendAllTaskStatuses,
     SendHeartbeat,
-    SessionMachine,
+    SessionLost,
+    SessionStateMachine,
+    SessionTimerExpired,
     SignalReady,
     Stage,
-    Start,
+    StartSession,
+    StopReconnecting,
 )
 from swarmbus.agent.core.status_reports import RETRY_DELAY_S
 from swarmbus.agent.shell.exec_relay import ExecRelay
-from swarmbus.agent.shell.images import Images
-from swarmbus.agent.shell.local_volumes import LocalVolumes
-from swarmbus.agent.shell.logs import Logs
-from swarmbus.agent.shell.outbox import Outbox
-from swarmbus.agent.shell.tasks import Tasks
-from swarmbus.agent.shell.volumes import Volumes
+from swarmbus.agent.shell.images import ImageDigestResolver
+from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
+from swarmbus.agent.shell.logs import TaskLogPublisher
+from swarmbus.agent.shell.outbox import TaskStatusOutbox
+from swarmbus.agent.shell.tasks import TaskRunner
+from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.errors import (
@@ -56,7 +56,7 @@ from swarmbus.kit.errors import (
     Unavailable,
     Unimplemented,
 )
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import session as messages
 from swarmbus.kit.messages.supervise import NodeReport, ShutdownNotice
 from swarmbus.kit.model.ids import SessionId
@@ -81,18 +81,18 @@ It is short because the whole cluster may be stopping, but not zero because a ne
 """
 
 
-class Session:
+class DispatcherSession:
     """The node's session, which is reopened whenever it is lost."""
 
     def __init__(
         self,
         *,
-        runtime: Runtime,
+        runtime: AppDependencies,
         link: ManagerLink,
-        tasks: Tasks,
-        volumes: Volumes,
-        local_volumes: LocalVolumes,
-        outbox: Outbox,
+        tasks: TaskRunner,
+        volumes: ClusterVolumeMounter,
+        local_volumes: LocalVolumeTracker,
+        outbox: TaskStatusOutbox,
         credentials: Credentials,
         describe: Callable[[], NodeDescription],
         disks: Callable[[], tuple[messages.DiskUsage, ...]],
@@ -111,14 +111,14 @@ class Session:
         self._addr = addr
         self._local_addr = local_addr
         self._log = Log("session")
-        self._machine = SessionMachine(runtime.rng)
-        self._inbox: asyncio.Queue[tuple[_Attempt | None, Event | BaseException]] = asyncio.Queue()
-        self._attempt: _Attempt | None = None
+        self._machine = SessionStateMachine(runtime.rng)
+        self._inbox: asyncio.Queue[tuple[_SessionAttempt | None, Event | BaseException]] = asyncio.Queue()
+        self._attempt: _SessionAttempt | None = None
         self._described = NodeDescription()
         self.run_id = runtime.ids.new("run")
         self._problem = ""
 
-    async def report_problem(self, problem: str) -> None:
+    async def report_duplicate_node_identity(self, problem: str) -> None:
         """Log that two hosts are using this node's identity, and report that to the supervisor.
 
         ``problem`` is the message to report. An empty string clears an earlier report.
@@ -129,25 +129,25 @@ class Session:
                 self._log.error(problem, remedy=DUPLICATE_NODE_HINT)
             await self._runtime.node.report_node(NodeReport(trouble=problem))
 
-    def refresh_description(self) -> None:
+    def reopen_if_description_changed(self) -> None:
         """Reopen the session if the node's description has changed."""
         if self._attempt is not None and self._describe() != self._described:
             self.restart("node description changed")
 
     def restart(self, reason: str) -> None:
         """Close the session and open a new one immediately."""
-        self._inbox.put_nowait((None, Lost(reason, immediately=True)))
+        self._inbox.put_nowait((None, SessionLost(reason, immediately=True)))
 
     async def run(self) -> None:
         """Maintain a session until canceled. Raises Unauthenticated if the node was removed from the cluster."""
         try:
-            await self._act(self._machine.step(self._now(), Start()))
+            await self._execute_actions(self._machine.step(self._now(), StartSession()))
             while True:
-                event = await self._next()
+                event = await self._wait_for_next_event()
                 if event is not None:
-                    await self._act(self._machine.step(self._now(), event))
+                    await self._execute_actions(self._machine.step(self._now(), event))
         finally:
-            await self._close()
+            await self._close_current_attempt()
 
     async def notify_shutdown(self, shutdown: ShutdownNotice) -> None:
         """Notify the leader that the node is stopping.
@@ -161,16 +161,16 @@ class Session:
         )
         try:
             async with asyncio.timeout(timeout_s):
-                while not await self._send_notice(notice, timeout_s):
+                while not await self._send_shutdown_notice(notice, timeout_s):
                     pass  # Retry without a delay, because ``ManagerLink`` has already waited for its backoff.
         except (TimeoutError, SwarmError) as error:
             self._log.warning(
                 "failed to notify the cluster of shutdown", cause=str(error) or "no manager responded in time"
             )
 
-    async def _send_notice(self, notice: messages.AwayNotice, timeout_s: float) -> bool:
+    async def _send_shutdown_notice(self, notice: messages.AwayNotice, timeout_s: float) -> bool:
         """Send the notice to the presumed leader. Return False if another manager must be tried."""
-        connection = await self._link.connection()
+        connection = await self._link.wait_for_connection()
         try:
             await connection.call(messages.AWAY, notice, timeout_s=timeout_s)
         except Unavailable as error:
@@ -178,40 +178,40 @@ class Session:
             return False
         return True
 
-    async def _next(self) -> Event | None:
+    async def _wait_for_next_event(self) -> Event | None:
         deadline = self._machine.deadline()
         try:
             async with asyncio.timeout(None if deadline is None else max(0.0, deadline - self._now())):
                 source, event = await self._inbox.get()
         except TimeoutError:
-            return Due()
+            return SessionTimerExpired()
         if isinstance(event, BaseException):
             raise event
         return event if source in {None, self._attempt} else None
 
-    async def _act(self, actions: list[Action]) -> None:
+    async def _execute_actions(self, actions: list[Action]) -> None:
         for action in actions:
             match action:
-                case Open(session_id):
+                case OpenSession(session_id):
                     self._described = self._describe()
-                    self._attempt = _Attempt(self, session_id)
-                case Close(reason):
+                    self._attempt = _SessionAttempt(self, session_id)
+                case CloseSession(reason):
                     self._log.warning("agent lost its session with the dispatcher", reason=reason)
-                    await self._close()
-                case OpenAssignments(session_id):
+                    await self._close_current_attempt()
+                case OpenAssignmentsStream(session_id):
                     assert self._attempt is not None, "assignments belong to a session"
-                    self._attempt.open_assignments(session_id)
+                    self._attempt.open_assignments_stream(session_id)
                 case SendHeartbeat(session_id):
                     assert self._attempt is not None, "a heartbeat belongs to a session"
-                    self._attempt.beat(session_id)
-                case ReportAll():
-                    self._outbox.put(self._tasks.statuses())
+                    self._attempt.start_heartbeat_request(session_id)
+                case ResendAllTaskStatuses():
+                    self._outbox.put(self._tasks.get_latest_statuses())
                 case SignalReady():
                     await self._runtime.node.report_ready()
-                case GiveUp(reason):
+                case StopReconnecting(reason):
                     raise Unauthenticated(f"this node is not a member of the cluster anymore: {reason}")
 
-    async def _close(self) -> None:
+    async def _close_current_attempt(self) -> None:
         attempt, self._attempt = self._attempt, None
         if attempt is not None:
             await attempt.close()
@@ -221,31 +221,35 @@ class Session:
         return self._runtime.clock.monotonic()
 
 
-class _Attempt:
+class _SessionAttempt:
     """One attempt to open a session, which becomes the session if it succeeds."""
 
-    def __init__(self, session: Session, session_id: SessionId) -> None:
+    def __init__(self, session: DispatcherSession, session_id: SessionId) -> None:
         self._session = session
         self._owner = TaskOwner("session")
         self._connection: Connection | None = None
         self._node: Node | None = None
         self._assignments: asyncio.Task[None] | None = None
         self._confirmation: asyncio.Task[None] | None = None
-        self._logs: Logs | None = None
+        self._logs: TaskLogPublisher | None = None
         self._execs: ExecRelay | None = None
-        self._images: Images | None = None
+        self._images: ImageDigestResolver | None = None
         self._volumes_reported = asyncio.Event()
-        self._owner.spawn("stream", self._guard(partial(self._receive, session_id)))
-        self._owner.spawn("watch", self._watch())
+        self._owner.spawn(
+            "stream", self._run_and_report_session_loss(partial(self._receive_session_messages, session_id))
+        )
+        self._owner.spawn("watch", self._forward_background_failure())
 
-    def open_assignments(self, session_id: SessionId) -> None:
+    def open_assignments_stream(self, session_id: SessionId) -> None:
         """Open the assignments stream, replacing any existing one."""
         if self._assignments is not None:
             self._assignments.cancel()
-        self._assignments = self._owner.spawn("assignments", self._guard(partial(self._assign, session_id)))
+        self._assignments = self._owner.spawn(
+            "assignments", self._run_and_report_session_loss(partial(self._receive_assignments, session_id))
+        )
 
-    def beat(self, session_id: SessionId) -> None:
-        self._owner.spawn("heartbeat", self._guard(partial(self._beat, session_id)))
+    def start_heartbeat_request(self, session_id: SessionId) -> None:
+        self._owner.spawn("heartbeat", self._run_and_report_session_loss(partial(self._send_heartbeat, session_id)))
 
     async def close(self) -> None:
         """Cancel this attempt's streams and background tasks.
@@ -256,11 +260,11 @@ class _Attempt:
 
     # -- session parts --
 
-    async def _watch(self) -> None:
+    async def _forward_background_failure(self) -> None:
         """Forward an unexpected exception from this attempt's background tasks to ``Session.run``, which reraises it."""
         self._session._inbox.put_nowait((self, await self._owner.failed()))
 
-    async def _guard(self, part: Callable[[], Coroutine[None, None, None]]) -> None:
+    async def _run_and_report_session_loss(self, part: Callable[[], Coroutine[None, None, None]]) -> None:
         """Run one part of the session, such as a stream or heartbeat, and treat its failure as a lost session.
 
         ``part`` is a callable instead of a coroutine, so that no unawaited coroutine is left if the task is canceled
@@ -273,12 +277,12 @@ class _Attempt:
             if isinstance(error, Distrusted):
                 await self._session._runtime.node.report_node(NodeReport(distrusts=True))
             if str(error).startswith(TWO_MACHINES):
-                await self._session.report_problem(str(error))
-            rejected = self._is_rejection(error)
+                await self._session.report_duplicate_node_identity(str(error))
+            rejected = self._is_unknown_node_error(error)
             if rejected:
-                self._session._link.responded()
-            self._post(
-                Lost(
+                self._session._link.record_response()
+            self._enqueue_event(
+                SessionLost(
                     str(error),
                     session_unknown=isinstance(error, (InvalidArgument, NotFound)),
                     immediately=bool(error.details.leader_addr),
@@ -286,11 +290,11 @@ class _Attempt:
                 )
             )
 
-    def _is_rejection(self, error: SwarmError) -> bool:
+    def _is_unknown_node_error(self, error: SwarmError) -> bool:
         """Return whether an error means that the cluster doesn't recognize this node."""
         if isinstance(error, Distrusted) or not isinstance(error, (NotFound, Unauthenticated, PermissionDenied)):
             return False
-        return not self._expired() and not self._is_own_manager()
+        return not self._is_certificate_expired() and not self._is_own_manager()
 
     def _is_own_manager(self) -> bool:
         """Return whether the connected manager runs on this node.
@@ -300,7 +304,7 @@ class _Attempt:
         connection = self._connection
         return connection is not None and connection.peer.node_id == self._session._runtime.node.facts.node_id
 
-    def _expired(self) -> bool:
+    def _is_certificate_expired(self) -> bool:
         """Return whether this node's certificate has expired.
 
         If so, a rejection may be temporary until it is renewed.
@@ -317,10 +321,10 @@ class _Attempt:
             timed_out = isinstance(error, DeadlineExceeded)
             await self._session._link.report(self._connection, Unavailable(str(error)) if timed_out else error)
 
-    async def _receive(self, session_id: SessionId) -> None:
+    async def _receive_session_messages(self, session_id: SessionId) -> None:
         session = self._session
-        connection = self._connection = await session._link.connection(timeout_s=CONNECT_TIMEOUT_S)
-        self._post(Connected())
+        connection = self._connection = await session._link.wait_for_connection(timeout_s=CONNECT_TIMEOUT_S)
+        self._enqueue_event(Connected())
         request = messages.SessionRequest(
             description=session._described,
             session_id=session_id,
@@ -333,8 +337,8 @@ class _Attempt:
             async for message in stream:
                 if not registered:
                     registered = message.session_id
-                    session._link.succeeded()
-                    self._logs = Logs(
+                    session._link.record_success()
+                    self._logs = TaskLogPublisher(
                         connection=connection,
                         tasks=session._tasks,
                         node_id=session._runtime.node.facts.node_id,
@@ -347,20 +351,28 @@ class _Attempt:
                         node_addr=session._local_addr,
                         owner=self._owner,
                     )
-                    self._images = Images(connection, session._tasks.driver, self._owner)
-                    self._owner.spawn("reports", self._guard(partial(self._report, registered)))
-                    self._owner.spawn("volumes", self._guard(partial(self._report_volumes, registered)))
-                    self._owner.spawn("local volumes", self._guard(partial(self._report_local_volumes, registered)))
-                    self._post(Registered(registered))
+                    self._images = ImageDigestResolver(connection, session._tasks.get_driver, self._owner)
+                    self._owner.spawn(
+                        "reports", self._run_and_report_session_loss(partial(self._report_task_statuses, registered))
+                    )
+                    self._owner.spawn(
+                        "volumes",
+                        self._run_and_report_session_loss(partial(self._report_unpublished_volumes, registered)),
+                    )
+                    self._owner.spawn(
+                        "local volumes",
+                        self._run_and_report_session_loss(partial(self._report_local_volumes, registered)),
+                    )
+                    self._enqueue_event(Registered(registered))
                     session._log.info(
                         "agent registered a session with the dispatcher",
                         session=registered,
                         manager=connection.peer.node_id,
                     )
-                await self._apply(message)
-        self._post(Lost("the dispatcher closed the session"))
+                await self._apply_session_message(message)
+        self._enqueue_event(SessionLost("the dispatcher closed the session"))
 
-    async def _apply(self, message: messages.SessionMessage) -> None:
+    async def _apply_session_message(self, message: messages.SessionMessage) -> None:
         node = self._session._runtime.node
         if message.managers:
             self._session._link.set_managers(message.managers)
@@ -368,10 +380,10 @@ class _Attempt:
         if message.node is not None or message.root_bundle:
             self._node = message.node or self._node
             if message.node is not None:
-                await self._session.report_problem(
+                await self._session.report_duplicate_node_identity(
                     message.node.status.message if has_duplicate_identity(message.node) else ""
                 )
-            await node.report_node(_report(self._node, message.root_bundle))
+            await node.report_node(_build_node_report(self._node, message.root_bundle))
         if message.registry_auths is not None:
             self._session._credentials.replace(message.registry_auths)
         assert self._logs is not None, "created with the first message"
@@ -386,7 +398,7 @@ class _Attempt:
         for volume in message.doomed_volumes:
             self._session._local_volumes.remove(volume)
 
-    async def _assign(self, session_id: SessionId) -> None:
+    async def _receive_assignments(self, session_id: SessionId) -> None:
         assert self._connection is not None, "a registered session has a connection"
         request = messages.AssignmentsRequest(session_id=session_id)
         async with self._connection.open(messages.ASSIGNMENTS, request) as stream:
@@ -396,29 +408,30 @@ class _Attempt:
                     self._session._volumes.apply(message)
                     if self._confirmation is None and not message.more_follows:
                         self._confirmation = self._owner.spawn(
-                            "assurance", self._guard(partial(self._confirm_starts, session_id))
+                            "assurance",
+                            self._run_and_report_session_loss(partial(self._confirm_task_starts, session_id)),
                         )
                 else:
                     self._session._log.warning("missed a task assignment update from the dispatcher", reason=gap)
-                    self._post(Gap())
+                    self._enqueue_event(AssignmentMessageMissed())
                     return
-        self._post(Lost("the dispatcher closed the assignments stream"))
+        self._enqueue_event(SessionLost("the dispatcher closed the assignments stream"))
 
-    async def _confirm_starts(self, session_id: SessionId) -> None:
+    async def _confirm_task_starts(self, session_id: SessionId) -> None:
         """Confirm with the leader that the session is still valid, so that its assigned tasks may start."""
         assert self._connection is not None, "a registered session has a connection"
         request = messages.Heartbeat(session_id=session_id)
         send_heartbeat = partial(self._connection.call, messages.HEARTBEAT, request, timeout_s=HEARTBEAT_TIMEOUT_S)
         await self._session._tasks.start_confirmation.run(send_heartbeat)
 
-    async def _beat(self, session_id: SessionId) -> None:
+    async def _send_heartbeat(self, session_id: SessionId) -> None:
         assert self._connection is not None, "a registered session has a connection"
         at = self._session._runtime.clock.wall()
         request = messages.Heartbeat(session_id=session_id, disks=self._session._disks(), at=at)
         reply = await self._connection.call(messages.HEARTBEAT, request, timeout_s=HEARTBEAT_TIMEOUT_S)
-        self._post(HeartbeatAcknowledged(reply.period_s))
+        self._enqueue_event(HeartbeatAcknowledged(reply.period_s))
 
-    async def _report(self, session_id: SessionId) -> None:
+    async def _report_task_statuses(self, session_id: SessionId) -> None:
         """Send task statuses to the dispatcher in batches, until each status is acknowledged.
 
         An error ends the session, and the batch is resent in the next session. A timeout only causes a retry.
@@ -432,22 +445,22 @@ class _Attempt:
         await self._volumes_reported.wait()
         session, reports = self._session, self._session._outbox.reports
         while True:
-            await self._until_due()
+            await self._wait_until_status_batch_due()
             batch = reports.next_batch(session._now())
             request = messages.UpdateTaskStatus(session_id=session_id, updates=batch)
             try:
                 await self._connection.call(messages.UPDATE_STATUS, request, timeout_s=REPORT_TIMEOUT_S)
             except DeadlineExceeded:
-                reports.late(session._now())
+                reports.on_batch_timed_out(session._now())
             else:
                 reports.acknowledged(session._now())
 
-    async def _report_volumes(self, session_id: SessionId) -> None:
+    async def _report_unpublished_volumes(self, session_id: SessionId) -> None:
         """Report unpublished cluster volumes until the leader acknowledges them."""
         assert self._connection is not None, "a registered session has a connection"
         volumes = self._session._volumes
         while True:
-            while not (down := volumes.machine.reports()):
+            while not (down := volumes.machine.get_pending_unpublish_reports()):
                 await volumes.changed.wait()
             request = messages.UpdateVolumes(session_id=session_id, unpublished=down)
             try:
@@ -455,14 +468,14 @@ class _Attempt:
             except DeadlineExceeded:
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
-                volumes.machine.acknowledged(down)
+                volumes.machine.on_reports_acknowledged(down)
 
     async def _report_local_volumes(self, session_id: SessionId) -> None:
         """Report the local volumes, and report again whenever they change."""
         assert self._connection is not None, "a registered session has a connection"
         volumes = self._session._local_volumes
         while True:
-            report = await volumes.next_report(is_first=not self._volumes_reported.is_set())
+            report = await volumes.wait_for_next_report(is_first=not self._volumes_reported.is_set())
             request = replace(report, session_id=session_id)
             try:
                 await self._connection.call(messages.REPORT_VOLUMES, request, timeout_s=REPORT_TIMEOUT_S)
@@ -470,22 +483,22 @@ class _Attempt:
                 self._session._log.info("leader runs an older version that does not accept volume reports")
                 self._volumes_reported.set()
                 return
-            volumes.acknowledged(report)
+            volumes.on_report_acknowledged(report)
             self._volumes_reported.set()
             await asyncio.sleep(VOLUME_REPORT_DELAY_S)
 
-    async def _until_due(self) -> None:
+    async def _wait_until_status_batch_due(self) -> None:
         now, outbox = self._session._now, self._session._outbox
-        while (deadline := outbox.reports.deadline()) is None or deadline > now():
+        while (deadline := outbox.reports.next_send_time()) is None or deadline > now():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if deadline is None else deadline - now()):
                     await outbox.changed.wait()
 
-    def _post(self, event: Event) -> None:
+    def _enqueue_event(self, event: Event) -> None:
         self._session._inbox.put_nowait((self, event))
 
 
-def _report(node: Node | None, roots: bytes) -> NodeReport:
+def _build_node_report(node: Node | None, roots: bytes) -> NodeReport:
     if node is None:
         return NodeReport(root_bundle=roots)
     rotate = node.certificate.state is IssuanceState.ROTATE

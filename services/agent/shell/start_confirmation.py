@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 
-class StartConfirmation:
+class TaskStartGate:
     """Holds back task starts until the leader confirms the node's session.
 
     Tasks that arrive while a confirmation request is in flight share the next request.

@@ -13,13 +13,13 @@ import sys
 from contextlib import closing
 
 from swarmbus.agent.config import AgentSettings
-from swarmbus.agent.core.bundle import NodeFacts, build_bundle, display_name
-from swarmbus.agent.drivers import wanted_drivers
+from swarmbus.agent.core.bundle import NodeFacts, build_bundle, format_task_name
+from swarmbus.agent.drivers import select_drivers_to_load
 from swarmbus.agent.drivers.api import Driver, DriverContext, Recovered
-from swarmbus.agent.drivers.task_files import FileStore
+from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase
-from swarmbus.agent.shell.drivers import Drivers
+from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.settings import load_settings
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -37,7 +37,7 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
     """Stop and remove all tasks. Return the number of tasks and drivers that failed."""
     log = Log("leave")
     async with TaskOwner("leave") as owner:
-        drivers = Drivers(
+        drivers = TaskDriverRegistry(
             DriverContext(
                 node_id=node_id,
                 cluster_id=cluster_id,
@@ -52,25 +52,27 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
                 tasks=owner,
             )
         )
-        await drivers.reconcile(wanted_drivers(settings.drivers, ""), _ignore_release)
+        await drivers.reconcile(select_drivers_to_load(settings.drivers, ""), _ignore_driver_unload)
         tasks = await drivers.recover()
         remaining = 0
-        for unrecovered in drivers.unrecovered():
+        for unrecovered in drivers.get_drivers_pending_recovery():
             remaining += 1
             log.error("task driver failed to list its tasks", driver=unrecovered.driver.name)
         node = NodeFacts(id=node_id, hostname=settings.hostname, platform=Platform())
-        stored = {each.task.id: each for each in _stored_tasks(settings)}
+        stored = {each.task.id: each for each in _load_stored_tasks(settings)}
         for each in stored.values():
             problem = drivers.problem(each.spec.task.driver)
             if problem and TaskState.STARTING <= each.status.state <= TaskState.RUNNING:
                 remaining += 1
                 log.error(
                     "failed to confirm that task stopped; it may still be running",
-                    task=display_name(each.task, each.spec),
+                    task=format_task_name(each.task, each.spec),
                     cause=problem,
                 )
         running = [each for task_id, each in tasks.items() if each[1].running and task_id in stored]
-        await asyncio.gather(*(_stop(stored[found.task_id], node, driver, found) for driver, found in running))
+        await asyncio.gather(
+            *(_stop_task_gracefully(stored[found.task_id], node, driver, found) for driver, found in running)
+        )
         for task_id, (driver, found) in sorted(tasks.items()):
             try:
                 await driver.discard(found)
@@ -81,11 +83,11 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
     # Delete all secret files. Otherwise, the secret files of tasks that no driver reports would stay in memory until a
     # reboot.
     if not remaining:
-        shutil.rmtree(FileStore.of(settings.state_dir).base, ignore_errors=True)
+        shutil.rmtree(TaskFileStore.of(settings.state_dir).base_directory, ignore_errors=True)
     return remaining
 
 
-def _stored_tasks(settings: AgentSettings) -> tuple[StoredTask, ...]:
+def _load_stored_tasks(settings: AgentSettings) -> tuple[StoredTask, ...]:
     """Return the tasks in the agent's database, or none if it can't be read.
 
     A disk error must not prevent stopping tasks.
@@ -98,7 +100,7 @@ def _stored_tasks(settings: AgentSettings) -> tuple[StoredTask, ...]:
         return ()
 
 
-async def _stop(stored: StoredTask, node: NodeFacts, driver: Driver, found: Recovered) -> None:
+async def _stop_task_gracefully(stored: StoredTask, node: NodeFacts, driver: Driver, found: Recovered) -> None:
     """Stop a task gracefully, as its service specifies.
 
     If that fails, the caller kills it when it discards the task.
@@ -111,7 +113,7 @@ async def _stop(stored: StoredTask, node: NodeFacts, driver: Driver, found: Reco
         Log("leave").warning("failed to stop task gracefully", task=found.task_id, driver=driver.name, cause=str(error))
 
 
-async def _ignore_release(driver: str) -> None:
+async def _ignore_driver_unload(driver: str) -> None:
     """Do nothing when a driver is unloaded, because nothing here uses it."""
 
 

@@ -14,7 +14,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
-from swarmbus.agent.shell.database import StatusWrite, TaskDatabase
+from swarmbus.agent.shell.database import TaskDatabase, TaskStatusChange
 from swarmbus.agent.shell.driver_calls import DISK_RETRY_S
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task
@@ -22,18 +22,18 @@ from swarmbus.kit.runtime.log import Log
 
 
 class TaskPersistence:
-    def __init__(self, database: TaskDatabase, on_stored: Callable[[Mapping[TaskId, StatusWrite]], None]) -> None:
+    def __init__(self, database: TaskDatabase, on_stored: Callable[[Mapping[TaskId, TaskStatusChange]], None]) -> None:
         """``on_stored`` is called with the statuses that are now on disk and may be reported."""
         self._database = database
         self._on_stored = on_stored
         self._log = Log("tasks")
-        self._changed: dict[TaskId, StatusWrite] = {}
+        self._changed: dict[TaskId, TaskStatusChange] = {}
         self._deleted: set[TaskId] = set()
         self._pending_assignments: deque[tuple[Sequence[TaskId], Sequence[tuple[Task, SpecVersion]]]] = deque()
         """Assignments that haven't been stored yet, as removals and additions, oldest first."""
         self._dirty = asyncio.Event()
 
-    def assign(self, removed: Sequence[TaskId], added: Sequence[tuple[Task, SpecVersion]]) -> None:
+    def store_assignments(self, removed: Sequence[TaskId], added: Sequence[tuple[Task, SpecVersion]]) -> None:
         """Store assignments immediately, or retry later if the write fails."""
         self._pending_assignments.append((removed, added))
         try:
@@ -44,19 +44,19 @@ class TaskPersistence:
             self._log.error("failed to save task assignments to disk", reason=str(error))
             self._dirty.set()
 
-    def put(self, write: StatusWrite) -> None:
+    def queue_status_write(self, write: TaskStatusChange) -> None:
         self._changed[write.task_id] = write
         self._dirty.set()
 
-    def drop(self, task_id: TaskId) -> None:
+    def discard_unsaved_status(self, task_id: TaskId) -> None:
         """Discard a task's unsaved status.
 
         Used when a removed task was assigned again and restarts from the beginning.
         """
         self._changed.pop(task_id, None)
 
-    def delete(self, task_id: TaskId) -> None:
-        self.drop(task_id)
+    def queue_task_deletion(self, task_id: TaskId) -> None:
+        self.discard_unsaved_status(task_id)
         self._deleted.add(task_id)
         self._dirty.set()
 

@@ -18,42 +18,49 @@ from dataclasses import replace
 import msgspec
 from msgspec import Struct, field
 
-from swarmbus.agent.core.bundle import NodeFacts, display_name, overlay_join_request
+from swarmbus.agent.core.bundle import NodeFacts, format_task_name, overlay_join_request
 from swarmbus.agent.core.driver_results import Handle
 from swarmbus.agent.core.resources import find_resource_holder
 from swarmbus.agent.core.task import (
-    Cancel,
+    CancelOperation,
     DesiredStateChanged,
-    Drop,
-    Due,
+    DriverOperation,
     Event,
-    Now,
-    Operation,
+    EventTime,
     OperationFailed,
     Progress,
     Removed,
-    Report,
+    ReportTaskStatus,
     RetryNow,
-    Run,
-    Start,
-    TaskMachine,
+    RetryTimerExpired,
+    RunOperation,
+    StartManagingTask,
+    StopTrackingTask,
+    TaskStateMachine,
     Unassigned,
 )
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_inventory import mounted_volumes
-from swarmbus.agent.core.volume_locks import Writer, WriteTarget, reason_to_wait, write_targets
-from swarmbus.agent.core.worker import Add, Change, Remove, Resync, Worker, WorkerAction
+from swarmbus.agent.core.volume_locks import VolumeWriterTask, WritableLocation, get_writable_locations, reason_to_wait
+from swarmbus.agent.core.worker import (
+    AddTask,
+    AssignmentTracker,
+    ChangeDesiredState,
+    RemoveAssignedTask,
+    ResyncAssignments,
+    WorkerAction,
+)
 from swarmbus.agent.drivers.api import Controller, Driver, Recovered, SupportsProgress, TaskGone, Temporary
-from swarmbus.agent.shell.backup_tasks import Copies, CopyController
-from swarmbus.agent.shell.database import StatusWrite, StoredTask, TaskDatabase
-from swarmbus.agent.shell.driver_calls import error_to_event, perform
-from swarmbus.agent.shell.drivers import Drivers, NoSuchDriver
-from swarmbus.agent.shell.health import Health
-from swarmbus.agent.shell.orphans import Orphans
-from swarmbus.agent.shell.outbox import Outbox
+from swarmbus.agent.shell.backup_tasks import VolumeCopyContext, VolumeCopyController
+from swarmbus.agent.shell.database import StoredTask, TaskDatabase, TaskStatusChange
+from swarmbus.agent.shell.driver_calls import error_to_event, run_driver_operation
+from swarmbus.agent.shell.drivers import NoSuchDriver, TaskDriverRegistry
+from swarmbus.agent.shell.health import HealthCheckRunner
+from swarmbus.agent.shell.orphans import OrphanTaskTracker
+from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.overlay import OverlayClient
-from swarmbus.agent.shell.secrets import SecretDrivers
-from swarmbus.agent.shell.start_confirmation import StartConfirmation
+from swarmbus.agent.shell.secrets import SecretDriverClient
+from swarmbus.agent.shell.start_confirmation import TaskStartGate
 from swarmbus.agent.shell.task_persistence import TaskPersistence
 from swarmbus.kit.messages.overlay import JoinNetworks
 from swarmbus.kit.messages.session import Assignments
@@ -67,13 +74,13 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
-_NEEDS_FULL_BUNDLE = frozenset({Operation.PREPARE, Operation.START})
+_NEEDS_FULL_BUNDLE = frozenset({DriverOperation.PREPARE, DriverOperation.START})
 
 
-class _Entry(Struct, eq=False):
+class _ManagedTask(Struct, eq=False):
     task: Task
     spec: SpecVersion
-    machine: TaskMachine
+    machine: TaskStateMachine
     stored_status: TaskStatus
     """The latest status that is on disk and may be reported."""
     controller: Controller | None = None
@@ -82,7 +89,7 @@ class _Entry(Struct, eq=False):
     """Canceled operations that may not have returned yet."""
     timer: asyncio.TimerHandle | None = None
     followers: set[asyncio.Event] = field(default_factory=set)
-    write_targets: frozenset[WriteTarget] = frozenset()
+    write_targets: frozenset[WritableLocation] = frozenset()
     """The locations where the task writes persistent data."""
     was_running: bool = False
     """Whether the driver found the task already running before its start operation completed."""
@@ -92,27 +99,27 @@ class _Entry(Struct, eq=False):
     stopped_at: float = 0.0
     """The wall-clock time at which this agent started stopping the task."""
 
-    def record_stop(self, now: float) -> None:
+    def record_stop_time(self, now: float) -> None:
         self.stopped_at = self.stopped_at or now
 
 
-class Tasks:
+class TaskRunner:
     def __init__(
         self,
         *,
         clock: Clock,
         owner: TaskOwner,
-        drivers: Drivers,
+        drivers: TaskDriverRegistry,
         database: TaskDatabase,
         node: NodeFacts,
-        outbox: Outbox,
-        health: Health,
-        secret_drivers: SecretDrivers,
+        outbox: TaskStatusOutbox,
+        health: HealthCheckRunner,
+        secret_drivers: SecretDriverClient,
         volume_path: Callable[[VolumeId], str],
         on_finished: Callable[[], None],
         on_mount: Callable[[], None],
         overlay: OverlayClient,
-        copies: Copies,
+        copies: VolumeCopyContext,
     ) -> None:
         """Create the task runner.
 
@@ -130,31 +137,31 @@ class Tasks:
         self._on_finished = on_finished
         self._on_mount = on_mount
         self._overlay = overlay
-        self.start_confirmation = StartConfirmation()
+        self.start_confirmation = TaskStartGate()
         self._copies = copies
         self._log = Log("tasks")
-        self._worker = Worker()
-        self._entries: dict[TaskId, _Entry] = {}
-        self._persistence = TaskPersistence(database, self._report)
-        self._orphans = Orphans(drivers, owner, self._entries, self.retry_blocked)
+        self._worker = AssignmentTracker()
+        self._entries: dict[TaskId, _ManagedTask] = {}
+        self._persistence = TaskPersistence(database, self._report_stored_statuses)
+        self._orphans = OrphanTaskTracker(drivers, owner, self._entries, self.retry_volume_blocked_tasks)
         self._blocked: set[TaskId] = set()
         """Tasks that are waiting for other writers of the same location to exit."""
 
     # -- called by the app --
 
-    async def adopt(self, stored: tuple[StoredTask, ...]) -> None:
+    async def resume_stored_tasks(self, stored: tuple[StoredTask, ...]) -> None:
         """Resume managing the tasks that a previous agent process stored, using the state that the drivers found for
         them.
         """
-        await self._orphans.recover()
-        self._worker = Worker((item.task, item.spec) for item in stored if not item.unassigned)
+        await self._orphans.collect_from_drivers()
+        self._worker = AssignmentTracker((item.task, item.spec) for item in stored if not item.unassigned)
         self._owner.spawn("keeper", self._persistence.run())
         for item in stored:
-            entry = self._add(item.task, item.spec, item.status, item.handle, self._orphans.pop(item.task.id))
+            entry = self._add_task(item.task, item.spec, item.status, item.handle, self._orphans.pop(item.task.id))
             if item.unassigned:
-                self._step(entry, Unassigned())
+                self._dispatch_task_event(entry, Unassigned())
             else:
-                self._step(entry, Start())
+                self._dispatch_task_event(entry, StartManagingTask())
         self._log.info("resumed managing stored tasks after agent start", tasks=len(stored), orphans=len(self._orphans))
 
     async def release(self, driver: str) -> None:
@@ -165,20 +172,22 @@ class Tasks:
                 await asyncio.wait({operation})
                 if entry.operation is operation:
                     entry.operation = None
-                    self._step(entry, OperationFailed(f"the {driver} driver is being unloaded", retry_after_s=0.0))
-            await self._close(entry)
+                    self._dispatch_task_event(
+                        entry, OperationFailed(f"the {driver} driver is being unloaded", retry_after_s=0.0)
+                    )
+            await self._close_controller(entry)
 
     async def recover_orphans(self) -> None:
         """List the tasks of drivers that just became healthy, discard unassigned ones, and resume tasks that were
         waiting.
         """
-        await self._orphans.recover()
+        await self._orphans.collect_from_drivers()
         self._discard_orphans()
-        self.retry_blocked()
+        self.retry_volume_blocked_tasks()
         for entry in list(self._entries.values()):
-            if entry.waits_for_driver and self._drivers.has(entry.spec.task.driver):
+            if entry.waits_for_driver and self._drivers.is_loaded(entry.spec.task.driver):
                 entry.waits_for_driver = False
-                self._step(entry, RetryNow())
+                self._dispatch_task_event(entry, RetryNow())
 
     def apply(self, message: Assignments) -> str | None:
         """Apply an assignments message.
@@ -190,30 +199,30 @@ class Tasks:
         removed: list[TaskId] = []
         for action in actions:
             match action:
-                case Resync(reason):
+                case ResyncAssignments(reason):
                     return reason
-                case Add(task, spec):
+                case AddTask(task, spec):
                     added.append((task, spec))
-                case Change(task, _):
+                case ChangeDesiredState(task, _):
                     added.append((task, self._entries[task.id].spec))
-                case Remove(task_id):
+                case RemoveAssignedTask(task_id):
                     removed.append(task_id)
-        self._persistence.assign(removed, added)
+        self._persistence.store_assignments(removed, added)
         for action in actions:
-            self._do(action)
+            self._apply_assignment_action(action)
         self._discard_orphans()
-        self.retry_blocked()
-        self._overlay.notify()
+        self.retry_volume_blocked_tasks()
+        self._overlay.notify_tasks_changed()
         return None
 
-    def statuses(self) -> list[tuple[TaskId, TaskStatus]]:
+    def get_latest_statuses(self) -> list[tuple[TaskId, TaskStatus]]:
         """Return the latest stored status of every task that is assigned to this node."""
         return [(task_id, entry.stored_status) for task_id, entry in self._entries.items() if task_id in self._worker]
 
-    def images(self) -> set[str]:
+    def get_images_in_use(self) -> set[str]:
         return {entry.spec.task.container.image for entry in self._entries.values()}
 
-    def used_volumes(self) -> set[VolumeId]:
+    def get_cluster_volumes_in_use(self) -> set[VolumeId]:
         """Return the cluster volumes that have been passed to unfinished tasks."""
         return {
             use.volume_id
@@ -223,7 +232,7 @@ class Tasks:
             for use in entry.task.volumes
         }
 
-    def mounted_volumes(self) -> set[VolumeKey]:
+    def get_local_volumes_in_use(self) -> set[VolumeKey]:
         """Return the local volumes of unfinished tasks."""
         return {
             key
@@ -238,18 +247,18 @@ class Tasks:
         for entry in self._entries.values():
             state = entry.machine.status.state
             if entry.task.networks and TaskState.PREPARING <= state <= TaskState.RUNNING:
-                request = self._overlay_request(entry)
+                request = self._build_overlay_join_request(entry)
                 if request is not None:
                     found[entry.task.id] = request
         return found
 
-    def _overlay_request(self, entry: _Entry) -> JoinNetworks | None:
+    def _build_overlay_join_request(self, entry: _ManagedTask) -> JoinNetworks | None:
         driver = entry.spec.task.driver
         # If the driver is temporarily unloaded, determine its type from its name, so that its tasks stay on their
         # networks.
-        is_loaded = self._drivers.has(driver)
+        is_loaded = self._drivers.is_loaded(driver)
         has_engine = self._drivers.find(driver).capabilities().networks if is_loaded else driver not in WITHOUT_ENGINE
-        networks = self._worker.networks_of(entry.spec)
+        networks = self._worker.get_task_networks(entry.spec)
         request = overlay_join_request(entry.task, entry.spec, networks, makes_namespace=not has_engine)
         # Include a container's PID, which lets the overlay process prevent other containers from using its addresses.
         return (
@@ -258,14 +267,14 @@ class Tasks:
             else msgspec.structs.replace(request, pid=entry.machine.status.pid)
         )
 
-    def secret_data(self) -> Mapping[str, bytes]:
-        return self._worker.secret_data()
+    def secret_values_by_id(self) -> Mapping[str, bytes]:
+        return self._worker.secret_values_by_id()
 
     def find(self, task_id: TaskId) -> tuple[Task, TaskState] | None:
         entry = self._entries.get(task_id)
         return None if entry is None else (entry.task, entry.machine.status.state)
 
-    def stopped_at(self, task_id: TaskId) -> float:
+    def get_stop_time(self, task_id: TaskId) -> float:
         """Return when the agent started stopping a task, or 0 if it didn't or the time is unknown."""
         entry = self._entries.get(task_id)
         return 0.0 if entry is None else entry.stopped_at
@@ -277,7 +286,7 @@ class Tasks:
             if entry is None:
                 raise TaskGone(f"task {task_id} is not on this node")
             if entry.machine.handle is not None:
-                return await self._controller(entry, partial=True)
+                return await self._get_or_create_controller(entry, partial=True)
             if entry.machine.status.state.terminal:
                 raise TaskGone(f"task {task_id} never started")
             changed = asyncio.Event()
@@ -289,20 +298,22 @@ class Tasks:
 
     async def find_volume_user(self, volume: VolumeCopy) -> tuple[str, Controller] | None:
         """Return the name of a running task that uses a local volume, and its controller."""
-        target = WriteTarget(volume.engine, volume.name)
+        target = WritableLocation(volume.engine, volume.name)
         for entry in list(self._entries.values()):
             if (
                 entry.machine.status.state is TaskState.RUNNING
                 and entry.spec.task.copies is None
                 and target in entry.write_targets
             ):
-                return display_name(entry.task, entry.spec), await self._controller(entry, partial=True)
+                return format_task_name(entry.task, entry.spec), await self._get_or_create_controller(
+                    entry, partial=True
+                )
         return None
 
-    def driver(self, name: str) -> Driver:
+    def get_driver(self, name: str) -> Driver:
         return self._drivers.find(name)
 
-    def describe(self) -> list[dict[str, str | int]]:
+    def describe_tasks(self) -> list[dict[str, str | int]]:
         """Return the task states as plain data, for debugging and tests."""
         return [entry.machine.describe() for _, entry in sorted(self._entries.items())]
 
@@ -321,9 +332,9 @@ class Tasks:
         # same task states.
         self._persistence.write()
         for entry in self._entries.values():
-            await self._close(entry)
+            await self._close_controller(entry)
 
-    async def _close(self, entry: _Entry) -> None:
+    async def _close_controller(self, entry: _ManagedTask) -> None:
         controller, entry.controller = entry.controller, None
         if controller is not None:
             try:
@@ -333,32 +344,32 @@ class Tasks:
 
     # -- assignments --
 
-    def _do(self, action: WorkerAction) -> None:
+    def _apply_assignment_action(self, action: WorkerAction) -> None:
         match action:
-            case Add(task, spec):
-                # If the task is still in the table, it is being removed, and ``_drop`` adds it again afterward.
+            case AddTask(task, spec):
+                # If the task is still in the table, it is being removed, and ``_stop_tracking_task`` adds it again afterward.
                 if task.id not in self._entries:
                     # The driver may have found this task even though it isn't in the agent's database.
                     found = self._orphans.pop(task.id)
-                    self._step(self._add(task, spec, task.status, None, found), Start())
-            case Change(task, grace_s):
+                    self._dispatch_task_event(self._add_task(task, spec, task.status, None, found), StartManagingTask())
+            case ChangeDesiredState(task, grace_s):
                 entry = self._entries[task.id]
                 entry.task = task
                 entry.grace_s = max(entry.grace_s, grace_s)
-                self._step(entry, DesiredStateChanged(task.desired_state))
-            case Remove(task_id):
-                self._step(self._entries[task_id], Unassigned())
-            case Resync():
+                self._dispatch_task_event(entry, DesiredStateChanged(task.desired_state))
+            case RemoveAssignedTask(task_id):
+                self._dispatch_task_event(self._entries[task_id], Unassigned())
+            case ResyncAssignments():
                 raise AssertionError("internal error: a Resync action must be handled before task changes are applied")
 
-    def _add(
+    def _add_task(
         self,
         task: Task,
         spec: SpecVersion,
         status: TaskStatus,
         handle: Handle | None = None,
         found: tuple[Driver, Recovered] | None = None,
-    ) -> _Entry:
+    ) -> _ManagedTask:
         """Add a task to the table. ``found`` is the driver's record of the task, if it has one.
 
         The handle in that record is used only if the task is past STARTING. Otherwise, the start operation returns the
@@ -366,9 +377,9 @@ class Tasks:
         """
         if handle is None and found is not None and status.state > TaskState.STARTING:
             handle = found[1].handle
-        targets = write_targets(task, spec, self._node)
+        targets = get_writable_locations(task, spec, self._node)
         copy = spec.task.copies
-        machine = TaskMachine(
+        machine = TaskStateMachine(
             task.id,
             desired=task.desired_state,
             status=status,
@@ -378,28 +389,30 @@ class Tasks:
             and copy.is_backup
             and copy.stop,  # Test the backup destination after any retry delay, not before.
         )
-        entry = self._entries[task.id] = _Entry(task, spec, machine, status, write_targets=targets)
+        entry = self._entries[task.id] = _ManagedTask(task, spec, machine, status, write_targets=targets)
         entry.was_running = found is not None and found[1].running
         return entry
 
     def _discard_orphans(self) -> None:
         if self._worker.complete:
-            self._orphans.discard()
+            self._orphans.discard_all()
 
     # -- state machines --
 
-    def _step(self, entry: _Entry, event: Event) -> None:
-        now = Now(self._clock.monotonic(), self._clock.wall())
+    def _dispatch_task_event(self, entry: _ManagedTask, event: Event) -> None:
+        now = EventTime(self._clock.monotonic(), self._clock.wall())
         for action in entry.machine.step(now, event):
             match action:
-                case Cancel():
+                case CancelOperation():
                     if entry.operation is not None:
                         entry.operation.cancel()
                         entry.cancelled.add(entry.operation)
-                case Run(operation):
-                    entry.operation = self._owner.spawn(f"{operation} {entry.task.id}", self._run(entry, operation))
-                case Report(status, handle):
-                    self._persistence.put(StatusWrite(entry.task.id, status, handle))
+                case RunOperation(operation):
+                    entry.operation = self._owner.spawn(
+                        f"{operation} {entry.task.id}", self._run_operation_and_dispatch(entry, operation)
+                    )
+                case ReportTaskStatus(status, handle):
+                    self._persistence.queue_status_write(TaskStatusChange(entry.task.id, status, handle))
                     self._log.debug(
                         "task status changed",
                         task=entry.task.id,
@@ -407,78 +420,80 @@ class Tasks:
                         message=status.message,
                         error=status.error,
                     )
-                    self._notify_others(entry, ended=status.state.terminal)
-                case Drop(left_behind):
-                    self._drop(entry, left_behind)
+                    self._notify_task_state_listeners(entry, ended=status.state.terminal)
+                case StopTrackingTask(left_behind):
+                    self._stop_tracking_task(entry, left_behind)
         for follower in entry.followers:
             follower.set()
-        self._arm(entry)
+        self._reset_retry_timer(entry)
 
-    def _notify_others(self, entry: _Entry, *, ended: bool) -> None:
+    def _notify_task_state_listeners(self, entry: _ManagedTask, *, ended: bool) -> None:
         """Notify the parts of the agent that depend on task states."""
         if entry.task.volumes and ended:
             self._on_finished()
         if entry.task.networks and ended:
             self._overlay.ended(entry.task.id)
         elif entry.task.networks and entry.machine.status.pid:
-            self._overlay.notify()
+            self._overlay.notify_tasks_changed()
         if entry.spec.task.container.mounts or entry.spec.task.copies is not None:
             self._on_mount()
         if entry.write_targets and ended:
-            self.retry_blocked()
+            self.retry_volume_blocked_tasks()
 
-    def _arm(self, entry: _Entry) -> None:
+    def _reset_retry_timer(self, entry: _ManagedTask) -> None:
         if entry.timer is not None:
             entry.timer.cancel()
             entry.timer = None
         deadline = entry.machine.deadline()
         if deadline is not None and self._entries.get(entry.task.id) is entry:
             delay_s = max(0.0, deadline - self._clock.monotonic())
-            entry.timer = asyncio.get_running_loop().call_later(delay_s, self._step, entry, Due())
+            entry.timer = asyncio.get_running_loop().call_later(
+                delay_s, self._dispatch_task_event, entry, RetryTimerExpired()
+            )
 
-    def _drop(self, entry: _Entry, left_behind: str) -> None:
+    def _stop_tracking_task(self, entry: _ManagedTask, left_behind: str) -> None:
         if left_behind:
             self._log.error("failed to remove task", task=entry.task.id, reason=left_behind)
         del self._entries[entry.task.id]
-        self._notify_others(entry, ended=True)
+        self._notify_task_state_listeners(entry, ended=True)
         if (returned := self._worker.find(entry.task.id)) is None:
-            self._persistence.delete(entry.task.id)
+            self._persistence.queue_task_deletion(entry.task.id)
         else:
-            self._persistence.drop(entry.task.id)
+            self._persistence.discard_unsaved_status(entry.task.id)
             task, spec = returned
-            self._step(self._add(task, spec, task.status), Start())
+            self._dispatch_task_event(self._add_task(task, spec, task.status), StartManagingTask())
 
     # -- operations --
 
-    async def _run(self, entry: _Entry, operation: Operation) -> None:
+    async def _run_operation_and_dispatch(self, entry: _ManagedTask, operation: DriverOperation) -> None:
         if entry.cancelled:
             await asyncio.wait(entry.cancelled)
             entry.cancelled.clear()
-        event = await self._outcome(entry, operation)
+        event = await self._call_driver_operation(entry, operation)
         entry.operation = None
-        self._step(entry, event)
+        self._dispatch_task_event(entry, event)
 
-    async def _outcome(self, entry: _Entry, operation: Operation) -> Event:
+    async def _call_driver_operation(self, entry: _ManagedTask, operation: DriverOperation) -> Event:
         """Run an operation through the driver, and convert any exception into an event."""
         task = entry.spec.task
         try:
-            controller = await self._controller(entry, partial=operation not in _NEEDS_FULL_BUNDLE)
-            if operation is Operation.START:
+            controller = await self._get_or_create_controller(entry, partial=operation not in _NEEDS_FULL_BUNDLE)
+            if operation is DriverOperation.START:
                 if not entry.was_running:
                     await self.start_confirmation.wait()
-                self._claim(entry)
+                self._check_resources_released(entry)
             started = entry.machine.status.state >= TaskState.STARTING
-            return await perform(
+            return await run_driver_operation(
                 operation,
                 controller,
                 self._health,
                 task,
                 started=started,
                 grace_s=entry.grace_s,
-                on_stop=lambda: entry.record_stop(self._clock.wall()),
+                on_stop=lambda: entry.record_stop_time(self._clock.wall()),
             )
         except (NoSuchDriver, TemplateError) as error:
-            return self._without_controller(entry, operation, error)
+            return self._handle_missing_controller(entry, operation, error)
         except Exception as error:  # noqa: BLE001 - a driver bug must fail only the task, not the node
             event = error_to_event(error, operation)
             if event is None:
@@ -488,8 +503,10 @@ class Tasks:
                 )
             return event
 
-    def _without_controller(self, entry: _Entry, operation: Operation, error: NoSuchDriver | TemplateError) -> Event:
-        if operation is Operation.REMOVE:
+    def _handle_missing_controller(
+        self, entry: _ManagedTask, operation: DriverOperation, error: NoSuchDriver | TemplateError
+    ) -> Event:
+        if operation is DriverOperation.REMOVE:
             # Treat the task as removed. If the driver is loaded again, it finds the task, which is then discarded as
             # unassigned.
             return Removed()
@@ -501,7 +518,7 @@ class Tasks:
         entry.waits_for_driver = True
         return OperationFailed(f"{error}; the task may still be running", retry_after_s=0.0)
 
-    def _claim(self, entry: _Entry) -> None:
+    def _check_resources_released(self, entry: _ManagedTask) -> None:
         """Verify that no other task still holds the task's resources or volumes. Raises Temporary."""
         started = (
             (other.task.id, other.task.generic)
@@ -510,11 +527,11 @@ class Tasks:
         )
         if (held := find_resource_holder(entry.task.generic, started)) is not None:
             raise Temporary(f"cannot start the task yet: generic resource {held[0]} is still held by task {held[1]}")
-        if reason := self._other_writer(entry):
+        if reason := self._describe_conflicting_writer(entry):
             self._blocked.add(entry.task.id)
             raise Temporary(reason)
 
-    def _other_writer(self, entry: _Entry) -> str:
+    def _describe_conflicting_writer(self, entry: _ManagedTask) -> str:
         """Return a message about another task that may still write to this task's data, or an empty string if it may
         start.
         """
@@ -526,17 +543,17 @@ class Tasks:
         copied = entry.spec.task.copies
         driver = entry.spec.task.driver if copied is None else copied.engine
         return reason_to_wait(
-            self._writer(entry),
-            map(self._writer, others),
+            self._build_volume_writer_info(entry),
+            map(self._build_volume_writer_info, others),
             unknown_tasks=self._orphans.running(),
             unrecovered_driver=driver
-            if any(each.driver.name == driver for each in self._drivers.unrecovered())
+            if any(each.driver.name == driver for each in self._drivers.get_drivers_pending_recovery())
             else "",
         )
 
-    def _writer(self, entry: _Entry) -> Writer:
+    def _build_volume_writer_info(self, entry: _ManagedTask) -> VolumeWriterTask:
         copied = entry.spec.task.copies
-        return Writer(
+        return VolumeWriterTask(
             task_id=entry.task.id,
             slot=(entry.task.service_id, entry.task.slot),
             targets=entry.write_targets,
@@ -545,7 +562,7 @@ class Tasks:
             needs_quiescence=copied is not None and copied.stop,
         )
 
-    def _may_use_volumes(self, entry: _Entry) -> bool:
+    def _may_use_volumes(self, entry: _ManagedTask) -> bool:
         """Return whether a task may be using its volumes.
 
         A backup task uses its volume from the time that its start is requested until it has read all the data.
@@ -553,23 +570,23 @@ class Tasks:
         if not TaskState.STARTING <= entry.machine.status.state <= TaskState.RUNNING:
             return False
         if entry.spec.task.copies is not None:
-            return not self._copies.has_read(entry.task.id)
+            return not self._copies.has_finished_reading_volume(entry.task.id)
         return entry.was_running or entry.task.id not in self._blocked
 
-    def retry_blocked(self) -> None:
+    def retry_volume_blocked_tasks(self) -> None:
         """Retry the blocked tasks that have no conflicting writer anymore."""
         for task_id in sorted(self._blocked):
             entry = self._entries.get(task_id)
-            if entry is None or not self._other_writer(entry):
+            if entry is None or not self._describe_conflicting_writer(entry):
                 self._blocked.discard(task_id)
                 if entry is not None:
-                    self._step(entry, RetryNow())
+                    self._dispatch_task_event(entry, RetryNow())
 
-    async def _controller(self, entry: _Entry, *, partial: bool) -> Controller:
+    async def _get_or_create_controller(self, entry: _ManagedTask, *, partial: bool) -> Controller:
         if entry.controller is None:
             driver = self._drivers.find(entry.spec.task.driver)
-            driver_secrets = () if partial else self._worker.driver_secrets(entry.spec)
-            bundle = self._worker.bundle(
+            driver_secrets = () if partial else self._worker.get_driver_backed_secrets(entry.spec)
+            bundle = self._worker.build_task_bundle(
                 entry.task,
                 entry.spec,
                 self._node,
@@ -579,17 +596,17 @@ class Tasks:
                 else {},
                 partial=partial,
             )
-            if not partial and (request := self._overlay_request(entry)) is not None:
+            if not partial and (request := self._build_overlay_join_request(entry)) is not None:
                 bundle = replace(bundle, overlay=await self._overlay.join(request))
             copy = entry.spec.task.copies
             entry.controller = await driver.controller(bundle, entry.machine.handle)
             if copy is not None:
-                entry.controller = CopyController(entry.controller, bundle, copy, self._copies)
+                entry.controller = VolumeCopyController(entry.controller, bundle, copy, self._copies)
             if isinstance(entry.controller, SupportsProgress):
-                entry.controller.on_progress(lambda message: self._step(entry, Progress(message)))
+                entry.controller.on_progress(lambda message: self._dispatch_task_event(entry, Progress(message)))
         return entry.controller
 
-    def _report(self, stored: Mapping[TaskId, StatusWrite]) -> None:
+    def _report_stored_statuses(self, stored: Mapping[TaskId, TaskStatusChange]) -> None:
         """Report the statuses that have been stored."""
         for task_id, write in stored.items():
             if (entry := self._entries.get(task_id)) is not None:

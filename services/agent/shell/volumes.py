@@ -15,28 +15,28 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.agent.core.volumes import RunStep, Step, VolumeMachine
+from swarmbus.agent.core.volumes import RunSetupOrTeardown, SetupOrTeardown, VolumeStateMachine
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.session import AssignedVolume, Assignments
 from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.drivers.volume_driver import StepRequest, VolumeDrivers
+from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry, VolumeDriverRequest
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CONCURRENT_STEPS_MAX = 4
 
 
-class Volumes:
+class ClusterVolumeMounter:
     def __init__(
         self,
         *,
         clock: Clock,
         owner: TaskOwner,
-        programs: VolumeDrivers,
+        programs: VolumeDriverRegistry,
         directory: Path,
         node_id: str,
         used: Callable[[], Collection[VolumeId]],
@@ -51,22 +51,22 @@ class Volumes:
         self._used = used
         self._secrets = secrets
         self._log = Log("volumes")
-        self.machine = VolumeMachine()
+        self.machine = VolumeStateMachine()
         self._wake = asyncio.Event()
         self._step_slots = asyncio.Semaphore(CONCURRENT_STEPS_MAX)
         self._has_full_set = False
         self.drivers: tuple[VolumeDriverNode, ...] = ()
         """The drivers that responded at the last refresh."""
-        self.changed = Changes()
+        self.changed = ChangeNotifier()
         """Notifies waiters when a volume's teardown must be reported to the dispatcher."""
 
-    def adopt(self) -> None:
+    def load_recorded_volumes(self) -> None:
         """Load the volumes that a previous agent recorded."""
         recorded = []
         for file in sorted(self._directory.glob("*/volume.json")):
             with contextlib.suppress(OSError, msgspec.MsgspecError):
                 recorded.append(msgspec.json.decode(file.read_bytes(), type=AssignedVolume))
-        self.machine.adopt(recorded)
+        self.machine.restore_recorded_volumes(recorded)
 
     async def refresh_drivers(self) -> None:
         """Query every volume driver's info."""
@@ -85,22 +85,22 @@ class Volumes:
     def apply(self, message: Assignments) -> None:
         self._has_full_set = self._has_full_set or message.full
         self.machine.assign(full=message.full, given=message.volumes, removed=message.removed_volumes)
-        self.notify()
+        self.notify_tasks_changed()
 
-    def notify(self) -> None:
+    def notify_tasks_changed(self) -> None:
         """Signal that tasks were added or removed."""
         self._wake.set()
-        if self.machine.reports():
-            self.changed.announce()
+        if self.machine.get_pending_unpublish_reports():
+            self.changed.notify_all()
 
     async def run(self) -> None:
         while True:
             self._wake.clear()
             if self._has_full_set:
-                for action in self.machine.due(self._clock.monotonic(), self._used()):
-                    self._owner.spawn(f"volume {action.volume.id}", self._run_step(action))
-            if self.machine.reports():
-                self.changed.announce()
+                for action in self.machine.start_due_steps(self._clock.monotonic(), self._used()):
+                    self._owner.spawn(f"volume {action.volume.id}", self._run_setup_or_teardown(action))
+            if self.machine.get_pending_unpublish_reports():
+                self.changed.notify_all()
             deadline = self.machine.deadline()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if deadline is None else max(0.0, deadline - self._clock.monotonic())):
@@ -108,23 +108,27 @@ class Volumes:
 
     # -- volume setup and teardown steps
 
-    async def _run_step(self, action: RunStep) -> None:
+    async def _run_setup_or_teardown(self, action: RunSetupOrTeardown) -> None:
         try:
             async with self._step_slots:
-                path = await (self._set_up(action.volume) if action.step is Step.UP else self._tear_down(action.volume))
+                path = await (
+                    self._stage_and_publish(action.volume)
+                    if action.step is SetupOrTeardown.UP
+                    else self._unpublish_and_unstage(action.volume)
+                )
         except (SwarmError, OSError) as error:
             self._log.warning(
                 "volume driver operation failed", volume=action.volume.id, step=action.step.value, reason=str(error)
             )
-            self.machine.failed(action.volume.id, self._clock.monotonic())
+            self.machine.on_step_failed(action.volume.id, self._clock.monotonic())
         else:
             self._log.info(
                 "volume driver operation completed", volume=action.volume.id, step=action.step.value, path=path
             )
-            self.machine.done(action.volume.id, action.step, path)
-        self.notify()
+            self.machine.on_step_succeeded(action.volume.id, action.step, path)
+        self.notify_tasks_changed()
 
-    async def _set_up(self, volume: AssignedVolume) -> str:
+    async def _stage_and_publish(self, volume: AssignedVolume) -> str:
         """Stage and publish a volume, and return its path."""
         directory = self._directory / volume.id
         make_directory(directory)
@@ -133,9 +137,9 @@ class Volumes:
         request = self._request(volume)
         if (await driver.info()).stages:
             make_directory(directory / "staged")
-            await driver.step("stage", request)
+            await driver.run_operation("stage", request)
         make_directory(directory / "published")
-        response = await driver.step("publish", request)
+        response = await driver.run_operation("publish", request)
         path = response.path or request.target_path
         if not Path(path).is_absolute():
             raise FailedPrecondition(
@@ -143,13 +147,13 @@ class Volumes:
             )
         return path
 
-    async def _tear_down(self, volume: AssignedVolume) -> str:
+    async def _unpublish_and_unstage(self, volume: AssignedVolume) -> str:
         """Unpublish and unstage a volume, and delete its record."""
         driver = self._programs.find(volume.driver)
         request = self._request(volume)
-        await driver.step("unpublish", request)
+        await driver.run_operation("unpublish", request)
         if (await driver.info()).stages:
-            await driver.step("unstage", request)
+            await driver.run_operation("unstage", request)
         directory = self._directory / volume.id
         # Use rmdir, which fails on a nonempty directory, so that data that is still mounted is never deleted.
         for name in ("published", "staged"):
@@ -158,9 +162,9 @@ class Volumes:
         shutil.rmtree(directory, ignore_errors=True)
         return ""
 
-    def _request(self, volume: AssignedVolume) -> StepRequest:
+    def _request(self, volume: AssignedVolume) -> VolumeDriverRequest:
         directory, known = self._directory / volume.id, self._secrets()
-        return StepRequest(
+        return VolumeDriverRequest(
             volume_id=volume.volume_id,
             options=volume.driver_options,
             access_mode=volume.access_mode,

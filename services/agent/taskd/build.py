@@ -6,7 +6,7 @@ import binascii
 import os
 
 
-def build_number() -> int:
+def compute_source_checksum() -> int:
     """Return the checksum of taskd's sources as they are on disk now."""
     checksum = 0
     directory = os.path.dirname(os.path.abspath(__file__))

@@ -28,7 +28,7 @@ _QUOTA_US_MIN = 1_000
 _BILLION = 1_000_000_000
 
 
-class Tree(NamedTuple):
+class CgroupHierarchy(NamedTuple):
     """A mounted cgroup hierarchy in which taskd has created a parent cgroup for its tasks."""
 
     base: str
@@ -47,13 +47,13 @@ class Mount(NamedTuple):
     controllers: frozenset[str]
 
 
-class Group:
+class TaskCgroups:
     """The cgroups of one task, one per hierarchy.
 
     A running task keeps the cgroups that it started in, even if a restarted taskd would use different hierarchies.
     """
 
-    def __init__(self, trees: tuple[Tree, ...], task_id: str, *, is_ours: bool = True) -> None:
+    def __init__(self, trees: tuple[CgroupHierarchy, ...], task_id: str, *, is_ours: bool = True) -> None:
         self._trees = trees
         self._paths = tuple((tree, f"{tree.base}/{task_id}") for tree in trees)
         self._is_ours = is_ours
@@ -77,11 +77,11 @@ class Group:
         for tree, path in self._paths:
             os.makedirs(path, exist_ok=True)
             for name, value in _settings(tree, spec):
-                _write(f"{path}/{name}", value)
+                _write_file(f"{path}/{name}", value)
             if tree.version == 1 and spec.memory_bytes and "memory" in tree.controllers:
                 # Limit memory plus swap too. The file is absent if the kernel has no swap accounting.
                 with suppress(FileNotFoundError):
-                    _write(f"{path}/memory.memsw.limit_in_bytes", str(spec.memory_bytes))
+                    _write_file(f"{path}/memory.memsw.limit_in_bytes", str(spec.memory_bytes))
 
     def members(self) -> list[int]:
         pids: set[int] = set()
@@ -95,23 +95,23 @@ class Group:
         for tree, path in self._paths:
             if tree.version == 2:
                 with suppress(OSError):
-                    _write(f"{path}/cgroup.kill", "1")
+                    _write_file(f"{path}/cgroup.kill", "1")
                     return True
         return False
 
-    def freeze(self, frozen: bool) -> None:
+    def set_frozen(self, frozen: bool) -> None:
         """Freeze or thaw the group. Freezing allows killing its processes without racing against their forks."""
         for tree, path in self._paths:
             if "freezer" in tree.controllers:
                 with suppress(OSError):
-                    _write(f"{path}/freezer.state", "FROZEN" if frozen else "THAWED")
+                    _write_file(f"{path}/freezer.state", "FROZEN" if frozen else "THAWED")
 
-    def oom_kills(self) -> int:
+    def count_oom_kills(self) -> int:
         for tree, path in self._paths:
             if "memory" in tree.controllers:
                 name = "memory.events" if tree.version == 2 else "memory.oom_control"
                 with suppress(OSError):
-                    return _keyed(f"{path}/{name}").get("oom_kill", 0)
+                    return _read_key_value_file(f"{path}/{name}").get("oom_kill", 0)
         return 0
 
     def memory_bytes(self) -> int | None:
@@ -128,7 +128,7 @@ class Group:
         for tree, path in self._paths:
             if tree.version == 2:
                 with suppress(OSError):
-                    return _keyed(f"{path}/cpu.stat").get("usage_usec", 0) / 1e6
+                    return _read_key_value_file(f"{path}/cpu.stat").get("usage_usec", 0) / 1e6
         return None
 
     def remove(self) -> None:
@@ -141,22 +141,22 @@ class Group:
                     os.rmdir(tree.base)
 
 
-class Cgroups:
+class NodeCgroups:
     """The cgroup hierarchies that this node's kernel and taskd's privileges allow it to use."""
 
-    def __init__(self, trees: tuple[Tree, ...]) -> None:
+    def __init__(self, trees: tuple[CgroupHierarchy, ...]) -> None:
         self._trees = trees
 
     @classmethod
-    def detect(cls, name: str, mounts: tuple[Mount, ...]) -> Cgroups:
+    def create_parent_cgroups(cls, name: str, mounts: tuple[Mount, ...]) -> NodeCgroups:
         """Create a parent cgroup called ``name`` in each hierarchy that taskd needs, skipping those where that fails."""
-        trees: list[Tree] = []
+        trees: list[CgroupHierarchy] = []
         wanted = set(LIMITS)
         for mount in sorted(mounts, key=lambda mount: -mount.version):
             if mount.version == 2:
-                tree = _make_v2(mount, name)
+                tree = _create_v2_parent_cgroup(mount, name)
             elif mount.controllers & wanted or ("freezer" in mount.controllers and not _supports_atomic_kill(trees)):
-                tree = _make_v1(mount, name, mount.controllers & (wanted | {"freezer"}))
+                tree = _create_v1_parent_cgroup(mount, name, mount.controllers & (wanted | {"freezer"}))
             else:
                 tree = None
             if tree is not None:
@@ -165,36 +165,39 @@ class Cgroups:
         return cls(tuple(trees))
 
     @classmethod
-    def of(cls, tasks_dir: str) -> Cgroups:
+    def of(cls, tasks_dir: str) -> NodeCgroups:
         """Create the parent cgroup for the tasks in ``tasks_dir``.
 
         The cgroup's name is derived from the directory, so that several nodes can share a host and a restarted taskd
         finds the same cgroup.
         """
-        return cls.detect(f"swarmbus-{binascii.crc32(os.path.realpath(tasks_dir).encode()):08x}", _own_mounts())
+        return cls.create_parent_cgroups(
+            f"swarmbus-{binascii.crc32(os.path.realpath(tasks_dir).encode()):08x}", _read_own_cgroup_mounts()
+        )
 
     @property
-    def unenforced(self) -> tuple[str, ...]:
+    def unenforced_limits(self) -> tuple[str, ...]:
         enforced = frozenset[str]().union(*(tree.controllers for tree in self._trees))
         return tuple(limit for limit in LIMITS if limit not in enforced)
 
     @property
-    def kill_by(self) -> str:
+    def kill_mechanism(self) -> str:
         """The mechanism that kills a whole task: ``cgroup``, ``freezer``, or ``process-group``."""
         if _supports_atomic_kill(self._trees):
             return "cgroup"
         return "freezer" if any("freezer" in tree.controllers for tree in self._trees) else "process-group"
 
-    def group(self, task_id: str) -> Group:
+    def group(self, task_id: str) -> TaskCgroups:
         """Return a task's groups, whether or not they have been created."""
-        return Group(self._trees, task_id)
+        return TaskCgroups(self._trees, task_id)
 
-    def group_from_json(self, value: object, task_id: str) -> Group:
+    def group_from_json(self, value: object, task_id: str) -> TaskCgroups:
         """Return a task's groups that an earlier taskd created, possibly in other hierarchies."""
         trees = tuple(
-            Tree(base, version, frozenset(names)) for base, version, names in cast("list[_TreeFields]", value)
+            CgroupHierarchy(base, version, frozenset(names))
+            for base, version, names in cast("list[_TreeFields]", value)
         )
-        return Group(trees, task_id, is_ours=trees == self._trees)
+        return TaskCgroups(trees, task_id, is_ours=trees == self._trees)
 
     def remove(self) -> None:
         """Remove the parent cgroups if they have no tasks, along with empty cgroups left by tasks that were slow to
@@ -213,20 +216,20 @@ class Cgroups:
 def available_memory() -> int:
     """Return the memory available to taskd and its tasks: the host's, or an enclosing group's limit if that is lower."""
     limit = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    for mount in _own_mounts():
-        for directory in _ancestors(mount.own, mount.path):
+    for mount in _read_own_cgroup_mounts():
+        for directory in _iter_path_and_parents(mount.own, mount.path):
             # Skip cgroups that have no limit file, or whose limit is "max" (unlimited).
             with suppress(OSError, ValueError):
                 limit = min(limit, int(_read(f"{directory}/{_LIMIT_FILES[mount.version]}")))
     return max(limit, 1)
 
 
-def _own_mounts() -> tuple[Mount, ...]:
+def _read_own_cgroup_mounts() -> tuple[Mount, ...]:
     with open("/proc/self/mountinfo") as mounts, open("/proc/self/cgroup") as membership:
-        return read_mounts(mounts.read(), membership.read())
+        return parse_cgroup_mounts(mounts.read(), membership.read())
 
 
-def read_mounts(mountinfo: str, membership: str) -> tuple[Mount, ...]:
+def parse_cgroup_mounts(mountinfo: str, membership: str) -> tuple[Mount, ...]:
     """Parse the cgroup mounts from the contents of ``/proc/self/mountinfo`` and ``/proc/self/cgroup``."""
     own: dict[str, str] = {}
     for line in membership.splitlines():
@@ -238,57 +241,59 @@ def read_mounts(mountinfo: str, membership: str) -> tuple[Mount, ...]:
         root, mount_point = left.split()[3:5]
         kind, _, options = right.split(" ", 2)
         if kind == "cgroup2":
-            mounts.append(Mount(mount_point, _visible(mount_point, root, own.get("", "/")), 2, frozenset()))
+            mounts.append(
+                Mount(mount_point, _resolve_own_cgroup_path(mount_point, root, own.get("", "/")), 2, frozenset())
+            )
         elif kind == "cgroup":
             names = frozenset(options.split(","))
             key = next((key for key in own if key and frozenset(key.split(",")) <= names), None)
             if key is not None:
-                path = _visible(mount_point, root, own[key])
+                path = _resolve_own_cgroup_path(mount_point, root, own[key])
                 mounts.append(Mount(mount_point, path, 1, frozenset(key.split(","))))
     return tuple(mounts)
 
 
-def _visible(mount_point: str, root: str, own: str) -> str:
+def _resolve_own_cgroup_path(mount_point: str, root: str, own: str) -> str:
     """Return the directory of this process's group under a mount, which may expose only part of its hierarchy."""
     inside = own[len(root) :] if root != "/" and own.startswith(root) else own
     path = f"{mount_point}/{inside.strip('/')}".rstrip("/")
     return path if os.path.isdir(path) else mount_point
 
 
-def _make_v1(mount: Mount, name: str, controllers: frozenset[str]) -> Tree | None:
+def _create_v1_parent_cgroup(mount: Mount, name: str, controllers: frozenset[str]) -> CgroupHierarchy | None:
     base = f"{mount.own}/{name}"
     try:
         os.makedirs(base, exist_ok=True)
         usable = os.access(f"{base}/cgroup.procs", os.W_OK)
     except OSError:
         return None
-    return Tree(base, 1, controllers) if usable else None
+    return CgroupHierarchy(base, 1, controllers) if usable else None
 
 
-def _make_v2(mount: Mount, name: str) -> Tree | None:
+def _create_v2_parent_cgroup(mount: Mount, name: str) -> CgroupHierarchy | None:
     """Create the tasks' parent cgroup under the nearest cgroup v2 ancestor that can delegate its controllers.
 
     The search starts at this process's own cgroup. Except for the root, a cgroup that contains processes can't delegate
     controllers, so the result is usually one level up.
     """
-    fallback: Tree | None = None
-    for parent in _ancestors(mount.own, mount.path):
-        available = _controllers(parent, "cgroup.controllers") & set(LIMITS)
-        for controller in sorted(available - _controllers(parent, "cgroup.subtree_control")):
+    fallback: CgroupHierarchy | None = None
+    for parent in _iter_path_and_parents(mount.own, mount.path):
+        available = _read_controllers(parent, "cgroup.controllers") & set(LIMITS)
+        for controller in sorted(available - _read_controllers(parent, "cgroup.subtree_control")):
             with suppress(OSError):
-                _write(f"{parent}/cgroup.subtree_control", f"+{controller}")
+                _write_file(f"{parent}/cgroup.subtree_control", f"+{controller}")
         base = f"{parent}/{name}"
         try:
             os.makedirs(base, exist_ok=True)
             if not os.access(f"{base}/cgroup.procs", os.W_OK):
                 continue
-            delegated = _controllers(base, "cgroup.controllers") & set(LIMITS)
-            for controller in sorted(delegated - _controllers(base, "cgroup.subtree_control")):
+            delegated = _read_controllers(base, "cgroup.controllers") & set(LIMITS)
+            for controller in sorted(delegated - _read_controllers(base, "cgroup.subtree_control")):
                 with suppress(OSError):
-                    _write(f"{base}/cgroup.subtree_control", f"+{controller}")
+                    _write_file(f"{base}/cgroup.subtree_control", f"+{controller}")
         except OSError:
             continue
-        tree = Tree(base, 2, _controllers(base, "cgroup.subtree_control") & set(LIMITS))
+        tree = CgroupHierarchy(base, 2, _read_controllers(base, "cgroup.subtree_control") & set(LIMITS))
         if tree.controllers or not available:
             if fallback is not None:
                 with suppress(OSError):
@@ -298,7 +303,7 @@ def _make_v2(mount: Mount, name: str) -> Tree | None:
     return fallback
 
 
-def _ancestors(path: str, top: str) -> Iterator[str]:
+def _iter_path_and_parents(path: str, top: str) -> Iterator[str]:
     while True:
         yield path
         if path == top:
@@ -306,18 +311,18 @@ def _ancestors(path: str, top: str) -> Iterator[str]:
         path = os.path.dirname(path)
 
 
-def _controllers(path: str, name: str) -> frozenset[str]:
+def _read_controllers(path: str, name: str) -> frozenset[str]:
     try:
         return frozenset(_read(f"{path}/{name}").split())
     except OSError:
         return frozenset()
 
 
-def _supports_atomic_kill(trees: tuple[Tree, ...] | list[Tree]) -> bool:
+def _supports_atomic_kill(trees: tuple[CgroupHierarchy, ...] | list[CgroupHierarchy]) -> bool:
     return any(tree.version == 2 for tree in trees)
 
 
-def _settings(tree: Tree, spec: TaskSpec) -> Iterator[tuple[str, str]]:
+def _settings(tree: CgroupHierarchy, spec: TaskSpec) -> Iterator[tuple[str, str]]:
     """Yield the files and values that set a task's limits, in the order that the kernel requires."""
     quota = max(spec.nano_cpus * _PERIOD_US // _BILLION, _QUOTA_US_MIN)
     v2 = tree.version == 2
@@ -337,7 +342,7 @@ def _settings(tree: Tree, spec: TaskSpec) -> Iterator[tuple[str, str]]:
         yield "pids.max", str(spec.pids)
 
 
-def _keyed(path: str) -> dict[str, int]:
+def _read_key_value_file(path: str) -> dict[str, int]:
     pairs = (line.split() for line in _read(path).splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2}
 
@@ -347,6 +352,6 @@ def _read(path: str) -> str:
         return file.read()
 
 
-def _write(path: str, text: str) -> None:
+def _write_file(path: str, text: str) -> None:
     with open(path, "w") as file:
         file.write(text)

@@ -19,34 +19,39 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from swarmbus.agent.taskd.build import build_number
-from swarmbus.agent.taskd.cgroups import Cgroups
+from swarmbus.agent.taskd.build import compute_source_checksum
+from swarmbus.agent.taskd.cgroups import NodeCgroups
 from swarmbus.agent.taskd.files import remove_tree
-from swarmbus.agent.taskd.launch import PYTHON_OPTIONS, Launcher
-from swarmbus.agent.taskd.loop import Loop, Timer
+from swarmbus.agent.taskd.launch import PYTHON_OPTIONS, TaskLauncher
+from swarmbus.agent.taskd.loop import EpollEventLoop, Timer
 from swarmbus.agent.taskd.processes import become_subreaper
 from swarmbus.agent.taskd.records import (
-    BadRecord,
     Json,
+    MalformedRecord,
+    TaskdVersionInfo,
     TaskSpec,
-    Version,
-    check_id,
+    filter_known_fields,
     info_to_json,
-    known_fields,
-    read_object,
+    parse_json_object,
     spec_from_json,
+    validate_task_id,
 )
 from swarmbus.agent.taskd.server import Connection, Server
-from swarmbus.agent.taskd.stale_daemons import TASKS_DIR, kill_displaced
-from swarmbus.agent.taskd.subreaper import dismiss, find_keepers, fork_keeper, own_keeper
-from swarmbus.agent.taskd.task import Host, Task
+from swarmbus.agent.taskd.stale_daemons import TASKS_DIR, kill_stale_daemons
+from swarmbus.agent.taskd.subreaper import (
+    find_own_subreaper,
+    find_subreaper_pids,
+    fork_subreaper_parent,
+    kill_processes,
+)
+from swarmbus.agent.taskd.task import SharedTaskContext, Task
 from swarmbus.agent.taskd.wire import FAILED, FULL, FULL_ERRORS, INVALID, LIST_MAX, NOT_FOUND, PROTOCOL
 
 IDLE_EXIT_S = 60.0
 RECORD_RETRY_S = 1.0
 """Delay before retrying to record task exits after the disk was full."""
 READERS_MAX = 256
-"""Maximum number of pending ``await_log`` requests per task.
+"""Maximum number of pending ``wait_for_output_or_exit`` requests per task.
 
 The count includes requests from readers that have disconnected, because taskd can't detect those. An agent never has
 this many active readers at one time.
@@ -75,19 +80,21 @@ class NoSuchTask(Exception):
 
 def main(argv: list[str]) -> int:
     """Run the daemon and return its exit code."""
-    settings = _parse(argv[1:])
+    settings = _parse_arguments(argv[1:])
     os.umask(0o022)
     os.chdir("/")
     if settings.resume_fd < 0:
         _close_leaked_descriptors(settings.ready_fd)
-    inherited = _read_inheritance(settings.resume_fd)
-    lock = _inherit(inherited["lock"]) if inherited else _lock(f"{settings.tasks_dir}/.lock")
+    inherited = _read_reexec_state(settings.resume_fd)
+    lock = (
+        _adopt_inherited_fd(inherited["lock"]) if inherited else _acquire_instance_lock(f"{settings.tasks_dir}/.lock")
+    )
     if lock < 0:
         log("info", "taskd is already running", tasks_dir=settings.tasks_dir)
         return 0
     if not inherited:
-        kill_displaced(f"{settings.tasks_dir}/.lock")
-        fork_keeper(settings.tasks_dir)
+        kill_stale_daemons(f"{settings.tasks_dir}/.lock")
+        fork_subreaper_parent(settings.tasks_dir)
     become_subreaper()
     daemon = Daemon(settings, argv, lock, inherited)
     if settings.ready_fd >= 0:
@@ -114,8 +121,8 @@ class Daemon:
         self._settings = settings
         self._argv = argv
         self._lock = lock
-        self._build = build_number()
-        self._loop = Loop()
+        self._build = compute_source_checksum()
+        self._loop = EpollEventLoop()
         self._tasks: dict[str, Task] = {}
         self._quit_when_empty = False
         self._is_terminated = False
@@ -126,36 +133,40 @@ class Daemon:
         self._idle: Timer | None = None
         self._last_request_at = self._loop.now()
         self._successor: tuple[str, str] | None = None
-        self._cgroups = Cgroups.of(settings.tasks_dir)
-        self._launcher = Launcher(_part(inherited, "launcher"))
-        self._host = Host(self._loop, self._cgroups, self._launcher, log)
-        listener = socket.socket(fileno=_inherit(inherited["listener"])) if inherited else Server.bind(settings.socket)
+        self._cgroups = NodeCgroups.of(settings.tasks_dir)
+        self._launcher = TaskLauncher(_get_reexec_state_section(inherited, "launcher"))
+        self._host = SharedTaskContext(self._loop, self._cgroups, self._launcher, log)
+        listener = (
+            socket.socket(fileno=_adopt_inherited_fd(inherited["listener"]))
+            if inherited
+            else Server.bind(settings.socket)
+        )
         self._server = Server(self._loop, listener, self._on_request, self._maybe_exit)
-        self._loop.on_signal(signal.SIGTERM, self._on_terminate)
-        self._loop.on_signal(signal.SIGCHLD, self._on_children)
+        self._loop.add_signal_handler(signal.SIGTERM, self._on_terminate)
+        self._loop.add_signal_handler(signal.SIGCHLD, self._reap_children)
         for number in (signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
         self._operations: dict[str, Callable[[Connection, Json], Json | None]] = {
-            "version": self._version,
-            "start": self._start,
+            "version": self._handle_version,
+            "start": self._handle_start_task,
             "inspect": lambda _, request: info_to_json(self._task(request).info),
-            "list": self._list,
-            "wait": self._wait,
-            "signal": self._signal,
-            "stop": self._stop,
-            "kill": self._kill,
-            "remove": self._remove,
-            "await_log": self._await_log,
+            "list": self._handle_list_tasks,
+            "wait": self._handle_wait_task,
+            "signal": self._handle_signal_task,
+            "stop": self._handle_stop_task,
+            "kill": self._handle_kill_task,
+            "remove": self._handle_remove_task,
+            "await_log": self._handle_wait_for_log_output,
             "stats": lambda _, request: self._task(request).usage()._asdict(),
-            "reexec": self._reexec,
+            "reexec": self._handle_reexec,
             "quit_when_empty": self._on_quit_when_empty,
-            "stop_all": self._stop_all,
+            "stop_all": self._handle_stop_all_tasks,
         }
-        self._load(_part(inherited, "tasks"))
-        self._old_keepers = [pid for pid in find_keepers(settings.tasks_dir) if pid != os.getppid()]
+        self._load_tasks(_get_reexec_state_section(inherited, "tasks"))
+        self._old_keepers = [pid for pid in find_subreaper_pids(settings.tasks_dir) if pid != os.getppid()]
         self._dismiss_old_keepers()
-        self._on_children()
-        log("info", "ready", tasks=len(self._tasks), living=self._running_count(), resumed=bool(inherited))
+        self._reap_children()
+        log("info", "ready", tasks=len(self._tasks), living=self._count_running_tasks(), resumed=bool(inherited))
 
     def run(self) -> None:
         """Serve requests until the daemon exits or re-executes."""
@@ -163,12 +174,12 @@ class Daemon:
         self._loop.run()
         self._server.flush()
         if self._successor is not None:
-            self._exec_successor(*self._successor)
+            self._exec_newer_taskd(*self._successor)
         with suppress(FileNotFoundError):
             os.unlink(self._settings.socket)
         self._cgroups.remove()
         log("info", "exiting")
-        dismiss([*find_keepers(self._settings.tasks_dir), *own_keeper()])
+        kill_processes([*find_subreaper_pids(self._settings.tasks_dir), *find_own_subreaper()])
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -183,7 +194,7 @@ class Daemon:
             result = operation(connection, request)
         except NoSuchTask as error:
             connection.send_error(seq, NOT_FOUND, f"no task {error}")
-        except (BadRecord, KeyError, TypeError, ValueError) as error:
+        except (MalformedRecord, KeyError, TypeError, ValueError) as error:
             connection.send_error(seq, INVALID, f"{type(error).__name__}: {error}")
         except OSError as error:
             log("warning", "request failed", op=request.get("op"), error=error)
@@ -193,24 +204,24 @@ class Daemon:
                 connection.send_result(seq, result)
 
     def _task(self, request: Json) -> Task:
-        task = self._tasks.get(check_id(request.get("id")))
+        task = self._tasks.get(validate_task_id(request.get("id")))
         if task is None:
             raise NoSuchTask(request.get("id"))
         return task
 
-    def _version(self, _: Connection, _request: Json) -> Json:
+    def _handle_version(self, _: Connection, _request: Json) -> Json:
         # Cancel any pending request to exit, because a client that requests the version is about to use this daemon.
         self._quit_when_empty = self._is_terminated = False
-        return Version(
+        return TaskdVersionInfo(
             PROTOCOL,
             self._build,
             os.getpid(),
             self._settings.tasks_dir,
-            self._cgroups.kill_by,
-            self._cgroups.unenforced,
+            self._cgroups.kill_mechanism,
+            self._cgroups.unenforced_limits,
         )._asdict()
 
-    def _start(self, _: Connection, request: Json) -> Json:
+    def _handle_start_task(self, _: Connection, request: Json) -> Json:
         spec = spec_from_json(request.get("spec"))
         task = self._tasks.get(spec.id)
         if task is None:
@@ -220,56 +231,56 @@ class Daemon:
             self._tasks[spec.id] = task
         return info_to_json(task.info)
 
-    def _list(self, _: Connection, request: Json) -> Json:
+    def _handle_list_tasks(self, _: Connection, request: Json) -> Json:
         after = str(request.get("after", ""))
         chosen = sorted(task_id for task_id in self._tasks if task_id > after)
         tasks = [info_to_json(self._tasks[task_id].info) for task_id in chosen[:LIST_MAX]]
         return {"tasks": tasks, "more": len(chosen) > LIST_MAX}
 
-    def _wait(self, connection: Connection, request: Json) -> Json | None:
-        return self._respond_on_exit(self._task(request), connection, request)
+    def _handle_wait_task(self, connection: Connection, request: Json) -> Json | None:
+        return self._respond_when_task_exits(self._task(request), connection, request)
 
-    def _signal(self, _: Connection, request: Json) -> Json:
+    def _handle_signal_task(self, _: Connection, request: Json) -> Json:
         self._task(request).signal(_number(request, "number"))
         return {}
 
-    def _stop(self, connection: Connection, request: Json) -> Json | None:
+    def _handle_stop_task(self, connection: Connection, request: Json) -> Json | None:
         task = self._task(request)
-        task.stop(_number(request, "number"), _seconds(request, "grace_s"))
-        return self._respond_on_exit(task, connection, request)
+        task.stop(_number(request, "number"), _get_seconds_field(request, "grace_s"))
+        return self._respond_when_task_exits(task, connection, request)
 
-    def _kill(self, connection: Connection, request: Json) -> Json | None:
+    def _handle_kill_task(self, connection: Connection, request: Json) -> Json | None:
         task = self._task(request)
         task.kill()
-        return self._respond_on_exit(task, connection, request)
+        return self._respond_when_task_exits(task, connection, request)
 
-    def _remove(self, connection: Connection, request: Json) -> Json | None:
-        task_id = check_id(request.get("id"))
+    def _handle_remove_task(self, connection: Connection, request: Json) -> Json | None:
+        task_id = validate_task_id(request.get("id"))
         if task_id not in self._tasks:
             # Delete the directory anyway, because the task may have been skipped at startup due to a damaged record.
             remove_tree(f"{self._settings.tasks_dir}/{task_id}")
         task = self._task(request)
 
-        def remove(ended: Task) -> None:
+        def delete_and_respond(ended: Task) -> None:
             if self._tasks.get(ended.spec.id) is ended:
                 del self._tasks[ended.spec.id]
                 ended.delete()
             connection.send_result(request.get("seq"), {})
 
         if task.ended:
-            remove(task)
+            delete_and_respond(task)
         else:
-            task.on_end.append(remove)
+            task.on_end.append(delete_and_respond)
             task.kill()
         return None
 
-    def _respond_on_exit(self, task: Task, connection: Connection, request: Json) -> Json | None:
+    def _respond_when_task_exits(self, task: Task, connection: Connection, request: Json) -> Json | None:
         if task.ended:
             return info_to_json(task.info)
         task.on_end.append(lambda ended: connection.send_result(request.get("seq"), info_to_json(ended.info)))
         return None
 
-    def _await_log(self, connection: Connection, request: Json) -> Json | None:
+    def _handle_wait_for_log_output(self, connection: Connection, request: Json) -> Json | None:
         task = self._task(request)
         position = (_number(request, "segment"), _number(request, "records"))
         if task.ended or task.log_position() > position:
@@ -283,7 +294,7 @@ class Daemon:
 
     # -- exits
 
-    def _running_count(self) -> int:
+    def _count_running_tasks(self) -> int:
         return sum(not task.ended for task in self._tasks.values())
 
     def _ended(self, task: Task) -> None:
@@ -295,7 +306,7 @@ class Daemon:
         them.
         """
         if self._old_keepers and all(task.ended or task.is_child for task in self._tasks.values()):
-            dismiss(self._old_keepers)
+            kill_processes(self._old_keepers)
             self._old_keepers.clear()
 
     def _maybe_exit(self) -> None:
@@ -303,28 +314,28 @@ class Daemon:
         if self._idle is not None:
             self._idle.cancel()
             self._idle = None
-        if not self._is_terminated and not all(task.record() for task in self._tasks.values() if task.ended):
+        if not self._is_terminated and not all(task.write_exit_record() for task in self._tasks.values() if task.ended):
             self._idle = self._loop.call_at(self._loop.now() + RECORD_RETRY_S, self._maybe_exit)
             return
-        if self._running_count():
+        if self._count_running_tasks():
             return
         if self._quit_when_empty:
             self._loop.stop()
         else:
-            self._idle = self._loop.call_at(self._loop.now() + self._settings.idle_exit_s, self._on_idle)
+            self._idle = self._loop.call_at(self._loop.now() + self._settings.idle_exit_s, self._on_idle_timeout)
 
-    def _on_idle(self) -> None:
+    def _on_idle_timeout(self) -> None:
         """Exit after the idle timeout, even if clients are connected.
 
         A client starts a new taskd for its next request.
         """
         if self._loop.now() < self._last_request_at + self._settings.idle_exit_s:
             self._maybe_exit()
-        elif not self._running_count():
+        elif not self._count_running_tasks():
             self._loop.stop()
 
     def _on_terminate(self) -> None:
-        log("info", "terminating", living=self._running_count())
+        log("info", "terminating", living=self._count_running_tasks())
         self._quit_when_empty = self._is_terminated = True
         self._maybe_exit()
 
@@ -333,11 +344,11 @@ class Daemon:
         self._quit_when_empty = True
         self._maybe_exit()
 
-    def _stop_all(self, connection: Connection, request: Json) -> None:
-        grace_s = _seconds(request, "grace_s")
+    def _handle_stop_all_tasks(self, connection: Connection, request: Json) -> None:
+        grace_s = _get_seconds_field(request, "grace_s")
 
-        def finish(_: Task | None = None) -> None:
-            if self._running_count():
+        def exit_if_all_stopped(_: Task | None = None) -> None:
+            if self._count_running_tasks():
                 return
             for task in self._tasks.values():
                 task.delete()
@@ -347,11 +358,11 @@ class Daemon:
 
         for task in list(self._tasks.values()):
             if not task.ended:
-                task.on_end.append(finish)
+                task.on_end.append(exit_if_all_stopped)
                 task.stop(0, grace_s)
-        finish()
+        exit_if_all_stopped()
 
-    def _on_children(self) -> None:
+    def _reap_children(self) -> None:
         """Reap exited child processes. For a task's main process, also record the task's exit."""
         by_pid = {task.pid: task for task in self._tasks.values() if not task.ended}
         with suppress(ChildProcessError):
@@ -367,14 +378,14 @@ class Daemon:
 
     # -- adopting the tasks of a previous taskd
 
-    def _load(self, inherited: Json) -> None:
+    def _load_tasks(self, inherited: Json) -> None:
         for name in sorted(os.listdir(self._settings.tasks_dir)):
             directory = f"{self._settings.tasks_dir}/{name}"
             if name.startswith(".") or not os.path.isdir(directory):
                 continue
             try:
-                task = self._load_one(name, directory, _part(inherited, name))
-            except BadRecord as error:
+                task = self._load_task(name, directory, _get_reexec_state_section(inherited, name))
+            except MalformedRecord as error:
                 log("error", "failed to load task", directory=directory, error=error)
                 continue
             if task is not None:
@@ -382,10 +393,10 @@ class Daemon:
                 if not task.ended:
                     task.on_end.append(self._ended)
 
-    def _load_one(self, name: str, directory: str, inherited: Json) -> Task | None:
+    def _load_task(self, name: str, directory: str, inherited: Json) -> Task | None:
         try:
             with open(f"{directory}/spec.json") as file:
-                spec = spec_from_json(known_fields(TaskSpec, read_object(file.read())))
+                spec = spec_from_json(filter_known_fields(TaskSpec, parse_json_object(file.read())))
         except FileNotFoundError:
             # Delete a directory that has no spec. The spec is written first, so the task's start was interrupted right
             # after the directory was created.
@@ -393,7 +404,7 @@ class Daemon:
             return None
         return Task.load(self._host, directory, spec, inherited)
 
-    def _reexec(self, connection: Connection, request: Json) -> None:
+    def _handle_reexec(self, connection: Connection, request: Json) -> None:
         self._successor = (str(request["executable"]), str(request["main"]))
         before = self._settings
         self._settings = before._replace(
@@ -402,13 +413,15 @@ class Daemon:
         connection.send_result(request.get("seq"), {})
         self._loop.stop()
 
-    def _exec_successor(self, executable: str, main_file: str) -> None:
+    def _exec_newer_taskd(self, executable: str, main_file: str) -> None:
         """Exec a newer taskd in this process, so that the tasks remain its children and their descriptors stay open."""
         state = {
             "lock": self._lock,
             "listener": self._server.listener.fileno(),
-            "launcher": self._launcher.hand_over(),
-            "tasks": {task_id: task.hand_over() for task_id, task in self._tasks.items() if not task.is_recorded},
+            "launcher": self._launcher.export_state_for_reexec(),
+            "tasks": {
+                task_id: task.export_state_for_reexec() for task_id, task in self._tasks.items() if not task.is_recorded
+            },
         }
         os.set_inheritable(self._lock, True)
         os.set_inheritable(self._server.listener.fileno(), True)
@@ -426,7 +439,7 @@ class Daemon:
         )
 
 
-def _parse(arguments: list[str]) -> Settings:
+def _parse_arguments(arguments: list[str]) -> Settings:
     given: dict[str, str] = {}
     for argument in arguments:
         name, _, value = argument.removeprefix("--").partition("=")
@@ -452,7 +465,7 @@ def _close_leaked_descriptors(except_fd: int) -> None:
         os.set_inheritable(except_fd, False)
 
 
-def _lock(path: str) -> int:
+def _acquire_instance_lock(path: str) -> int:
     """Acquire the lock that ensures one taskd per directory. Return its descriptor, or -1 if another taskd holds it."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -463,22 +476,22 @@ def _lock(path: str) -> int:
     return descriptor
 
 
-def _read_inheritance(descriptor: int) -> Json:
+def _read_reexec_state(descriptor: int) -> Json:
     if descriptor < 0:
         return {}
-    with open(_inherit(descriptor), "rb") as file:
+    with open(_adopt_inherited_fd(descriptor), "rb") as file:
         file.seek(0)
-        return read_object(file.read())
+        return parse_json_object(file.read())
 
 
-def _inherit(descriptor: object) -> int:
+def _adopt_inherited_fd(descriptor: object) -> int:
     """Adopt an inherited descriptor, and keep tasks from inheriting it."""
     number = int(str(descriptor))
     os.set_inheritable(number, False)
     return number
 
 
-def _part(inherited: Json, name: str) -> Json:
+def _get_reexec_state_section(inherited: Json, name: str) -> Json:
     """Return one section of the handed-over state, or an empty one if it is missing."""
     part = inherited.get(name)
     return part if isinstance(part, dict) else {}
@@ -487,12 +500,12 @@ def _part(inherited: Json, name: str) -> Json:
 def _number(request: Json, name: str) -> int:
     value = request.get(name, 0)
     if not isinstance(value, int):
-        raise BadRecord(f"the request field {name} is not a number")
+        raise MalformedRecord(f"the request field {name} is not a number")
     return value
 
 
-def _seconds(request: Json, name: str) -> float:
+def _get_seconds_field(request: Json, name: str) -> float:
     value = request.get(name, 0.0)
     if not isinstance(value, int | float) or not 0 <= value < 1e9:
-        raise BadRecord(f"the request field {name} is not a number of seconds")
+        raise MalformedRecord(f"the request field {name} is not a number of seconds")
     return float(value)

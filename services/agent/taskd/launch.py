@@ -40,20 +40,20 @@ DEFAULT_SIGNALS = tuple(
 
 def find_setpriv() -> str | None:
     """Return the path of setpriv, which switches users and drops privileges, if it is installed."""
-    return _first(_SETPRIV)
+    return _find_first_executable(_SETPRIV)
 
 
 def find_prlimit() -> str | None:
     """Return the path of prlimit, which sets resource limits, if it is installed."""
-    return _first(_PRLIMIT)
+    return _find_first_executable(_PRLIMIT)
 
 
-class Launcher:
+class TaskLauncher:
     """Starts tasks.
 
     taskd raises its own file descriptor limit to the maximum, and lowers its OOM score to protect itself from the OOM
     killer. Tasks are started with the original values of both settings instead. After a re-exec, the originals can't be
-    read from the process anymore, so they are passed in ``inherited``, which is the result of ``hand_over``.
+    read from the process anymore, so they are passed in ``inherited``, which is the result of ``export_state_for_reexec``.
     """
 
     def __init__(self, inherited: Json) -> None:
@@ -65,7 +65,7 @@ class Launcher:
         with suppress(OSError), open(_OOM_SCORE_FILE, "w") as file:
             file.write(str(_OOM_SCORE))
 
-    def hand_over(self) -> Json:
+    def export_state_for_reexec(self) -> Json:
         """Return the original file descriptor limit and OOM score, which taskd can't read from the process after a
         re-exec.
         """
@@ -76,9 +76,9 @@ class Launcher:
 
         If ``rlimits`` is set, memory is limited per process instead of by cgroup.
         """
-        environment = task_environment(spec)
+        environment = build_task_environment(spec)
         environment[TASK_ID_VARIABLE] = spec.id
-        script, arguments = self._script(spec, groups, rlimits=rlimits)
+        script, arguments = self._build_launch_script(spec, groups, rlimits=rlimits)
         wrapper_args = (*ulimit_args(spec), *spec.network, *spec.sandbox)
         opened = (
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
@@ -89,7 +89,7 @@ class Launcher:
         )
         return os.posix_spawn(
             SHELL,
-            ("sh", "-c", script, "taskd", *arguments, *wrapper_args, *privilege_args(spec), *spec.command),
+            ("sh", "-c", script, "taskd", *arguments, *wrapper_args, *build_privilege_drop_args(spec), *spec.command),
             environment,
             file_actions=opened,
             setsid=True,
@@ -97,7 +97,7 @@ class Launcher:
             setsigdef=DEFAULT_SIGNALS,
         )
 
-    def _script(self, spec: TaskSpec, groups: tuple[str, ...], *, rlimits: bool) -> tuple[str, list[str]]:
+    def _build_launch_script(self, spec: TaskSpec, groups: tuple[str, ...], *, rlimits: bool) -> tuple[str, list[str]]:
         steps: list[tuple[str, str]] = [('echo 0 >"$1/cgroup.procs"', group) for group in groups]
         steps += oom_score_step(spec, self._oom_score)
         if self._files_soft != resource.RLIM_INFINITY:
@@ -125,7 +125,7 @@ def oom_score_step(spec: TaskSpec, node_score: int | None = None) -> tuple[tuple
     return () if score == own else ((f'echo "$1" >{_OOM_SCORE_FILE}', str(score)),)
 
 
-def task_environment(spec: TaskSpec) -> dict[str, str]:
+def build_task_environment(spec: TaskSpec) -> dict[str, str]:
     """Return a task's environment, including the variables that are stored only in memory. Raises OSError."""
     entries = list(spec.env)
     if spec.environment:
@@ -139,7 +139,7 @@ def ulimit_args(spec: TaskSpec) -> tuple[str, ...]:
     return (find_prlimit() or _PRLIMIT[0], *spec.ulimits, "--") if spec.ulimits else ()
 
 
-def privilege_args(spec: TaskSpec, *extra_options: str) -> tuple[str, ...]:
+def build_privilege_drop_args(spec: TaskSpec, *extra_options: str) -> tuple[str, ...]:
     """Return the arguments that drop privileges before a command runs, or none if there is nothing to do.
 
     ``extra_options`` are additional options for ``setpriv``.
@@ -156,7 +156,7 @@ def privilege_args(spec: TaskSpec, *extra_options: str) -> tuple[str, ...]:
     return (find_setpriv() or _SETPRIV[0], *options, "--") if options else ()
 
 
-def _first(paths: tuple[str, ...]) -> str | None:
+def _find_first_executable(paths: tuple[str, ...]) -> str | None:
     return next((path for path in paths if os.access(path, os.X_OK)), None)
 
 

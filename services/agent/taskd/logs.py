@@ -25,15 +25,15 @@ _DIGITS = 6
 _CHUNK_BYTES = 256 << 10
 
 
-def segment_name(number: int) -> str:
+def segment_file_name(number: int) -> str:
     return f"{_PREFIX}{number:0{_DIGITS}}"
 
 
-def index_name(number: int) -> str:
-    return segment_name(number) + _INDEX
+def index_file_name(number: int) -> str:
+    return segment_file_name(number) + _INDEX
 
 
-def segments(directory: str) -> list[int]:
+def list_segment_numbers(directory: str) -> list[int]:
     """Return the numbers of the existing segments, oldest first."""
     try:
         names = os.listdir(directory)
@@ -56,12 +56,12 @@ class LogWriter:
         self._unreported_bytes = 0
         """Bytes that were dropped since the last notice in the log."""
         self._last_stream = STDOUT
-        numbers = segments(directory)
-        self._open(numbers[-1] if numbers else 1)
+        numbers = list_segment_numbers(directory)
+        self._open_segment(numbers[-1] if numbers else 1)
         self._repair_index()
 
     @property
-    def segment(self) -> int:
+    def current_segment_number(self) -> int:
         """The number of the segment that is being written."""
         return self._number
 
@@ -69,7 +69,7 @@ class LogWriter:
     def records(self) -> int:
         return self._records
 
-    def move(self, pipe: int, stream: int, now: float) -> int:
+    def write_chunk_from_pipe(self, pipe: int, stream: int, now: float) -> int:
         """Move one chunk from a non-blocking pipe. Return its size, or 0 if the pipe is empty.
 
         If the write fails, as on a full disk, the chunk is dropped and counted, because a task must not block on its
@@ -78,18 +78,18 @@ class LogWriter:
         try:
             if self._size >= self._bytes_max:
                 self._rotate()
-            self.note_dropped(now)
-            count = self._splice(pipe) if self._can_splice else self._copy(pipe)
+            self.write_dropped_output_notice(now)
+            count = self._splice_from_pipe(pipe) if self._can_splice else self._copy_from_pipe(pipe)
         except BlockingIOError:
             return 0
         except OSError:
-            return self._drop(pipe)
+            return self._discard_from_pipe(pipe)
         if count:
             self._size += count
-            self._index(now, stream)
+            self._write_index_record(now, stream)
         return count
 
-    def note_dropped(self, now: float) -> None:
+    def write_dropped_output_notice(self, now: float) -> None:
         """Write a notice if output was dropped. Raises OSError while the disk is full."""
         if not self._unreported_bytes:
             return
@@ -104,13 +104,13 @@ class LogWriter:
         if os.pwrite(self._data, data, self._size) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         self._size += len(data)
-        self._index(now, stream)
+        self._write_index_record(now, stream)
 
     def close(self) -> None:
         os.close(self._data)
         os.close(self._records_file)
 
-    def _splice(self, pipe: int) -> int:
+    def _splice_from_pipe(self, pipe: int) -> int:
         try:
             return os.splice(
                 pipe, self._data, self._next_chunk_size(), offset_dst=self._size, flags=os.SPLICE_F_NONBLOCK
@@ -119,35 +119,35 @@ class LogWriter:
             if error.errno != errno.EINVAL:
                 raise
             self._can_splice = False
-            return self._copy(pipe)
+            return self._copy_from_pipe(pipe)
 
-    def _copy(self, pipe: int) -> int:
+    def _copy_from_pipe(self, pipe: int) -> int:
         data = os.read(pipe, self._next_chunk_size())
         written = 0
         try:
             while written < len(data):
                 written += os.pwrite(self._data, data[written:], self._size + written)
         except OSError:
-            self._count(len(data) - written)
+            self._count_dropped_bytes(len(data) - written)
         return written
 
     def _next_chunk_size(self) -> int:
         # Use a size of at least 1, because a notice about dropped output may already have filled the segment.
         return max(1, min(_CHUNK_BYTES, self._bytes_max - self._size))
 
-    def _drop(self, pipe: int) -> int:
+    def _discard_from_pipe(self, pipe: int) -> int:
         try:
             count = len(os.read(pipe, _CHUNK_BYTES))
         except BlockingIOError:
             return 0
-        self._count(count)
+        self._count_dropped_bytes(count)
         return count
 
-    def _count(self, dropped_bytes: int) -> None:
+    def _count_dropped_bytes(self, dropped_bytes: int) -> None:
         self.dropped_bytes += dropped_bytes
         self._unreported_bytes += dropped_bytes
 
-    def _index(self, now: float, stream: int) -> None:
+    def _write_index_record(self, now: float, stream: int) -> None:
         self._last_stream = stream
         try:
             os.pwrite(self._records_file, RECORD.pack(now, self._size, stream), self._records * RECORD.size)
@@ -156,16 +156,16 @@ class LogWriter:
             return
         self._records += 1
 
-    def _open(self, number: int) -> None:
+    def _open_segment(self, number: int) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        data = os.open(f"{self._directory}/{segment_name(number)}", flags, 0o600)
+        data = os.open(f"{self._directory}/{segment_file_name(number)}", flags, 0o600)
         try:
-            self._records_file = os.open(f"{self._directory}/{index_name(number)}", flags, 0o600)
+            self._records_file = os.open(f"{self._directory}/{index_file_name(number)}", flags, 0o600)
         except OSError:
             # Delete the new, empty segment. Otherwise, a restarted taskd would try to open it, and would exit if the
             # disk is still full.
             if not os.fstat(data).st_size:
-                os.unlink(f"{self._directory}/{segment_name(number)}")
+                os.unlink(f"{self._directory}/{segment_file_name(number)}")
             os.close(data)
             raise
         self._number, self._data = number, data
@@ -173,12 +173,12 @@ class LogWriter:
         self._records = os.fstat(self._records_file).st_size // RECORD.size
 
     def _rotate(self) -> None:
-        for number in segments(self._directory)[: 1 - self._files_max]:
-            for name in (index_name(number), segment_name(number)):
+        for number in list_segment_numbers(self._directory)[: 1 - self._files_max]:
+            for name in (index_file_name(number), segment_file_name(number)):
                 with suppress(FileNotFoundError):
                     os.unlink(f"{self._directory}/{name}")
         full = (self._data, self._records_file)
-        self._open(self._number + 1)
+        self._open_segment(self._number + 1)
         for descriptor in full:
             os.close(descriptor)
 
@@ -191,4 +191,4 @@ class LogWriter:
             last = os.pread(self._records_file, RECORD.size, (self._records - 1) * RECORD.size)
             _, end, _ = RECORD.unpack(last)
         if end < self._size:
-            self._index(os.fstat(self._data).st_mtime, STDOUT)
+            self._write_index_record(os.fstat(self._data).st_mtime, STDOUT)

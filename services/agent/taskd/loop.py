@@ -33,7 +33,7 @@ class Timer:
         return self.when < other.when
 
 
-class Loop:
+class EpollEventLoop:
     """Dispatches descriptor events, timers, and signals until it is stopped."""
 
     def __init__(self) -> None:
@@ -44,21 +44,21 @@ class Loop:
         self._stopped = False
         self._signal_in, self._signal_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._signal_out, warn_on_full_buffer=False)
-        self.watch(self._signal_in, READ, self._on_signals)
+        self.watch_fd(self._signal_in, READ, self._on_signals)
 
     def now(self) -> float:
         return time.monotonic()
 
-    def watch(self, descriptor: int, events: int, call: Callable[[int], None]) -> None:
+    def watch_fd(self, descriptor: int, events: int, call: Callable[[int], None]) -> None:
         """Register a callback that receives the descriptor's events."""
         self._readers[descriptor] = call
         self._epoll.register(descriptor, events)
 
-    def change(self, descriptor: int, events: int) -> None:
+    def modify_fd_events(self, descriptor: int, events: int) -> None:
         """Change the events that a descriptor is watched for."""
         self._epoll.modify(descriptor, events)
 
-    def unwatch(self, descriptor: int) -> None:
+    def unwatch_fd(self, descriptor: int) -> None:
         """Stop watching a descriptor. Call this before closing it."""
         del self._readers[descriptor]
         self._epoll.unregister(descriptor)
@@ -69,10 +69,10 @@ class Loop:
         heapq.heappush(self._timers, timer)
         return timer
 
-    def on_signal(self, number: int, call: Callable[[], None]) -> None:
+    def add_signal_handler(self, number: int, call: Callable[[], None]) -> None:
         """Register a callback that runs in the loop after a signal. Several signals may result in one call."""
         self._signals[number] = call
-        signal.signal(number, _ignore)
+        signal.signal(number, _ignore_signal)
 
     def stop(self) -> None:
         """Make ``run`` return after the current callback, or immediately if it hasn't started yet."""
@@ -80,10 +80,10 @@ class Loop:
 
     def run(self) -> None:
         while not self._stopped:
-            self._run_readers(self._epoll.poll(self._timeout(), _EVENTS_MAX))
+            self._run_fd_callbacks(self._epoll.poll(self._seconds_until_next_timer(), _EVENTS_MAX))
             self._run_timers()
 
-    def _run_readers(self, ready: list[tuple[int, int]]) -> None:
+    def _run_fd_callbacks(self, ready: list[tuple[int, int]]) -> None:
         for descriptor, events in ready:
             # Look up the callback again, because an earlier callback in this batch of events may have closed the
             # descriptor or stopped the loop.
@@ -91,7 +91,7 @@ class Loop:
             if call is not None and not self._stopped:
                 call(events)
 
-    def _timeout(self) -> float:
+    def _seconds_until_next_timer(self) -> float:
         while self._timers and self._timers[0].cancelled:
             heapq.heappop(self._timers)
         return max(0.0, self._timers[0].when - self.now()) if self._timers else -1
@@ -110,7 +110,7 @@ class Loop:
                 call()
 
 
-def _ignore(_number: int, _frame: FrameType | None) -> None:
+def _ignore_signal(_number: int, _frame: FrameType | None) -> None:
     """A signal handler that does nothing.
 
     Installing a handler makes Python write the signal to the wakeup pipe. Unlike ``SIG_IGN``, a handler is also reset

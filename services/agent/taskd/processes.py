@@ -51,7 +51,7 @@ def boot_id() -> str:
         return file.read().strip()
 
 
-def read_stat(pid: int) -> ProcessStat | None:
+def read_proc_stat(pid: int) -> ProcessStat | None:
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -77,7 +77,7 @@ def non_child_exit_status(pid: int, start_time: int, pidfd: int, at: float) -> E
     zombie's status is readable by its own user and by root. After the zombie is reaped, Linux 6.15 and later report the
     status to every holder of a pidfd.
     """
-    stat = read_stat(pid)
+    stat = read_proc_stat(pid)
     if stat is not None and stat.start_time == start_time:
         return parse_wait_status(stat.exit_status, at) if stat.state in "ZX" else None
     info = bytearray(64)
@@ -106,38 +106,38 @@ def members(task_id: str, session: int) -> list[int]:
     found = []
     own = os.getpid()
     for pid in all_pids():
-        stat = None if pid == own else read_stat(pid)
+        stat = None if pid == own else read_proc_stat(pid)
         if stat is None or stat.state in "ZX":
             continue
-        if (session and stat.session == session) or has_mark(pid, mark):
+        if (session and stat.session == session) or has_env_entry_with_prefix(pid, mark):
             found.append(pid)
     return found
 
 
 def pids_with_env_entry(entry: str) -> list[int]:
     """Find the live processes that have this ``NAME=value`` in their environment."""
-    return [pid for pid in all_pids() if has_mark(pid, f"{entry}\0".encode())]
+    return [pid for pid in all_pids() if has_env_entry_with_prefix(pid, f"{entry}\0".encode())]
 
 
-def descendants(pid: int) -> list[int]:
+def find_descendant_pids(pid: int) -> list[int]:
     """Find all live descendants of a process."""
-    stats = {each: stat for each in all_pids() if (stat := read_stat(each)) is not None}
+    stats = {each: stat for each in all_pids() if (stat := read_proc_stat(each)) is not None}
     family = [pid]
     for parent in family:  # The loop appends each process's children to the list, so it visits all descendants.
         family += [each for each, stat in stats.items() if stat.parent == parent]
     return [each for each in family[1:] if stats[each].state not in "ZX"]
 
 
-def started_by(pid: int, candidates: list[int]) -> list[int]:
+def filter_descendants(pid: int, candidates: list[int]) -> list[int]:
     """Return the candidates that are descendants of a process.
 
     Unlike a task ID in a process's environment, ancestry can't be forged.
     """
-    family = set(descendants(pid))
+    family = set(find_descendant_pids(pid))
     return [each for each in candidates if each in family]
 
 
-def is_peer(pid: int) -> bool:
+def has_same_user_and_pid_namespace(pid: int) -> bool:
     """Return whether a process has our real user ID and PID namespace. Raises OSError if we can't inspect it."""
     with open(f"/proc/{pid}/status", "rb") as file:
         uid = next(int(line.split()[1]) for line in file if line.startswith(b"Uid:"))
@@ -157,14 +157,14 @@ def sandbox_main_pid(pids: list[int]) -> int:
     return 0
 
 
-def resident_bytes(pid: int) -> int:
+def read_resident_memory_bytes(pid: int) -> int:
     """Return the resident memory of a process, or 0 if it is gone."""
     with suppress(OSError), open(f"/proc/{pid}/statm") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     return 0
 
 
-def cpu_seconds_of(pid: int) -> float:
+def read_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and its reaped children, or 0 if it is gone."""
     with suppress(OSError), open(f"/proc/{pid}/stat", errors="replace") as file:
         fields = file.read().rpartition(")")[2].split()
@@ -172,7 +172,7 @@ def cpu_seconds_of(pid: int) -> float:
     return 0.0
 
 
-def has_mark(pid: int, mark: bytes) -> bool:
+def has_env_entry_with_prefix(pid: int, mark: bytes) -> bool:
     """Return whether an entry in a process's environment starts with ``mark``. Matches inside a value are ignored."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:

@@ -16,7 +16,7 @@ LOG_FILES_MAX = 3
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
-class BadRecord(ValueError):
+class MalformedRecord(ValueError):
     """A malformed record."""
 
 
@@ -91,7 +91,7 @@ class TaskInfo(NamedTuple):
     """Number of bytes of output that were dropped because the disk was full."""
 
 
-class Usage(NamedTuple):
+class TaskResourceUsage(NamedTuple):
     """A task's current resource usage."""
 
     cpu_s: float
@@ -99,7 +99,7 @@ class Usage(NamedTuple):
     pids: int
 
 
-class Version(NamedTuple):
+class TaskdVersionInfo(NamedTuple):
     """The version of a taskd and its capabilities on this node."""
 
     protocol: int
@@ -123,51 +123,51 @@ def spec_to_json(spec: TaskSpec) -> Json:
 
 def spec_from_json(value: object) -> TaskSpec:
     """Parse a spec. Raises BadRecord if no task could run with it."""
-    fields = _object(value)
+    fields = _require_json_object(value)
     unknown = fields.keys() - set(TaskSpec._fields)
     if unknown:
-        raise BadRecord(f"the process spec has unknown fields: {', '.join(sorted(unknown))}")
+        raise MalformedRecord(f"the process spec has unknown fields: {', '.join(sorted(unknown))}")
     for name in ("command", "env", "scratch", "ulimits", "sandbox", "network"):
-        fields[name] = _strings(fields.get(name, []), name)
+        fields[name] = _require_string_list(fields.get(name, []), name)
     for name in ("memory_bytes", "nano_cpus", "pids", "oom_score_adj", "stop_signal", "log_bytes_max", "log_files_max"):
         if not isinstance(fields.get(name, 0), int):
-            raise BadRecord(f"the field {name} is not a number")
+            raise MalformedRecord(f"the field {name} is not a number")
     if fields.get("user") is not None:
-        user = _object(fields["user"])
+        user = _require_json_object(fields["user"])
         groups = cast("list[int]", user.get("groups", []))
         fields["user"] = User(cast("int", user["uid"]), cast("int", user["gid"]), tuple(groups))
     spec = TaskSpec(**fields)  # type: ignore[arg-type]
-    check_id(spec.id)
+    validate_task_id(spec.id)
     if not spec.command:
-        raise BadRecord("the task's command is empty")
+        raise MalformedRecord("the task's command is empty")
     if not spec.directory.startswith("/"):
-        raise BadRecord("the task's working directory is not an absolute path")
+        raise MalformedRecord("the task's working directory is not an absolute path")
     if any(
         "\0" in text for text in (*spec.command, *spec.env, *spec.ulimits, *spec.sandbox, *spec.network, spec.directory)
     ):
-        raise BadRecord("a string in the process spec contains a NUL byte")
+        raise MalformedRecord("a string in the process spec contains a NUL byte")
     if spec.log_files_max < 2 or spec.log_bytes_max < 1024:
-        raise BadRecord("the task's logs need at least two files of 1024 bytes")
+        raise MalformedRecord("the task's logs need at least two files of 1024 bytes")
     return spec
 
 
-def check_id(task_id: object) -> str:
+def validate_task_id(task_id: object) -> str:
     """Return the ID if it is a valid directory name, and otherwise raise BadRecord."""
     if not isinstance(task_id, str) or not _ID.fullmatch(task_id):
-        raise BadRecord(f"{task_id!r} is not a task id")
+        raise MalformedRecord(f"{task_id!r} is not a task id")
     return task_id
 
 
-def known_fields(record: type[NamedTuple], value: object) -> Json:
+def filter_known_fields(record: type[NamedTuple], value: object) -> Json:
     """Return a JSON object without the fields that ``record`` doesn't define.
 
     A later release may have written such fields before the node was downgraded.
     """
-    return {name: each for name, each in _object(value).items() if name in record._fields}
+    return {name: each for name, each in _require_json_object(value).items() if name in record._fields}
 
 
 def exit_from_json(value: object) -> Exit:
-    return Exit(**known_fields(Exit, value))  # type: ignore[arg-type]
+    return Exit(**filter_known_fields(Exit, value))  # type: ignore[arg-type]
 
 
 def info_to_json(info: TaskInfo) -> Json:
@@ -175,37 +175,37 @@ def info_to_json(info: TaskInfo) -> Json:
 
 
 def info_from_json(value: object) -> TaskInfo:
-    fields = known_fields(TaskInfo, value)
+    fields = filter_known_fields(TaskInfo, value)
     if fields.get("exit") is not None:
         fields["exit"] = exit_from_json(fields["exit"])
     return TaskInfo(**fields)  # type: ignore[arg-type]
 
 
-def version_from_json(value: object) -> Version:
-    fields = known_fields(Version, value)
-    fields["unenforced"] = _strings(fields["unenforced"], "unenforced")
-    return Version(**fields)  # type: ignore[arg-type]
+def version_from_json(value: object) -> TaskdVersionInfo:
+    fields = filter_known_fields(TaskdVersionInfo, value)
+    fields["unenforced"] = _require_string_list(fields["unenforced"], "unenforced")
+    return TaskdVersionInfo(**fields)  # type: ignore[arg-type]
 
 
-def usage_from_json(value: object) -> Usage:
-    return Usage(**known_fields(Usage, value))  # type: ignore[arg-type]
+def usage_from_json(value: object) -> TaskResourceUsage:
+    return TaskResourceUsage(**filter_known_fields(TaskResourceUsage, value))  # type: ignore[arg-type]
 
 
-def read_object(text: str | bytes) -> Json:
+def parse_json_object(text: str | bytes) -> Json:
     """Parse one JSON object. Raises BadRecord."""
     try:
-        return _object(json.loads(text))
+        return _require_json_object(json.loads(text))
     except ValueError as error:
-        raise BadRecord(f"the task record is not JSON: {error}") from None
+        raise MalformedRecord(f"the task record is not JSON: {error}") from None
 
 
-def _object(value: object) -> Json:
+def _require_json_object(value: object) -> Json:
     if not isinstance(value, dict):
-        raise BadRecord("a value in the task record is not a JSON object")
+        raise MalformedRecord("a value in the task record is not a JSON object")
     return dict(cast("Json", value))
 
 
-def _strings(value: object, name: str) -> tuple[str, ...]:
+def _require_string_list(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list | tuple) or not all(isinstance(text, str) for text in value):
-        raise BadRecord(f"the field {name} is not a list of strings")
+        raise MalformedRecord(f"the field {name} is not a list of strings")
     return tuple(cast("list[str]", value))

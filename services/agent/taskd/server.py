@@ -10,9 +10,9 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 
-from swarmbus.agent.taskd.loop import READ, WRITE, Loop
-from swarmbus.agent.taskd.records import BadRecord, Json
-from swarmbus.agent.taskd.wire import INVALID, Unpacker, pack
+from swarmbus.agent.taskd.loop import READ, WRITE, EpollEventLoop
+from swarmbus.agent.taskd.records import Json, MalformedRecord
+from swarmbus.agent.taskd.wire import INVALID, FrameDecoder, encode_frame
 
 _BACKLOG = 64
 _READ_BYTES = 256 << 10
@@ -23,17 +23,17 @@ _FLUSH_S = 2.0
 
 class Connection:
     def __init__(
-        self, loop: Loop, sock: socket.socket, on_request: OnRequest, on_close: Callable[[Connection], None]
+        self, loop: EpollEventLoop, sock: socket.socket, on_request: OnRequest, on_close: Callable[[Connection], None]
     ) -> None:
         self.open = True
         self._loop = loop
         self._socket = sock
         self._on_request = on_request
         self._on_close = on_close
-        self._unpacker = Unpacker()
+        self._unpacker = FrameDecoder()
         self._unsent = bytearray()
         sock.setblocking(False)
-        loop.watch(sock.fileno(), READ, self._on_events)
+        loop.watch_fd(sock.fileno(), READ, self._on_socket_events)
 
     def send_result(self, seq: object, result: Json) -> None:
         self.send({"seq": seq, "result": result})
@@ -45,7 +45,7 @@ class Connection:
         """Send a message, buffering it if the client isn't reading. Does nothing on a closed connection."""
         if not self.open:
             return
-        self._unsent += pack(message)
+        self._unsent += encode_frame(message)
         self._write()
         if len(self._unsent) > _UNSENT_BYTES_MAX:
             self.close()
@@ -61,11 +61,11 @@ class Connection:
         """Close the connection; idempotent."""
         if self.open:
             self.open = False
-            self._loop.unwatch(self._socket.fileno())
+            self._loop.unwatch_fd(self._socket.fileno())
             self._socket.close()
             self._on_close(self)
 
-    def _on_events(self, events: int) -> None:
+    def _on_socket_events(self, events: int) -> None:
         if events & WRITE:
             self._write()
         if self.open and events & ~WRITE:
@@ -83,7 +83,7 @@ class Connection:
             return
         try:
             requests = self._unpacker.feed(data)
-        except BadRecord as error:
+        except MalformedRecord as error:
             self.send_error(None, INVALID, str(error))
             self.close()
             return
@@ -99,7 +99,7 @@ class Connection:
             self.close()
             return
         del self._unsent[:sent]
-        self._loop.change(self._socket.fileno(), READ | WRITE if self._unsent else READ)
+        self._loop.modify_fd_events(self._socket.fileno(), READ | WRITE if self._unsent else READ)
 
 
 OnRequest = Callable[[Connection, Json], None]
@@ -109,7 +109,7 @@ class Server:
     """Accepts connections and tracks the connected clients."""
 
     def __init__(
-        self, loop: Loop, listener: socket.socket, on_request: OnRequest, on_leave: Callable[[], None]
+        self, loop: EpollEventLoop, listener: socket.socket, on_request: OnRequest, on_leave: Callable[[], None]
     ) -> None:
         self.connections: list[Connection] = []
         self.listener = listener
@@ -117,7 +117,7 @@ class Server:
         self._on_request = on_request
         self._on_leave = on_leave
         listener.setblocking(False)
-        loop.watch(listener.fileno(), READ, self._on_connection)
+        loop.watch_fd(listener.fileno(), READ, self._on_connection)
 
     @classmethod
     def bind(cls, path: str) -> socket.socket:

@@ -13,8 +13,8 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from swarmbus.agent.taskd.processes import all_pids, descendants, is_peer
-from swarmbus.agent.taskd.subreaper import dismiss
+from swarmbus.agent.taskd.processes import all_pids, find_descendant_pids, has_same_user_and_pid_namespace
+from swarmbus.agent.taskd.subreaper import kill_processes
 
 TASKS_DIR = "--tasks-dir="
 """The command-line option that specifies a taskd's directory."""
@@ -23,40 +23,40 @@ _KILL_TIMEOUT_S = 5.0
 """How long to wait for tasks to exit after SIGKILL. Only a hung device can keep them alive."""
 
 
-def kill_displaced(lock: str) -> None:
+def kill_stale_daemons(lock: str) -> None:
     """Kill each stale taskd of this tasks directory, along with all of its tasks.
 
     A taskd is stale if it was started with the same directory path, but the lock file that it holds has since been
     replaced.
     """
-    for taskd in list(_displaced(lock)):
+    for taskd in list(_find_stale_daemon_pids(lock)):
         with suppress(ProcessLookupError):
             # Stop the stale taskd first, so that it can't record its tasks' exits in the new directory.
             os.kill(taskd, signal.SIGSTOP)
         until = time.monotonic() + _KILL_TIMEOUT_S
-        while (tasks := descendants(taskd)) and time.monotonic() < until:
-            dismiss(tasks)
+        while (tasks := find_descendant_pids(taskd)) and time.monotonic() < until:
+            kill_processes(tasks)
             time.sleep(_POLL_INTERVAL_S)
-        dismiss([taskd])
+        kill_processes([taskd])
 
 
-def _displaced(lock: str) -> Iterator[int]:
+def _find_stale_daemon_pids(lock: str) -> Iterator[int]:
     for pid in all_pids():
         try:
             with open(f"/proc/{pid}/cmdline", "rb") as file:
                 args = os.fsdecode(file.read()).split("\0")
             tasks_dir = next((arg.removeprefix(TASKS_DIR) for arg in args if arg.startswith(TASKS_DIR)), "")
-            if not tasks_dir or not is_peer(pid):
+            if not tasks_dir or not has_same_user_and_pid_namespace(pid):
                 continue
             # Resolve the path relative to that process's root, because the same path can be a different directory in a
             # container.
-            if os.path.samefile(f"/proc/{pid}/root{tasks_dir}/.lock", lock) and not _holds(pid, lock):
+            if os.path.samefile(f"/proc/{pid}/root{tasks_dir}/.lock", lock) and not _may_hold_lock_file(pid, lock):
                 yield pid
         except OSError:
             continue  # Skip a process that has exited or can't be inspected.
 
 
-def _holds(pid: int, lock: str) -> bool:
+def _may_hold_lock_file(pid: int, lock: str) -> bool:
     """Return whether a process has this lock file open, or has no lock file open because it is exiting."""
     held = [f"/proc/{pid}/fd/{name}" for name in os.listdir(f"/proc/{pid}/fd")]
     locks = [each for each in held if "/.lock" in os.readlink(each)]

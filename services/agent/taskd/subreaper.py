@@ -14,13 +14,13 @@ import os
 import signal
 from contextlib import suppress
 
-from swarmbus.agent.taskd.processes import become_subreaper, has_mark, pids_with_env_entry
+from swarmbus.agent.taskd.processes import become_subreaper, has_env_entry_with_prefix, pids_with_env_entry
 
 _MARK = "SWARMBUS_TASKD_KEEPER"
 _FOREVER_S = str(2**31 - 1)
 
 
-def fork_keeper(tasks_dir: str) -> None:
+def fork_subreaper_parent(tasks_dir: str) -> None:
     """Fork, and continue running taskd in the child. The parent becomes the keeper, an idle ``sleep`` process.
 
     Call this before the event loop watches any descriptor.
@@ -38,18 +38,18 @@ def fork_keeper(tasks_dir: str) -> None:
         os._exit(1)  # This is reached only if `sleep` can't be executed. taskd then runs without a keeper.
 
 
-def find_keepers(tasks_dir: str) -> list[int]:
+def find_subreaper_pids(tasks_dir: str) -> list[int]:
     """Return the PIDs of the keeper processes for this tasks directory, including those left by earlier taskds."""
     return pids_with_env_entry(f"{_MARK}={tasks_dir}")
 
 
-def own_keeper() -> list[int]:
+def find_own_subreaper() -> list[int]:
     """Return the parent process if it is a keeper, even if the directory was renamed since it started."""
     parent = os.getppid()
-    return [parent] if has_mark(parent, f"{_MARK}=".encode()) else []
+    return [parent] if has_env_entry_with_prefix(parent, f"{_MARK}=".encode()) else []
 
 
-def dismiss(keepers: list[int]) -> None:
+def kill_processes(keepers: list[int]) -> None:
     """Kill processes with SIGKILL.
 
     If they are keepers, their zombie children are adopted and reaped by another process.

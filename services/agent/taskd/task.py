@@ -22,30 +22,30 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from swarmbus.agent.taskd.cgroups import Cgroups
+from swarmbus.agent.taskd.cgroups import NodeCgroups
 from swarmbus.agent.taskd.files import remove_tree
-from swarmbus.agent.taskd.launch import Launcher
+from swarmbus.agent.taskd.launch import TaskLauncher
 from swarmbus.agent.taskd.logs import STDERR, STDOUT, LogWriter
-from swarmbus.agent.taskd.loop import READ, Loop, Timer
+from swarmbus.agent.taskd.loop import READ, EpollEventLoop, Timer
 from swarmbus.agent.taskd.processes import (
     boot_id,
-    cpu_seconds_of,
+    filter_descendants,
     members,
     non_child_exit_status,
-    read_stat,
+    read_cpu_seconds,
+    read_proc_stat,
+    read_resident_memory_bytes,
     reap,
-    resident_bytes,
     sandbox_main_pid,
-    started_by,
 )
 from swarmbus.agent.taskd.records import (
     Exit,
     Json,
     TaskInfo,
+    TaskResourceUsage,
     TaskSpec,
-    Usage,
     exit_from_json,
-    read_object,
+    parse_json_object,
     spec_to_json,
 )
 
@@ -63,10 +63,12 @@ Only a hung device can keep them alive. ``remove`` tries again later.
 """
 
 
-class Host:
+class SharedTaskContext:
     """State that all tasks of a taskd share."""
 
-    def __init__(self, loop: Loop, cgroups: Cgroups, launcher: Launcher, log: Callable[..., None]) -> None:
+    def __init__(
+        self, loop: EpollEventLoop, cgroups: NodeCgroups, launcher: TaskLauncher, log: Callable[..., None]
+    ) -> None:
         self.loop = loop
         self.cgroups = cgroups
         self.launcher = launcher
@@ -78,7 +80,7 @@ class Host:
 class Task:
     """A task that this taskd or a previous one started."""
 
-    def __init__(self, host: Host, directory: str, spec: TaskSpec) -> None:
+    def __init__(self, host: SharedTaskContext, directory: str, spec: TaskSpec) -> None:
         self.spec = spec
         self.directory = directory
         self.pid = 0
@@ -127,15 +129,15 @@ class Task:
 
     def log_position(self) -> tuple[int, int]:
         """Return the log's current segment and record count, or (0, 0) if the task has exited."""
-        return (self._log.segment, self._log.records) if self._log is not None else (0, 0)
+        return (self._log.current_segment_number, self._log.records) if self._log is not None else (0, 0)
 
-    def usage(self) -> Usage:
-        pids = self._members()
+    def usage(self) -> TaskResourceUsage:
+        pids = self._list_pids()
         memory = self._group.memory_bytes()
         cpu = self._group.cpu_seconds()
-        return Usage(
-            sum(map(cpu_seconds_of, pids)) if cpu is None else cpu,
-            sum(map(resident_bytes, pids)) if memory is None else memory,
+        return TaskResourceUsage(
+            sum(map(read_cpu_seconds, pids)) if cpu is None else cpu,
+            sum(map(read_resident_memory_bytes, pids)) if memory is None else memory,
             len(pids),
         )
 
@@ -145,7 +147,7 @@ class Task:
         """Create the directory and start the process. On OSError or ValueError, nothing is left behind."""
         os.mkdir(self.directory, 0o700)
         try:
-            self._write("spec.json", spec_to_json(self.spec))
+            self._write_json_atomically("spec.json", spec_to_json(self.spec))
             self._group.make(self.spec)
             for _, name in _PIPES:
                 os.mkfifo(f"{self.directory}/{name}", 0o600)
@@ -155,27 +157,27 @@ class Task:
             self._open_output({})
             # Reserve disk space for pid.json before starting. If writing it failed after the start, the start would be
             # retried and the command would run twice.
-            self._reserve("pid.json")
+            self._reserve_disk_space("pid.json")
             stdout, stderr = (f"{self.directory}/{name}" for _, name in _PIPES)
             self.pid = self._host.launcher.start(
-                self.spec, self._group.paths, stdout, stderr, rlimits="memory" in self._host.cgroups.unenforced
+                self.spec, self._group.paths, stdout, stderr, rlimits="memory" in self._host.cgroups.unenforced_limits
             )
             self._write_start_record()
-            self._watch(os.pidfd_open(self.pid))
+            self._watch_main_process(os.pidfd_open(self.pid))
         except (OSError, ValueError):
             if self.pid:
                 os.kill(self.pid, signal.SIGKILL)
-                self._kill_members()
+                self._kill_all_processes()
             self._close_output()
             self._undo_start()
             raise
 
     def _write_start_record(self) -> None:
-        stat = read_stat(self.pid)
+        stat = read_proc_stat(self.pid)
         assert stat is not None, "a child exists until it is reaped"
         self._start_time = stat.start_time
         self.started_at = time.time()
-        self._write(
+        self._write_json_atomically(
             "pid.json",
             {
                 "pid": self.pid,
@@ -187,10 +189,10 @@ class Task:
         )
 
     @classmethod
-    def load(cls, host: Host, directory: str, spec: TaskSpec, inherited: Json) -> Task | None:
+    def load(cls, host: SharedTaskContext, directory: str, spec: TaskSpec, inherited: Json) -> Task | None:
         """Load a task from its directory. Return None if its start was never acknowledged.
 
-        ``inherited`` is the result of ``hand_over`` before a re-exec.
+        ``inherited`` is the result of ``export_state_for_reexec`` before a re-exec.
         """
         task = cls(host, directory, spec)
         with suppress(FileNotFoundError):
@@ -205,14 +207,14 @@ class Task:
             task.started_at = float(str(start_record["started_at"]))
             task._group = host.cgroups.group_from_json(start_record["groups"], spec.id)
         elif not task.ended:
-            task._kill_members()
+            task._kill_all_processes()
             task._undo_start()
             return None
         if not task.ended:
-            task._adopt(inherited, same_boot=start_record["boot"] == host.boot)
+            task._restore_state_after_reexec(inherited, same_boot=start_record["boot"] == host.boot)
         return task
 
-    def hand_over(self) -> Json:
+    def export_state_for_reexec(self) -> Json:
         """Make the task's descriptors survive an exec, and return the state for ``load``."""
         descriptors = {"pidfd": self._pidfd, **{str(stream): pipe for stream, pipe in self._pipes.items()}}
         for descriptor in descriptors.values():
@@ -221,7 +223,7 @@ class Task:
         outcome = None if self._outcome is None else self._outcome._asdict()
         return {**descriptors, "kill_at": self.kill_at, "child": self.is_child, "outcome": outcome}
 
-    def _adopt(self, inherited: Json, *, same_boot: bool) -> None:
+    def _restore_state_after_reexec(self, inherited: Json, *, same_boot: bool) -> None:
         self._open_output(
             {stream: int(str(inherited[str(stream)])) for stream, _ in _PIPES if str(stream) in inherited}
         )
@@ -234,11 +236,11 @@ class Task:
         self.is_child = bool(inherited.get("child", False))
         kill_at = inherited.get("kill_at")
         if isinstance(kill_at, float):
-            self._kill_later(kill_at)
+            self._schedule_kill(kill_at)
         pidfd = int(str(inherited["pidfd"])) if inherited else self._find(same_boot=same_boot)
         if pidfd >= 0:
             os.set_inheritable(pidfd, False)
-            self._watch(pidfd)
+            self._watch_main_process(pidfd)
             return
         reason = "it exited while taskd was down" if same_boot else "the host was restarted"
         self._on_main_exit(Exit(at=time.time(), message=f"task: {reason}, and its exit status is not known"))
@@ -253,7 +255,7 @@ class Task:
             return -1
         # Check the start time after opening the pidfd. If the PID was reused at any point before that, the start time
         # differs.
-        stat = read_stat(self.pid)
+        stat = read_proc_stat(self.pid)
         if stat is not None and stat.start_time == self._start_time:
             return pidfd
         os.close(pidfd)
@@ -263,12 +265,12 @@ class Task:
 
     def signal(self, number: int) -> None:
         """Send a signal to the task's main process. Does nothing if it has exited."""
-        inside = sandbox_main_pid(started_by(self.pid, self._members())) if self.spec.sandbox else 0
+        inside = sandbox_main_pid(filter_descendants(self.pid, self._list_pids())) if self.spec.sandbox else 0
         if inside:
             with suppress(ProcessLookupError):
                 os.kill(inside, number)
         else:
-            self._signal_main(number)
+            self._signal_main_process(number)
 
     def stop(self, number: int, grace_s: float) -> None:
         """Send the stop signal, and kill the task after the grace period.
@@ -282,12 +284,12 @@ class Task:
             self._stop_signal = number or self.spec.stop_signal
             self.signal(self._stop_signal)
         if self.kill_at is None or when < self.kill_at:
-            self._kill_later(when)
+            self._schedule_kill(when)
 
     def kill(self) -> None:
         if not self.ended:
-            self._kill_members()
-            self._signal_main(signal.SIGKILL)
+            self._kill_all_processes()
+            self._signal_main_process(signal.SIGKILL)
 
     def check(self) -> None:
         """Check whether the main process has exited, and handle the exit if so."""
@@ -307,12 +309,12 @@ class Task:
         if outcome is not None:
             self._on_main_exit(outcome)
 
-    def record(self) -> bool:
+    def write_exit_record(self) -> bool:
         """Write the exit record if needed, and return whether it is on disk. A deleted directory counts as success."""
         if not self.is_recorded:
             assert self.exit is not None, "the task must have exited"
             try:
-                self._write("exit.json", self.exit._asdict())
+                self._write_json_atomically("exit.json", self.exit._asdict())
             except FileNotFoundError:
                 return True
             except OSError:
@@ -337,7 +339,7 @@ class Task:
         self._group.remove()
         remove_tree(self.directory)
 
-    def _signal_main(self, number: int) -> None:
+    def _signal_main_process(self, number: int) -> None:
         if self._pidfd >= 0:
             with suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, number)
@@ -347,43 +349,43 @@ class Task:
     def _on_main_exit(self, outcome: Exit) -> None:
         """Handle the main process's exit: stop the remaining processes, and finish once they are gone."""
         if self._pidfd >= 0:
-            self._host.loop.unwatch(self._pidfd)
+            self._host.loop.unwatch_fd(self._pidfd)
             os.close(self._pidfd)
             self._pidfd = -1
         self._outcome = outcome
         if self.kill_at is not None:
-            self._signaled = dict.fromkeys(self._members(), -1)
-        self._await_remaining()
+            self._signaled = dict.fromkeys(self._list_pids(), -1)
+        self._wait_for_remaining_processes()
 
-    def _await_remaining(self) -> None:
+    def _wait_for_remaining_processes(self) -> None:
         """If the task is being stopped, give the remaining processes the rest of the grace period."""
         now = self._host.loop.now()
-        if self.kill_at is not None and now < self.kill_at and (remaining := self._members()):
-            self._signal_remaining(remaining)
-            self._host.loop.call_at(min(self.kill_at, now + self._sweep_delay_s), self._await_remaining)
+        if self.kill_at is not None and now < self.kill_at and (remaining := self._list_pids()):
+            self._signal_remaining_processes(remaining)
+            self._host.loop.call_at(min(self.kill_at, now + self._sweep_delay_s), self._wait_for_remaining_processes)
             self._sweep_delay_s = min(2 * self._sweep_delay_s, _SWEEP_LAST_S)
             return
         if self._kill_timer is not None:
             self._kill_timer.cancel()
         self._sweep_delay_s = _SWEEP_FIRST_S
         self._sweep_until = now + _SWEEP_LIMIT_S
-        self._sweep()
+        self._kill_remaining_and_finish()
 
-    def _signal_remaining(self, remaining: list[int]) -> None:
+    def _signal_remaining_processes(self, remaining: list[int]) -> None:
         """Send the stop signal to the processes that outlived the main process.
 
         A process that has called exec since it was signaled is signaled again, because it may have lost the signal.
         Processes that were started later, for example to clean up, aren't signaled.
         """
         for pid in remaining:
-            stat = read_stat(pid)
+            stat = read_proc_stat(pid)
             if stat is not None and self._signaled.get(pid, stat.stack) != stat.stack:
                 self._signaled[pid] = stat.stack
                 with suppress(ProcessLookupError):
                     os.kill(pid, self._stop_signal or self.spec.stop_signal)
 
-    def _sweep(self) -> None:
-        remaining = self._kill_members()
+    def _kill_remaining_and_finish(self) -> None:
+        remaining = self._kill_all_processes()
         now = self._host.loop.now()
         if not remaining or now >= self._sweep_until:
             if remaining:
@@ -393,22 +395,22 @@ class Task:
                     task=self.spec.id,
                     pids=",".join(map(str, remaining)),
                 )
-            self._finish()
+            self._record_exit_and_clean_up()
             return
-        self._host.loop.call_at(now + self._sweep_delay_s, self._sweep)
+        self._host.loop.call_at(now + self._sweep_delay_s, self._kill_remaining_and_finish)
         self._sweep_delay_s = min(2 * self._sweep_delay_s, _SWEEP_LAST_S)
 
-    def _finish(self) -> None:
+    def _record_exit_and_clean_up(self) -> None:
         assert self._outcome is not None, "the exit status must be known"
         for stream in list(self._pipes):
-            while self._move(stream):
+            while self._write_pipe_chunk_to_log(stream):
                 pass
         if self._log is not None:
             with suppress(OSError):
-                self._log.note_dropped(time.time())
+                self._log.write_dropped_output_notice(time.time())
         self._close_output()
-        self.exit = self._outcome._replace(oom=self._group.oom_kills() > 0)
-        if not self.record():
+        self.exit = self._outcome._replace(oom=self._group.count_oom_kills() > 0)
+        if not self.write_exit_record():
             # The disk is full. The exit status stays in memory until it can be written, and is lost only if taskd is
             # killed first.
             self._host.log("error", "failed to write exit record", task=self.spec.id)
@@ -418,27 +420,27 @@ class Task:
         self._group.remove()
         if self._dropped_bytes:
             self._host.log("warning", "task output dropped", task=self.spec.id, bytes=self._dropped_bytes)
-        self._notify_readers()
+        self._notify_log_readers()
         waiting, self.on_end = self.on_end, []
         for call in waiting:
             call(self)
 
-    def _kill_members(self) -> list[int]:
+    def _kill_all_processes(self) -> list[int]:
         """Kill all of the task's processes, and return the PIDs that were still alive."""
-        pids = self._members()
+        pids = self._list_pids()
         if not pids or self._group.kill():
             return pids
-        self._group.freeze(True)
-        for pid in set(pids) | set(self._members()):
+        self._group.set_frozen(True)
+        for pid in set(pids) | set(self._list_pids()):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self._group.freeze(False)
+        self._group.set_frozen(False)
         return pids
 
-    def _members(self) -> list[int]:
+    def _list_pids(self) -> list[int]:
         return self._group.members() if self._group.exists else members(self.spec.id, self._session)
 
-    def _kill_later(self, when: float) -> None:
+    def _schedule_kill(self, when: float) -> None:
         if self._kill_timer is not None:
             self._kill_timer.cancel()
         self.kill_at = when
@@ -464,26 +466,26 @@ class Task:
                 with suppress(OSError):
                     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
             self._pipes[stream] = pipe
-            self._host.loop.watch(pipe, READ, lambda _, stream=stream: self._on_output(stream))  # type: ignore[misc]
+            self._host.loop.watch_fd(pipe, READ, lambda _, stream=stream: self._on_output(stream))  # type: ignore[misc]
 
     def _on_output(self, stream: int) -> None:
         for _ in range(_CHUNKS_PER_ROUND):
-            if not self._move(stream):
+            if not self._write_pipe_chunk_to_log(stream):
                 break
-        self._notify_readers()
+        self._notify_log_readers()
 
-    def _move(self, stream: int) -> int:
+    def _write_pipe_chunk_to_log(self, stream: int) -> int:
         assert self._log is not None, "the log must be open while the pipes are"
-        return self._log.move(self._pipes[stream], stream, time.time())
+        return self._log.write_chunk_from_pipe(self._pipes[stream], stream, time.time())
 
-    def _notify_readers(self) -> None:
+    def _notify_log_readers(self) -> None:
         waiting, self.on_log = self.on_log, []
         for call in waiting:
             call()
 
     def _close_output(self) -> None:
         for pipe in self._pipes.values():
-            self._host.loop.unwatch(pipe)
+            self._host.loop.unwatch_fd(pipe)
             os.close(pipe)
         self._pipes.clear()
         if self._log is not None:
@@ -493,27 +495,27 @@ class Task:
 
     # -- files --------------------------------------------------------------------------------------------------------
 
-    def _watch(self, pidfd: int) -> None:
+    def _watch_main_process(self, pidfd: int) -> None:
         self._pidfd = pidfd
         # Every task is a session leader, so its session ID equals its PID. The pidfd guarantees that the PID refers to
         # this task.
         self._session = self.pid
-        self._host.loop.watch(pidfd, select.EPOLLIN, lambda _: self.check())
+        self._host.loop.watch_fd(pidfd, select.EPOLLIN, lambda _: self.check())
 
-    def _reserve(self, name: str) -> None:
+    def _reserve_disk_space(self, name: str) -> None:
         """Reserve disk space for a file that is written later."""
-        with open(self._open_temporary(name), "wb") as file:
+        with open(self._open_temp_file(name), "wb") as file:
             file.write(bytes(_RECORD_BYTES))
 
-    def _write(self, name: str, value: Json) -> None:
-        with open(self._open_temporary(name), "w") as file:
+    def _write_json_atomically(self, name: str, value: Json) -> None:
+        with open(self._open_temp_file(name), "w") as file:
             json.dump(value, file)
             file.truncate()
         os.replace(f"{self.directory}/.tmp-{name}", f"{self.directory}/{name}")
 
-    def _open_temporary(self, name: str) -> int:
+    def _open_temp_file(self, name: str) -> int:
         return os.open(f"{self.directory}/.tmp-{name}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
     def _read(self, name: str) -> Json:
         with open(f"{self.directory}/{name}") as file:
-            return read_object(file.read())
+            return parse_json_object(file.read())

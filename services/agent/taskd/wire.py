@@ -24,7 +24,7 @@ import errno
 import json
 import struct
 
-from swarmbus.agent.taskd.records import BadRecord, Json, read_object
+from swarmbus.agent.taskd.records import Json, MalformedRecord, parse_json_object
 
 PROTOCOL = 1
 FRAME_BYTES_MAX = 1 << 20
@@ -41,16 +41,16 @@ FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE,
 """The errors that mean a disk, a kernel table, or memory is exhausted."""
 
 
-def pack(message: Json) -> bytes:
+def encode_frame(message: Json) -> bytes:
     body = json.dumps(message, separators=(",", ":")).encode()
     if len(body) > FRAME_BYTES_MAX:
-        raise BadRecord(
+        raise MalformedRecord(
             f"cannot send the message: its size of {len(body)} bytes is over the limit of {FRAME_BYTES_MAX}"
         )
     return _LENGTH.pack(len(body)) + body
 
 
-class Unpacker:
+class FrameDecoder:
     """Splits a byte stream into messages. It buffers at most one frame plus one read."""
 
     def __init__(self) -> None:
@@ -63,10 +63,12 @@ class Unpacker:
         while len(self._buffer) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer)
             if length > FRAME_BYTES_MAX:
-                raise BadRecord(f"received a frame whose size of {length} bytes is over the limit of {FRAME_BYTES_MAX}")
+                raise MalformedRecord(
+                    f"received a frame whose size of {length} bytes is over the limit of {FRAME_BYTES_MAX}"
+                )
             end = _LENGTH.size + length
             if len(self._buffer) < end:
                 break
-            messages.append(read_object(bytes(self._buffer[_LENGTH.size : end])))
+            messages.append(parse_json_object(bytes(self._buffer[_LENGTH.size : end])))
             del self._buffer[:end]
         return messages

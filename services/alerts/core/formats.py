@@ -11,10 +11,10 @@ from html import escape
 import msgspec
 from msgspec import Struct
 
-from swarmbus.alerts.core.notifications import Message
-from swarmbus.kit.model.languages.flatten import key_aliases
+from swarmbus.alerts.core.notifications import AlertNotification
+from swarmbus.kit.model.languages.flatten import get_json_key_aliases
 from swarmbus.kit.model.status.alerts import AlertFormat
-from swarmbus.kit.model.status.display_text import display_text
+from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Need
 
@@ -42,7 +42,7 @@ Underscores within names and inline code are harmless, so they aren't matched.
 _MENTION = re.compile(r"(?<![A-Za-z0-9])@|@(?=everyone|here)|<(?=!)", re.IGNORECASE)
 _ZERO_WIDTH_SPACE = "\u200b"
 _TEST = Need(kind="test", id="test", name="test", severity="warn", text="this is a test: nothing is wrong")
-TEST = Message(firing=(_TEST,))
+TEST = AlertNotification(firing=(_TEST,))
 
 
 class TextNotification(Struct, frozen=True, kw_only=True):
@@ -66,42 +66,42 @@ class HttpNotification(Struct, frozen=True, kw_only=True):
     headers: Mapping[str, str] = {}
 
 
-def format_text(message: Message, cluster_name: str) -> TextNotification:
+def format_text(message: AlertNotification, cluster_name: str) -> TextNotification:
     """Format a message as text. ``cluster_name`` is the cluster's name, which is omitted if it is the default."""
     firing, resolved = message.firing, message.over
-    first = display_text((firing or resolved)[0].text) if firing or resolved else ""
+    first = format_status_message((firing or resolved)[0].text) if firing or resolved else ""
     more = len(firing or resolved) - 1
     title = first if firing else f"resolved: {first}"
     title = _truncate(title, TITLE_MAX) + (f", and {more} more" if more else "")
     name = "" if cluster_name == "default" else f"{cluster_name}: "
     return TextNotification(
-        title=" ".join(_readable(name + title).split()),
-        text=_truncate(_readable("\n".join(_lines(message))), TEXT_MAX),
+        title=" ".join(_strip_control_characters(name + title).split()),
+        text=_truncate(_strip_control_characters("\n".join(_format_body_lines(message))), TEXT_MAX),
         is_bad=any(issue.severity == BAD for issue in firing),
     )
 
 
-def _lines(message: Message) -> Iterator[str]:
+def _format_body_lines(message: AlertNotification) -> Iterator[str]:
     for issue in message.firing[:DETAILED_ISSUES_MAX]:
-        yield display_text(issue.text)
+        yield format_status_message(issue.text)
         if issue.words:
             yield f"  last log lines: {_truncate(issue.words, LOG_LINES_LENGTH_MAX)}"
         if issue.mend:
             yield f"  remedy: {issue.mend}"
     if others := message.firing[DETAILED_ISSUES_MAX:]:
-        yield f"and {len(others)} more, which `swarmctl why` lists: {_names(others)}"
+        yield f"and {len(others)} more, which `swarmctl why` lists: {_format_issue_names(others)}"
     for issue in message.over[:DETAILED_ISSUES_MAX]:
-        yield f"resolved: {display_text(issue.text)}"
+        yield f"resolved: {format_status_message(issue.text)}"
     if others := message.over[DETAILED_ISSUES_MAX:]:
-        yield f"also resolved: {_names(others)}"
+        yield f"also resolved: {_format_issue_names(others)}"
 
 
-def _names(issues: Iterable[Need]) -> str:
+def _format_issue_names(issues: Iterable[Need]) -> str:
     names = list(dict.fromkeys(issue.name for issue in issues))
     return ", ".join(names[:NAMES_MAX]) + (", …" if len(names) > NAMES_MAX else "")
 
 
-def _readable(text: str) -> str:
+def _strip_control_characters(text: str) -> str:
     """Remove terminal escape sequences and control characters, which aren't allowed in headers."""
     return "".join(character for character in _COLOR.sub("", text) if character.isprintable() or character == "\n")
 
@@ -110,14 +110,18 @@ def _truncate(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
-def format_http(kind: AlertFormat, message: Message, cluster_name: str, now: float) -> HttpNotification:
+def build_http_notification(
+    kind: AlertFormat, message: AlertNotification, cluster_name: str, now: float
+) -> HttpNotification:
     notification = format_text(message, cluster_name)
     match kind:
         case AlertFormat.SLACK:
             text = (
                 notification.text if notification.title_is_first_line else f"{notification.title}\n{notification.text}"
             )
-            return _json({"text": _code_block(text) if _MARKUP.search(text) else escape(text, quote=False)})
+            return _build_json_notification(
+                {"text": _format_code_block(text) if _MARKUP.search(text) else escape(text, quote=False)}
+            )
         case AlertFormat.NTFY:
             lines = [line.strip() for line in notification.text.split("\n")]
             text = "\n".join(lines[notification.title_is_first_line :] or lines)
@@ -125,7 +129,7 @@ def format_http(kind: AlertFormat, message: Message, cluster_name: str, now: flo
                 body=text.encode(),
                 content_type="text/plain; charset=utf-8",
                 headers={
-                    "Title": _header(header_text(notification.title)),
+                    "Title": _encode_header_value(sanitize_email_header(notification.title)),
                     "Priority": "high" if notification.is_bad else "default",
                     "Tags": "rotating_light"
                     if notification.is_bad
@@ -135,30 +139,32 @@ def format_http(kind: AlertFormat, message: Message, cluster_name: str, now: flo
                 },
             )
         case AlertFormat.ALERTMANAGER:
-            return _json(_as_alertmanager(message, cluster_name, now))
+            return _build_json_notification(_build_alertmanager_webhook(message, cluster_name, now))
         case AlertFormat.ALERTMANAGER_API:
-            return _json([*_firing(message, cluster_name, now), *_resolved(message, cluster_name, now)])
+            return _build_json_notification(
+                [*_build_firing_alerts(message, cluster_name, now), *_build_resolved_alerts(message, cluster_name, now)]
+            )
         case AlertFormat.JSON | AlertFormat.MAIL:
-            return _json(
+            return _build_json_notification(
                 {
                     "swarm": cluster_name,
-                    "at": _time(now),
+                    "at": _format_rfc3339(now),
                     "title": notification.title,
                     # Chat servers display the "text" field as the message.
-                    "text": _without_mentions(notification.text),
-                    "begun": [_issue_fields(issue) for issue in message.firing],
-                    "over": [_issue_fields(issue) for issue in message.over],
+                    "text": _escape_chat_mentions(notification.text),
+                    "begun": [_issue_to_dict(issue) for issue in message.firing],
+                    "over": [_issue_to_dict(issue) for issue in message.over],
                 }
             )
 
 
-def _code_block(text: str) -> str:
+def _format_code_block(text: str) -> str:
     """Return text that Slack, Mattermost, and Discord show literally: without mentions, links, or formatting."""
     unfenced = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text)
-    return f"```\n{_without_mentions(escape(unfenced, quote=False))}\n```"
+    return f"```\n{_escape_chat_mentions(escape(unfenced, quote=False))}\n```"
 
 
-def _without_mentions(text: str) -> str:
+def _escape_chat_mentions(text: str) -> str:
     """Insert zero-width spaces into ``@name`` and ``<!channel>``, so that chat servers don't treat them as mentions.
 
     Email addresses and image digests are left unchanged, so that users can copy them.
@@ -166,7 +172,7 @@ def _without_mentions(text: str) -> str:
     return _MENTION.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", text)
 
 
-def header_text(text: str) -> str:
+def sanitize_email_header(text: str) -> str:
     """Insert a space into each ``=?`` to prevent email header injection.
 
     That sequence starts an RFC 2047 encoded word, which can decode to a line break and thereby add a header.
@@ -174,11 +180,11 @@ def header_text(text: str) -> str:
     return text.replace("=?", "= ?")
 
 
-def _json(value: object) -> HttpNotification:
+def _build_json_notification(value: object) -> HttpNotification:
     return HttpNotification(body=msgspec.json.encode(value))
 
 
-def _header(text: str) -> str:
+def _encode_header_value(text: str) -> str:
     """Encode text as a header value (RFC 2047)."""
     if text.isascii():
         return text
@@ -190,7 +196,7 @@ def _header(text: str) -> str:
 # -- Alertmanager format. It identifies an issue by its labels, so they must not change until it is resolved.
 
 
-def _labels(issue: Need, cluster_name: str) -> dict[str, str]:
+def _build_alertmanager_labels(issue: Need, cluster_name: str) -> dict[str, str]:
     severity = "critical" if issue.severity == BAD else "warning"
     labels = {
         "alertname": f"swarmbus_{issue.kind}",
@@ -205,27 +211,37 @@ def _labels(issue: Need, cluster_name: str) -> dict[str, str]:
 def _entry(issue: Need, cluster_name: str, now: float, ends_at: str) -> dict[str, object]:
     annotations = {"summary": issue.text, "description": issue.mend, "output": issue.words}
     return {
-        "labels": _labels(issue, cluster_name),
+        "labels": _build_alertmanager_labels(issue, cluster_name),
         "annotations": {name: text for name, text in annotations.items() if text},
-        "startsAt": _time(issue.since or now),
+        "startsAt": _format_rfc3339(issue.since or now),
         "endsAt": ends_at,
         "generatorURL": "",
     }
 
 
-def _firing(message: Message, cluster_name: str, now: float) -> list[dict[str, object]]:
-    return [_entry(issue, cluster_name, now, _time(now + ACTIVE_S)) for issue in (*message.firing, *message.repeated)]
+def _build_firing_alerts(message: AlertNotification, cluster_name: str, now: float) -> list[dict[str, object]]:
+    return [
+        _entry(issue, cluster_name, now, _format_rfc3339(now + ACTIVE_S))
+        for issue in (*message.firing, *message.repeated)
+    ]
 
 
-def _resolved(message: Message, cluster_name: str, now: float) -> list[dict[str, object]]:
-    return [_entry(issue, cluster_name, now, _time(now)) for issue in message.over]
+def _build_resolved_alerts(message: AlertNotification, cluster_name: str, now: float) -> list[dict[str, object]]:
+    return [_entry(issue, cluster_name, now, _format_rfc3339(now)) for issue in message.over]
 
 
-def _as_alertmanager(message: Message, cluster_name: str, now: float) -> dict[str, object]:
+def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, now: float) -> dict[str, object]:
     never = "0001-01-01T00:00:00Z"
     alerts = [
-        {"status": status, **_entry(issue, cluster_name, now, ends_at), "fingerprint": _fingerprint(issue)}
-        for status, issues, ends_at in (("firing", message.firing, never), ("resolved", message.over, _time(now)))
+        {
+            "status": status,
+            **_entry(issue, cluster_name, now, ends_at),
+            "fingerprint": _compute_alert_fingerprint(issue),
+        }
+        for status, issues, ends_at in (
+            ("firing", message.firing, never),
+            ("resolved", message.over, _format_rfc3339(now)),
+        )
         for issue in issues
     ]
     common = {"swarm": cluster_name}
@@ -243,15 +259,15 @@ def _as_alertmanager(message: Message, cluster_name: str, now: float) -> dict[st
     }
 
 
-def _fingerprint(issue: Need) -> str:
+def _compute_alert_fingerprint(issue: Need) -> str:
     return hashlib.sha256(f"{issue.kind}\n{issue.id}".encode()).hexdigest()[:16]
 
 
-def _time(seconds: float) -> str:
+def _format_rfc3339(seconds: float) -> str:
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)
     return moment.isoformat(timespec="seconds").replace("+00:00", "Z")
 
 
-def _issue_fields(issue: Need) -> dict[str, object]:
+def _issue_to_dict(issue: Need) -> dict[str, object]:
     fields: dict[str, object] = msgspec.to_builtins(issue)
-    return fields | key_aliases(fields)
+    return fields | get_json_key_aliases(fields)

@@ -63,7 +63,7 @@ class TrackedIssue(Struct):
         )
 
 
-def key_of(need: Need) -> Key:
+def get_issue_key(need: Need) -> Key:
     return need.kind, need.id
 
 
@@ -75,13 +75,15 @@ class IssueTracker:
 
     def update(self, needs: Iterable[Need], reported: Iterable[Need], now: float) -> Mapping[Key, TrackedIssue]:
         """Update the history with the current issues. ``reported`` contains the issues that were reported to receivers."""
-        present, reported = {key_of(need): need for need in needs}, tuple(reported)
+        present, reported = {get_issue_key(need): need for need in needs}, tuple(reported)
         if any(need.id == SAFE_MODE_ID for need in present.values()):
             # In safe mode, a manager lists no other issues even if they still exist. Treat the reported ones as still
             # present.
-            present = {key_of(need): need for need in reported} | present
+            present = {get_issue_key(need): need for need in reported} | present
         for need in reported:
-            self._known.setdefault(key_of(need), TrackedIssue(need=need, started_at=need.since or now, gone_at=now))
+            self._known.setdefault(
+                get_issue_key(need), TrackedIssue(need=need, started_at=need.since or now, gone_at=now)
+            )
         for key, need in present.items():
             self._mark_present(key, need, now)
         for key in [key for key in self._known if key not in present]:
@@ -110,7 +112,7 @@ class IssueTracker:
             del self._known[key]
 
 
-class Message(Struct, frozen=True, kw_only=True):
+class AlertNotification(Struct, frozen=True, kw_only=True):
     """One notification to a receiver, with the most severe issues first."""
 
     firing: tuple[Need, ...] = ()
@@ -135,45 +137,50 @@ class DeliveryState(Struct):
         self.next_at = now + back_off_s(self.failures, first_s=RETRY_S, max_s=RETRY_MAX_S)
 
 
-def plan_message(
+def plan_next_notification(
     alert: Alert, tracked_issues: Mapping[Key, TrackedIssue], delivery: DeliveryState, now: float
-) -> Message | None:
+) -> AlertNotification | None:
     """Return the notification to send to a receiver now, or None if nothing is due."""
     if now < delivery.next_at:
         return None
-    reported = {key_of(need): need for need in alert.told}
+    reported = {get_issue_key(need): need for need in alert.told}
     over = tuple(
         need for key, need in reported.items() if (tracked := tracked_issues.get(key)) and tracked.is_resolved(now)
     )
-    matching = [each for each in tracked_issues.values() if each.gone_at is None and matches_alert(alert, each.need)]
+    matching = [
+        each for each in tracked_issues.values() if each.gone_at is None and issue_matches_alert(alert, each.need)
+    ]
     matching.sort(key=lambda tracked: (RANKS[tracked.need.severity], tracked.started_at))
-    lasted_s = {key_of(each.need): _unreported_for_s(reported.get(key_of(each.need)), each, now) for each in matching}
+    lasted_s = {
+        get_issue_key(each.need): _unreported_for_s(reported.get(get_issue_key(each.need)), each, now)
+        for each in matching
+    }
     is_due = max(lasted_s.values(), default=-1.0) >= alert.wait_s
     at_least_s = alert.wait_s * GROUPING_FRACTION
-    firing = [each.need for each in matching if is_due and lasted_s[key_of(each.need)] >= at_least_s]
+    firing = [each.need for each in matching if is_due and lasted_s[get_issue_key(each.need)] >= at_least_s]
     is_repeated = alert.format is AlertFormat.ALERTMANAGER_API and now - delivery.delivered_at >= REPEAT_S
-    message = Message(
+    message = AlertNotification(
         firing=tuple(firing[: REPORTED_MAX + len(over) - len(reported)]),
         over=over,
-        repeated=tuple(each.need for each in matching if is_repeated and key_of(each.need) in reported),
+        repeated=tuple(each.need for each in matching if is_repeated and get_issue_key(each.need) in reported),
     )
-    return None if message == Message() else message
+    return None if message == AlertNotification() else message
 
 
-def matches_alert(alert: Alert, need: Need) -> bool:
+def issue_matches_alert(alert: Alert, need: Need) -> bool:
     return (not alert.kinds or need.kind in alert.kinds) and (not alert.stacks or need.stack in alert.stacks)
 
 
-def with_delivered(alert: Alert, message: Message) -> Alert:
+def mark_alert_delivered(alert: Alert, message: AlertNotification) -> Alert:
     """Return the alert, updated to record that a notification was delivered."""
-    reported = {key_of(need): need for need in alert.told}
+    reported = {get_issue_key(need): need for need in alert.told}
     for need in message.over:
-        reported.pop(key_of(need), None)
-    reported |= {key_of(need): replace(need, words="") for need in message.firing}
+        reported.pop(get_issue_key(need), None)
+    reported |= {get_issue_key(need): replace(need, words="") for need in message.firing}
     return replace(alert, told=tuple(reported.values()), problem="", failing_since=0.0)
 
 
-def with_problem(alert: Alert, problem: str, now: float) -> Alert:
+def mark_alert_delivery_failed(alert: Alert, problem: str, now: float) -> Alert:
     return replace(alert, problem=problem, failing_since=alert.failing_since or now)
 
 

@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, unquote_plus, urlsplit
 
-from swarmbus.alerts.core.formats import format_http, format_text, header_text
-from swarmbus.alerts.core.notifications import Message
+from swarmbus.alerts.core.formats import build_http_notification, format_text, sanitize_email_header
+from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.status.alerts import MAIL, AlertFormat
 from swarmbus.kit.runtime.clock import Clock
@@ -42,7 +42,7 @@ class DeliveryFailed(Exception):
     """A notification wasn't delivered. The exception's message gives the reason."""
 
 
-class Receivers:
+class NotificationTransport:
     def __init__(
         self,
         clock: Clock,
@@ -56,14 +56,20 @@ class Receivers:
         self._context = context
 
     async def send(
-        self, kind: AlertFormat, address: str, message: Message, cluster_name: str, mail: MailConfig, password: str
+        self,
+        kind: AlertFormat,
+        address: str,
+        message: AlertNotification,
+        cluster_name: str,
+        mail: MailConfig,
+        password: str,
     ) -> str:
         """Deliver a notification and return the receiver's response. Raises DeliveryFailed on failure."""
         try:
             async with asyncio.timeout(self._attempt_s):
                 if kind is AlertFormat.MAIL:
-                    return await self._mail(address.removeprefix(MAIL), message, cluster_name, mail, password)
-                return await self._post(kind, address, message, cluster_name)
+                    return await self._send_email(address.removeprefix(MAIL), message, cluster_name, mail, password)
+                return await self._send_http_post(kind, address, message, cluster_name)
         except TimeoutError:
             raise DeliveryFailed(f"the alert receiver did not respond within {self._attempt_s:g} s") from None
         except ssl.SSLCertVerificationError as error:
@@ -77,8 +83,10 @@ class Receivers:
         except ValueError:
             raise DeliveryFailed("cannot send the alert: the address is invalid") from None
 
-    async def _post(self, kind: AlertFormat, address: str, message: Message, cluster_name: str) -> str:
-        post, url = format_http(kind, message, cluster_name, self._clock.wall()), urlsplit(address)
+    async def _send_http_post(
+        self, kind: AlertFormat, address: str, message: AlertNotification, cluster_name: str
+    ) -> str:
+        post, url = build_http_notification(kind, message, cluster_name, self._clock.wall()), urlsplit(address)
         headers = dict(post.headers)
         if url.username is not None:
             user = f"{unquote(url.username)}:{unquote(url.password or '')}"
@@ -90,7 +98,7 @@ class Receivers:
             )
         except BadResponse:
             raise DeliveryFailed("the alert receiver's response is not valid HTTP, or the address is invalid") from None
-        response_text = _without_secrets(" ".join(response.body.decode(errors="replace").split()), address)[
+        response_text = _redact_url_secrets(" ".join(response.body.decode(errors="replace").split()), address)[
             :RESPONSE_LENGTH_MAX
         ]
         if not 200 <= response.status < 300:
@@ -100,7 +108,9 @@ class Receivers:
             )
         return f"{response.status} {response_text}".strip()
 
-    async def _mail(self, to: str, message: Message, cluster_name: str, mail: MailConfig, password: str) -> str:
+    async def _send_email(
+        self, to: str, message: AlertNotification, cluster_name: str, mail: MailConfig, password: str
+    ) -> str:
         if not mail.server:
             raise DeliveryFailed(
                 "the cluster has no email server: swarmctl cluster update --mail-server URL --mail-from ADDRESS"
@@ -109,7 +119,7 @@ class Receivers:
         from email.utils import format_datetime, make_msgid  # noqa: PLC0415
 
         letter, email_message = format_text(message, cluster_name), EmailMessage()
-        email_message["Subject"] = header_text(letter.title)
+        email_message["Subject"] = sanitize_email_header(letter.title)
         email_message["From"], email_message["To"] = mail.sender, to
         email_message["Date"] = format_datetime(datetime.fromtimestamp(self._clock.wall(), UTC))
         email_message["Message-ID"] = make_msgid(domain=mail.sender.rpartition("@")[2])
@@ -118,7 +128,7 @@ class Receivers:
         return await asyncio.to_thread(_submit_email, email_message, mail.server, password, self._context)
 
 
-def _without_secrets(response: str, address: str) -> str:
+def _redact_url_secrets(response: str, address: str) -> str:
     """Redact the parts of a receiver's URL that may be secret from its response.
 
     Many servers echo the path of a request that they reject.
@@ -133,14 +143,14 @@ def _without_secrets(response: str, address: str) -> str:
     }
     for fragment in sorted(hidden, key=len, reverse=True):
         parts, position = [], 0
-        for part in _lowercase(response).split(_lowercase(fragment)):
+        for part in _lowercase_preserving_length(response).split(_lowercase_preserving_length(fragment)):
             parts.append(response[position : position + len(part)])
             position += len(part) + len(fragment)
         response = "…".join(parts)
     return response
 
 
-def _lowercase(text: str) -> str:
+def _lowercase_preserving_length(text: str) -> str:
     """Return a string in lowercase without changing its length, so that indexes into the original stay valid."""
     return "".join(character.lower()[0] for character in text)
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 
 from swarmbus.alerts.config import AlertsSettings
-from swarmbus.alerts.shell.alert_delivery import Receivers
+from swarmbus.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
 from swarmbus.kit.bus.api import Context, Listener
 from swarmbus.kit.bus.reconnect import SharedConnection, local
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.alerts import SEND_TEST, TryAlertReply, TryAlertRequest
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -28,7 +28,7 @@ HANDOVER_S, DRAIN_S = 20.0, 5.0
 
 
 class AlertsApp:
-    def __init__(self, settings: AlertsSettings, runtime: Runtime) -> None:
+    def __init__(self, settings: AlertsSettings, runtime: AppDependencies) -> None:
         self._settings = settings
         self._runtime = runtime
         bus, clock, ids = runtime.bus, runtime.clock, runtime.ids
@@ -42,12 +42,12 @@ class AlertsApp:
 
     async def start(self) -> None:
         table = Table(trusted=True)
-        table.on_call(SEND_TEST, self._send_test)
+        table.on_call(SEND_TEST, self._send_test_notification)
         self._listener = await self._runtime.bus.listen_local(self._settings.socket("alerts"), table)
 
     async def serve(self) -> None:
-        self._tasks.spawn("raft", self._watch_raft())
-        checks = self._tasks.spawn("checks", self._run_checks())
+        self._tasks.spawn("raft", self._watch_leadership())
+        checks = self._tasks.spawn("checks", self._check_alerts_while_leader())
         try:
             raise await self._tasks.failed()
         finally:
@@ -58,21 +58,21 @@ class AlertsApp:
         them.
         """
         if self._listener is not None:
-            await asyncio.gather(self._listener.close(drain_s=DRAIN_S), self._sender.finish(DRAIN_S))
+            await asyncio.gather(self._listener.close(drain_s=DRAIN_S), self._sender.wait_for_deliveries(DRAIN_S))
         for resource in (self._tasks, self._client, self._dispatcher, self._raft):
             await resource.close()
 
-    async def _send_test(self, context: Context, request: TryAlertRequest) -> TryAlertReply:
-        return TryAlertReply(answer=await self._sender.test(request.name))
+    async def _send_test_notification(self, context: Context, request: TryAlertRequest) -> TryAlertReply:
+        return TryAlertReply(answer=await self._sender.send_test_notification(request.name))
 
-    async def _watch_raft(self) -> None:
+    async def _watch_leadership(self) -> None:
         async for status in self._raft.watch_status():
             if status is not None and status.state == "leader" and status.ready:
                 self._is_leader.set()
             else:
                 self._is_leader.clear()
 
-    async def _run_checks(self) -> None:
+    async def _check_alerts_while_leader(self) -> None:
         while await self._is_leader.wait():
             while self._is_leader.is_set():
                 try:
@@ -80,10 +80,10 @@ class AlertsApp:
                 except SwarmError as error:
                     Log("alerts").debug("failed to check alerts, will retry", cause=str(error))
                 await asyncio.sleep(CHECK_INTERVAL_S)
-            await self._sender.finish(HANDOVER_S)
+            await self._sender.wait_for_deliveries(HANDOVER_S)
             # Discard the sender's state, because it becomes stale while another manager is the leader.
             self._sender = self._create_sender()
 
     def _create_sender(self) -> AlertSender:
         clock = self._runtime.clock
-        return AlertSender(clock, self._raft, self._dispatcher, self._client, Receivers(clock), self._tasks)
+        return AlertSender(clock, self._raft, self._dispatcher, self._client, NotificationTransport(clock), self._tasks)

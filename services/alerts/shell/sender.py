@@ -15,21 +15,27 @@ from msgspec.structs import replace
 
 from swarmbus.alerts.core.formats import TEST
 from swarmbus.alerts.core.notifications import (
+    AlertNotification,
     DeliveryState,
     IssueTracker,
-    Message,
-    plan_message,
-    with_delivered,
-    with_problem,
+    mark_alert_delivered,
+    mark_alert_delivery_failed,
+    plan_next_notification,
 )
-from swarmbus.alerts.shell.alert_delivery import DeliveryFailed, Receivers
+from swarmbus.alerts.shell.alert_delivery import DeliveryFailed, NotificationTransport
 from swarmbus.client.client import Client
 from swarmbus.kit.bus.reconnect import SharedConnection
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.alerts import DESTINATION
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.model.extensions import ResourceSpec
-from swarmbus.kit.model.status.alerts import Alert, address_secret, alert_of, alert_resource_name, payload_of
+from swarmbus.kit.model.status.alerts import (
+    Alert,
+    address_secret_name,
+    alert_resource_name,
+    decode_alert,
+    encode_alert_payload,
+)
 from swarmbus.kit.model.status.issues import Need
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -47,7 +53,7 @@ class AlertSender:
         raft: StoreClient,
         dispatcher: SharedConnection,
         client: Client,
-        receivers: Receivers,
+        receivers: NotificationTransport,
         tasks: TaskOwner,
     ) -> None:
         self._clock = clock
@@ -66,11 +72,11 @@ class AlertSender:
 
     async def check(self) -> None:
         """Start the deliveries that are due. Raises SwarmError on failure, including a loss of leadership."""
-        await self._raft.barrier()
+        await self._raft.read_barrier()
         # Skip the alerts whose delivery is in progress now, because the state that is read for them below may be stale.
         busy = set(self._busy)
         for alert in [alert for name, alert in self._unsaved.items() if name not in busy]:
-            await self._save(alert)
+            await self._save_delivery_result(alert)
         alerts, needs = await self._client.alerts.list(), await self._client.issues.list()
         now = self._clock.wall()
         tracked_issues = self._tracker.update(needs, chain.from_iterable(alert.told for alert in alerts), now)
@@ -78,29 +84,29 @@ class AlertSender:
         for alert in alerts:
             if alert.name in busy:
                 continue
-            message = plan_message(alert, tracked_issues, self._deliveries[alert.name], now)
+            message = plan_next_notification(alert, tracked_issues, self._deliveries[alert.name], now)
             if message is not None:
-                work = self._deliver(alert, message, self._deliveries[alert.name])
+                work = self._deliver_and_record_result(alert, message, self._deliveries[alert.name])
                 self._busy[alert.name] = self._tasks.spawn(f"to {alert.name}", work)
 
-    async def finish(self, timeout_s: float) -> None:
+    async def wait_for_deliveries(self, timeout_s: float) -> None:
         """Wait for deliveries in progress to finish and be recorded, so that the next leader doesn't repeat them."""
         if self._busy:
             await asyncio.wait(self._busy.values(), timeout=timeout_s)
         for task in self._busy.values():
             task.cancel()
 
-    async def test(self, name: str) -> str:
+    async def send_test_notification(self, name: str) -> str:
         """Send a test notification. Raises NotFound or FailedPrecondition."""
         alert = await self._client.alerts.get(name)
         try:
-            response = await self._send(alert, TEST)
+            response = await self._send_if_still_leader(alert, TEST)
         except DeliveryFailed as failure:
             raise FailedPrecondition(f"failed to deliver the test message to {alert.to}: {failure}") from None
         # The receiver works, so cancel its backoff to let pending notifications be sent immediately.
         self._deliveries.get(name, DeliveryState()).next_at = 0.0
         if alert.problem:
-            await self._save(replace(alert, problem="", failing_since=0.0))
+            await self._save_delivery_result(replace(alert, problem="", failing_since=0.0))
         return response
 
     def _get_delivery_state(self, alert: Alert) -> DeliveryState:
@@ -109,24 +115,26 @@ class AlertSender:
         is_recreated = known.failures > 0 and not alert.problem and alert.name not in self._busy
         return DeliveryState() if is_recreated else known
 
-    async def _deliver(self, alert: Alert, message: Message, delivery: DeliveryState) -> None:
+    async def _deliver_and_record_result(
+        self, alert: Alert, message: AlertNotification, delivery: DeliveryState
+    ) -> None:
         before = alert
         try:
             message = replace(message, firing=await self._with_log_lines(message.firing))
             try:
-                await self._send(alert, message)
+                await self._send_if_still_leader(alert, message)
             except DeliveryFailed as failure:
                 now = self._clock.wall()
                 delivery.record_failure(now)
-                alert = with_problem(alert, str(failure), now)
+                alert = mark_alert_delivery_failed(alert, str(failure), now)
                 self._log.warning("failed to deliver alert", alert=alert.name, to=alert.to, cause=str(failure))
             else:
                 delivery.record_success(self._clock.wall())
-                alert = with_delivered(alert, message)
+                alert = mark_alert_delivered(alert, message)
                 self._log.info("alert sent", alert=alert.name, begun=len(message.firing), over=len(message.over))
             if alert != before:
                 with suppress(SwarmError):  # Ignore a failed write, because the next periodic check retries it.
-                    await self._save(alert)
+                    await self._save_delivery_result(alert)
         except SwarmError as error:
             self._log.debug("failed to process alert, will retry", alert=alert.name, cause=str(error))
         finally:
@@ -139,28 +147,28 @@ class AlertSender:
         logs = {need.task: "\n".join(each) for need, each in zip(selected, lines, strict=True)}
         return tuple(replace(need, words=logs.get(need.task, "")) for need in needs)
 
-    async def _send(self, alert: Alert, message: Message) -> str:
+    async def _send_if_still_leader(self, alert: Alert, message: AlertNotification) -> str:
         """Deliver a message. Raises DeliveryFailed, or Unavailable if another manager has become the leader."""
-        dispatcher = await self._dispatcher.connection()
+        dispatcher = await self._dispatcher.get_connection()
         to = await dispatcher.call(DESTINATION, GetRequest(ref=alert.name))
         if not to.address:
-            name = address_secret(alert.name)
+            name = address_secret_name(alert.name)
             raise DeliveryFailed(
                 f"the secret {name} that holds the alert's address does not exist: remove the alert and create it again"
             )
         return await self._receivers.send(alert.format, to.address, message, to.cluster_name, to.mail, to.password)
 
-    async def _save(self, alert: Alert) -> None:
+    async def _save_delivery_result(self, alert: Alert) -> None:
         """Store a delivery result if it changed. On SwarmError, the result is retained for a later attempt."""
 
-        def changed(spec: ResourceSpec) -> ResourceSpec:
-            stored = alert_of(spec)
+        def update_spec(spec: ResourceSpec) -> ResourceSpec:
+            stored = decode_alert(spec)
             if stored is None:
                 raise NotFound("the resource is not an alert")
             updated = replace(stored, told=alert.told, problem=alert.problem, failing_since=alert.failing_since)
-            return replace(spec, payload=payload_of(updated))
+            return replace(spec, payload=encode_alert_payload(updated))
 
         self._unsaved[alert.name] = alert
         with suppress(NotFound):  # Ignore NotFound, which means that the alert was removed.
-            await self._client.resources.update(alert_resource_name(alert.name), changed)
+            await self._client.resources.update(alert_resource_name(alert.name), update_spec)
         del self._unsaved[alert.name]

@@ -25,13 +25,13 @@ from cryptography import x509
 from msgspec import Struct
 
 from swarmbus.kit.model.backoff import back_off_s
-from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, is_tls, ordered_certificates
+from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, get_acme_hosts_by_secret, is_tls
 from swarmbus.kit.model.objects import CertificateOrder, Secret
-from swarmbus.kit.model.security.certificates import ORDERED_FROM, ORDERS_BYTES_MAX, order_bytes
+from swarmbus.kit.model.security.certificates import ORDERED_FROM, ORDERS_BYTES_MAX, max_acme_order_bytes
 from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import NameProof, Protocol, PublishMode
 from swarmbus.kit.model.validation.cluster_size_limits import bytes_available_for_orders
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 RENEWAL_FRACTION = 1 / 3
 """The fraction of a certificate's lifetime that remains when it is renewed."""
@@ -59,7 +59,7 @@ _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
 _replace = msgspec.structs.replace
 
 
-class Plan(Struct, frozen=True, kw_only=True):
+class CertificateOrderPlan(Struct, frozen=True, kw_only=True):
     remembered: tuple[CertificateOrder, ...] = ()
     """The orders to keep in the cluster object. The others are complete or aren't needed anymore."""
     due: tuple[CertificateOrder, ...] = ()
@@ -68,17 +68,17 @@ class Plan(Struct, frozen=True, kw_only=True):
     """When the next order is due if nothing changes, in wall-clock seconds."""
 
 
-def plan_orders(view: View, now: float) -> Plan:
+def plan_orders(view: StoreView, now: float) -> CertificateOrderPlan:
     """Plan the certificate orders. The plan is empty if the cluster has no ACME server configured."""
     cluster = view.cluster
     if cluster is None or not (cluster.spec.acme.directory and cluster.spec.acme.contact):
-        return Plan()
+        return CertificateOrderPlan()
     secrets = {each.spec.annotations.name.lower(): each for each in view.secrets.values() if not each.superseded_by}
     known = {order.secret: order for order in cluster.certificate_orders}
     orders: list[CertificateOrder] = []
     wake_at = float("inf")
-    for secret, names in wanted_certificates(view).items():
-        due_at = renewal_at(secrets.get(secret), names, cluster.spec.acme.directory)
+    for secret, names in required_host_names_by_secret(view).items():
+        due_at = compute_secret_renewal_time(secrets.get(secret), names, cluster.spec.acme.directory)
         order = known.get(secret)
         if due_at > now:
             wake_at = min(wake_at, due_at)
@@ -99,7 +99,7 @@ def plan_orders(view: View, now: float) -> Plan:
         due = [
             order if order.ways else _replace(order, ways=select_challenge_types(view, order.names)) for order in due
         ]
-    return Plan(
+    return CertificateOrderPlan(
         remembered=tuple(order for order in orders if order in cluster.certificate_orders),
         due=tuple(order for order in due if order.ways),
         wake_at=wake_at,
@@ -110,27 +110,27 @@ def _select_orders_that_fit(
     orders: Iterable[CertificateOrder], known: Mapping[str, CertificateOrder], available_bytes: int
 ) -> list[CertificateOrder]:
     """Return the orders in progress, plus as many new orders as fit in the cluster object."""
-    available_bytes -= sum(order_bytes(order.names) for order in known.values())
+    available_bytes -= sum(max_acme_order_bytes(order.names) for order in known.values())
     found = []
     for order in orders:
         if order.secret not in known:
-            available_bytes -= order_bytes(order.names)
+            available_bytes -= max_acme_order_bytes(order.names)
             if available_bytes < 0:
                 continue
         found.append(order)
     return found
 
 
-def wanted_certificates(view: View) -> Mapping[str, tuple[str, ...]]:
+def required_host_names_by_secret(view: StoreView) -> Mapping[str, tuple[str, ...]]:
     """Return the host names that each automatically managed certificate must cover, keyed by the name of its secret."""
     found: dict[str, frozenset[str]] = {}
     for service in view.services.values():
-        for secret, names in ordered_certificates(service.spec).items():
+        for secret, names in get_acme_hosts_by_secret(service.spec).items():
             found[secret] = found.get(secret, frozenset()) | names
     return {secret: tuple(sorted(names)) for secret, names in sorted(found.items()) if names}
 
 
-def select_challenge_types(view: View, names: Iterable[str]) -> tuple[NameProof, ...]:
+def select_challenge_types(view: StoreView, names: Iterable[str]) -> tuple[NameProof, ...]:
     """Return the ACME challenge types to try, in order. The result is empty for a wildcard name without a DNS driver.
 
     The DNS challenge comes first if a DNS driver is configured. The HTTP challenge on port 80 comes before the TLS
@@ -142,7 +142,7 @@ def select_challenge_types(view: View, names: Iterable[str]) -> tuple[NameProof,
     challenge_types = [NameProof.DNS] if has_driver else []
     if any(name.startswith(WILDCARD) for name in names):
         return tuple(challenge_types)
-    on_80, on_443 = _published(view, 80), _published(view, 443)
+    on_80, on_443 = _get_ingress_configs_for_port(view, 80), _get_ingress_configs_for_port(view, 443)
     if all(ingress.http is not None and not is_tls(ingress) for ingress in on_80):
         challenge_types.append(NameProof.HTTP)
     if any(is_tls(ingress) for ingress in on_443):
@@ -150,7 +150,7 @@ def select_challenge_types(view: View, names: Iterable[str]) -> tuple[NameProof,
     return tuple(challenge_types) or (NameProof.HTTP,)
 
 
-def _published(view: View, number: int) -> list[IngressConfig]:
+def _get_ingress_configs_for_port(view: StoreView, number: int) -> list[IngressConfig]:
     return [
         effective_port(port, service.spec.annotations.labels).ingress
         for service in view.services.values()
@@ -159,18 +159,18 @@ def _published(view: View, number: int) -> list[IngressConfig]:
     ]
 
 
-def renewal_at(secret: Secret | None, names: tuple[str, ...], directory: str) -> float:
+def compute_secret_renewal_time(secret: Secret | None, names: tuple[str, ...], directory: str) -> float:
     """Return when to order a secret's certificate: 0 for immediately, or infinity for a user-provided secret."""
     if secret is None:
         return 0.0
     issuer_directory = secret.spec.annotations.labels.get(ORDERED_FROM)
     if issuer_directory is None:
         return float("inf")
-    return renewal_of(secret.spec.data, names) if issuer_directory == directory else 0.0
+    return compute_certificate_renewal_time(secret.spec.data, names) if issuer_directory == directory else 0.0
 
 
 @lru_cache(maxsize=4096)
-def renewal_of(pem: bytes, names: tuple[str, ...]) -> float:
+def compute_certificate_renewal_time(pem: bytes, names: tuple[str, ...]) -> float:
     """Return when to renew a certificate, or 0 if it is unreadable or doesn't cover all of ``names``."""
     try:
         leaf = x509.load_pem_x509_certificate(pem)
@@ -186,7 +186,7 @@ def renewal_of(pem: bytes, names: tuple[str, ...]) -> float:
 # -- steps of one ACME certificate order
 
 
-class Challenge(Struct, frozen=True, kw_only=True):
+class AcmeChallenge(Struct, frozen=True, kw_only=True):
     """An ACME challenge that can prove control of one host name."""
 
     name: str
@@ -201,7 +201,7 @@ class OrderStatus(Struct, frozen=True, kw_only=True):
     """The state of an order, as reported by the ACME server."""
 
     status: str
-    challenges: tuple[Challenge, ...] = ()
+    challenges: tuple[AcmeChallenge, ...] = ()
     """The challenges for names that aren't validated yet."""
     finalize: str = ""
     certificate: str = ""
@@ -210,38 +210,38 @@ class OrderStatus(Struct, frozen=True, kw_only=True):
     """Names that failed validation because they resolve to another host or don't resolve."""
 
 
-class Respond(Struct, frozen=True, kw_only=True):
+class ServeChallengeResponses(Struct, frozen=True, kw_only=True):
     """Configure the gateways to respond to these challenges."""
 
     responses: Mapping[str, str]
 
 
-class Publish(Struct, frozen=True, kw_only=True):
+class PublishDnsRecords(Struct, frozen=True, kw_only=True):
     """Create these TXT records with the DNS driver."""
 
     records: Mapping[str, str]
     """Maps each TXT record's value to its DNS name. The value is the key because one name can need several values."""
 
 
-class Validate(Struct, frozen=True, kw_only=True):
+class RequestChallengeValidation(Struct, frozen=True, kw_only=True):
     """Request validation of these challenges from the ACME server."""
 
     urls: tuple[str, ...]
 
 
-class Sign(Struct, frozen=True, kw_only=True):
+class FinalizeOrder(Struct, frozen=True, kw_only=True):
     url: str
 
 
-class Fetch(Struct, frozen=True, kw_only=True):
+class DownloadCertificate(Struct, frozen=True, kw_only=True):
     url: str
 
 
-class Wait(Struct, frozen=True, kw_only=True):
+class WaitForAcmeServer(Struct, frozen=True, kw_only=True):
     """The ACME server is still processing the order."""
 
 
-class Abandon(Struct, frozen=True, kw_only=True):
+class AbandonOrder(Struct, frozen=True, kw_only=True):
     """The order has failed. A new one must be created later."""
 
     problem: str
@@ -249,7 +249,15 @@ class Abandon(Struct, frozen=True, kw_only=True):
     """The names that failed validation, if the ACME server reports them."""
 
 
-Step = Respond | Publish | Validate | Sign | Fetch | Wait | Abandon
+Step = (
+    ServeChallengeResponses
+    | PublishDnsRecords
+    | RequestChallengeValidation
+    | FinalizeOrder
+    | DownloadCertificate
+    | WaitForAcmeServer
+    | AbandonOrder
+)
 
 
 def next_step(order: CertificateOrder, reported: OrderStatus, thumbprint: str) -> Step:
@@ -261,48 +269,48 @@ def next_step(order: CertificateOrder, reported: OrderStatus, thumbprint: str) -
         case "pending":
             return _next_challenge_step(order, reported.challenges, thumbprint)
         case "ready":
-            return Sign(url=reported.finalize)
+            return FinalizeOrder(url=reported.finalize)
         case "processing":
-            return Wait()
+            return WaitForAcmeServer()
         case "valid" if order.key:
-            return Fetch(url=reported.certificate)
+            return DownloadCertificate(url=reported.certificate)
         case "valid":
-            return Abandon(problem="the order was finalized by another client")
+            return AbandonOrder(problem="the order was finalized by another client")
         case "invalid":
-            return Abandon(problem=reported.problem or "the ACME server gave no reason", names=reported.unproven)
+            return AbandonOrder(problem=reported.problem or "the ACME server gave no reason", names=reported.unproven)
         case _:
-            return Abandon(problem=f"the ACME server reported the unknown order status {reported.status!r}")
+            return AbandonOrder(problem=f"the ACME server reported the unknown order status {reported.status!r}")
 
 
-def _next_challenge_step(order: CertificateOrder, offered: tuple[Challenge, ...], thumbprint: str) -> Step:
+def _next_challenge_step(order: CertificateOrder, offered: tuple[AcmeChallenge, ...], thumbprint: str) -> Step:
     challenge_type = order.ways[0]
     challenges = [each for each in offered if each.kind == challenge_type]
     if unproven := {each.name for each in offered} - {each.name for each in challenges}:
-        return Abandon(problem=f"the ACME server does not offer {challenge_type} for {min(unproven)}")
+        return AbandonOrder(problem=f"the ACME server does not offer {challenge_type} for {min(unproven)}")
     if not all(_TOKEN.fullmatch(each.token) for each in challenges):
-        return Abandon(problem="the ACME server sent an invalid challenge token")
+        return AbandonOrder(problem="the ACME server sent an invalid challenge token")
     if foreign := {each.name.lower() for each in challenges} - {
         name.lower().removeprefix(WILDCARD) for name in order.names
     }:
-        return Abandon(problem=f"the ACME server sent a challenge for {min(foreign)!r}, which was not ordered")
+        return AbandonOrder(problem=f"the ACME server sent a challenge for {min(foreign)!r}, which was not ordered")
     texts = [(each, f"{each.token}.{thumbprint}") for each in challenges]
     match challenge_type:
         case NameProof.DNS:
-            records = {_digest(text): RECORD + each.name for each, text in texts}
+            records = {_compute_dns_txt_value(text): RECORD + each.name for each, text in texts}
             if not records.items() <= order.records.items():
-                return Publish(records=records)
+                return PublishDnsRecords(records=records)
         case NameProof.HTTP | NameProof.TLS:
             over_http = challenge_type is NameProof.HTTP
             responses = {CHALLENGE_PATH + each.token if over_http else each.name.lower(): text for each, text in texts}
             if not responses.items() <= order.answers.items():
-                return Respond(responses=responses)
+                return ServeChallengeResponses(responses=responses)
         case _:
             assert_never(challenge_type)
     waiting = tuple(each.url for each in challenges if each.status == "pending")
-    return Validate(urls=waiting) if waiting else Wait()
+    return RequestChallengeValidation(urls=waiting) if waiting else WaitForAcmeServer()
 
 
-def _digest(text: str) -> str:
+def _compute_dns_txt_value(text: str) -> str:
     """Return the TXT record value for a key authorization (RFC 8555, section 8.4)."""
     return base64url_encode(hashlib.sha256(text.encode()).digest())
 
@@ -343,7 +351,7 @@ def without_failed_names(
     """
     failed = {name.lower() for name in unproven}
     others = tuple(name for name in order.names if name.removeprefix(WILDCARD) not in failed)
-    if not others or others == order.names or renewal_of(current_pem, others) > now:
+    if not others or others == order.names or compute_certificate_renewal_time(current_pem, others) > now:
         return None
     return CertificateOrder(secret=order.secret, names=others, failures=max(1, order.failures), problem=order.problem)
 
@@ -367,5 +375,5 @@ def postpone_order(
     return _replace(order, silences=silences, problem=problem, not_before=now + max(delay_s, retry_after_s))
 
 
-def with_order(orders: tuple[CertificateOrder, ...], order: CertificateOrder) -> tuple[CertificateOrder, ...]:
+def upsert_order(orders: tuple[CertificateOrder, ...], order: CertificateOrder) -> tuple[CertificateOrder, ...]:
     return (*(each for each in orders if each.secret != order.secret), order)

@@ -21,11 +21,11 @@ from swarmbus.kit.model.objects import Cluster, JoinTokens, Node, NodeCertificat
 from swarmbus.kit.model.security import tokens
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Availability, IssuanceState, Role
-from swarmbus.kit.state.transaction import Op, create, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import Op, build_update_op, create
+from swarmbus.kit.state.view import StoreView
 
 
-class Signed(Struct, frozen=True, kw_only=True):
+class SignedNodeCertificate(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     role: Role
     public_key: bytes
@@ -40,7 +40,7 @@ class Signed(Struct, frozen=True, kw_only=True):
     """
 
 
-class Root(Struct, frozen=True, kw_only=True):
+class RootCaMaterial(Struct, frozen=True, kw_only=True):
     certificate: bytes
     """The root CA certificates, as a PEM bundle."""
     key: bytes = b""
@@ -49,11 +49,11 @@ class Root(Struct, frozen=True, kw_only=True):
     """The PEM chain from the signing key to a root that nodes trust. It is sent with every issued certificate."""
 
 
-def plan_cluster(
+def plan_cluster_bootstrap(
     *,
     cluster_id: ClusterId,
-    root: Root,
-    first: Signed,
+    root: RootCaMaterial,
+    first: SignedNodeCertificate,
     availability: Availability,
     remote_addr: str,
     worker_entropy: bytes,
@@ -61,9 +61,9 @@ def plan_cluster(
     bootstrap: BootstrapOptions,
 ) -> tuple[Op, ...]:
     """Create the cluster and its first node, a manager. If there is an unlock key, autolock is on from the start."""
-    digest = tokens.root_digest(root.certificate)
+    digest = tokens.compute_root_ca_digest(root.certificate)
     join_tokens = JoinTokens(
-        worker=tokens.make_token(digest, worker_entropy), manager=tokens.make_token(digest, manager_entropy)
+        worker=tokens.build_join_token(digest, worker_entropy), manager=tokens.build_join_token(digest, manager_entropy)
     )
     root_ca = RootCa(
         ca_cert=root.certificate,
@@ -77,45 +77,45 @@ def plan_cluster(
 
 
 def plan_node_creation(
-    signed: Signed, *, availability: Availability, remote_addr: str, spent: Cluster | None = None
+    signed: SignedNodeCertificate, *, availability: Availability, remote_addr: str, spent: Cluster | None = None
 ) -> tuple[Op, ...]:
     """Return the store operations that create a node.
 
     If the join token has a usage limit, ``spent`` is the cluster object with the token's remaining uses decremented.
     """
     creation = create(_build_node(signed, availability, remote_addr))
-    return (creation,) if spent is None else (creation, update(spent))
+    return (creation,) if spent is None else (creation, build_update_op(spent))
 
 
-def plan_renewal(node: Node, signed: Signed, *, remote_addr: str) -> tuple[Op, ...]:
-    record = msgspec.structs.replace(_record(signed), issuer=node.certificate.issuer)
+def plan_certificate_renewal(node: Node, signed: SignedNodeCertificate, *, remote_addr: str) -> tuple[Op, ...]:
+    record = msgspec.structs.replace(_build_certificate_record(signed), issuer=node.certificate.issuer)
     changed = msgspec.structs.replace(node, certificate=record, remote_addr=remote_addr or node.remote_addr)
-    return (update(changed),)
+    return (build_update_op(changed),)
 
 
-def plan_installed(node: Node, issuer: bytes, remote_addr: str) -> tuple[Op, ...]:
+def plan_record_installed_cert(node: Node, issuer: bytes, remote_addr: str) -> tuple[Op, ...]:
     """Record the issuer of the certificate that a node reports using, and the node's advertised address."""
     certificate = msgspec.structs.replace(node.certificate, issuer=issuer)
     changed = msgspec.structs.replace(node, certificate=certificate, remote_addr=remote_addr or node.remote_addr)
-    return () if changed == node else (update(changed),)
+    return () if changed == node else (build_update_op(changed),)
 
 
-def node_of_key(view: View, public_key: bytes) -> Node | None:
+def node_of_key(view: StoreView, public_key: bytes) -> Node | None:
     """Return the node that was created with this key. This detects a join that is retried after a lost response."""
     return next((node for node in view.nodes.values() if node.certificate.public_key == public_key), None)
 
 
-def _build_node(signed: Signed, availability: Availability, remote_addr: str) -> Node:
+def _build_node(signed: SignedNodeCertificate, availability: Availability, remote_addr: str) -> Node:
     return Node(
         id=signed.node_id,
         spec=NodeSpec(desired_role=signed.role, availability=availability),
         role=signed.role,
-        certificate=_record(signed),
+        certificate=_build_certificate_record(signed),
         remote_addr=remote_addr,
     )
 
 
-def _record(signed: Signed) -> NodeCertificate:
+def _build_certificate_record(signed: SignedNodeCertificate) -> NodeCertificate:
     return NodeCertificate(
         role=signed.role,
         public_key=signed.public_key,

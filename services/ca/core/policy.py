@@ -15,7 +15,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.security import tokens
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 CERTIFICATE_VALIDITY_MIN_S = 3600.0
 PUBLIC_KEY_BYTES = 32
@@ -29,19 +29,19 @@ def role_of_token(cluster: Cluster, token: str) -> Role:
 
     The token is always compared with both the manager token and the worker token, even if the first one matches.
     """
-    is_manager_token = tokens.matches(token, cluster.root_ca.join_tokens.manager)
-    is_worker_token = tokens.matches(token, cluster.root_ca.join_tokens.worker)
+    is_manager_token = tokens.tokens_match(token, cluster.root_ca.join_tokens.manager)
+    is_worker_token = tokens.tokens_match(token, cluster.root_ca.join_tokens.worker)
     if is_manager_token:
         return Role.MANAGER
     if is_worker_token:
         return Role.WORKER
-    raise _token_error(
+    raise _join_token_error(
         "a valid join token is necessary to join this cluster",
         "it may have been rotated: `swarmctl cluster inspect` shows the current ones",
     )
 
 
-def spend_token(cluster: Cluster, role: Role, now: float) -> Cluster | None:
+def consume_join_token_use(cluster: Cluster, role: Role, now: float) -> Cluster | None:
     """Return the cluster object with the remaining uses of a role's join token decremented, or None if it has no limit.
 
     Raises InvalidArgument if the token has expired or has no uses left.
@@ -49,17 +49,17 @@ def spend_token(cluster: Cluster, role: Role, now: float) -> Cluster | None:
     join_tokens = cluster.root_ca.join_tokens
     limits = join_tokens.manager_limits if role is Role.MANAGER else join_tokens.worker_limits
     if limits.expires_at and now >= limits.expires_at:
-        raise _token_error("this join token has expired", _NEW_TOKEN)
+        raise _join_token_error("this join token has expired", _NEW_TOKEN)
     if limits.uses_left is None:
         return None
     if limits.uses_left <= 0:
-        raise _token_error("this join token has reached its usage limit", _NEW_TOKEN)
+        raise _join_token_error("this join token has reached its usage limit", _NEW_TOKEN)
     fewer = _replace(limits, uses_left=limits.uses_left - 1)
     tokens_left = _replace(join_tokens, **{f"{role.value}_limits": fewer})
     return _replace(cluster, root_ca=_replace(cluster.root_ca, join_tokens=tokens_left))
 
 
-def certified_key(cluster: Cluster, public_key: bytes) -> bytes:
+def get_public_key_to_certify(cluster: Cluster, public_key: bytes) -> bytes:
     """Return the public key to issue a certificate for, which the peer authenticated with in the ZeroMQ CURVE
     handshake.
 
@@ -72,7 +72,7 @@ def certified_key(cluster: Cluster, public_key: bytes) -> bytes:
     return public_key
 
 
-def renewing_node(view: View, node_id: str) -> Node:
+def get_node_for_renewal(view: StoreView, node_id: str) -> Node:
     """Return the node that is renewing its certificate. Raises NotFound if it was removed."""
     node = view.nodes.get(NodeId(node_id))
     if node is None:
@@ -80,14 +80,16 @@ def renewing_node(view: View, node_id: str) -> Node:
     return node
 
 
-def existing_cluster(view: View) -> Cluster:
+def require_cluster(view: StoreView) -> Cluster:
     """Return the cluster. Raises FailedPrecondition until the first leader has created it."""
     if view.cluster is None:
         raise FailedPrecondition("the cluster is still being created: try again")
     return view.cluster
 
 
-def returning_node(view: View, cluster: Cluster, public_key: bytes, now: float, *, leader: NodeId) -> Node:
+def get_node_for_expired_renewal(
+    view: StoreView, cluster: Cluster, public_key: bytes, now: float, *, leader: NodeId
+) -> Node:
     """Return the node that owns this key, unless its certificate expired too long ago for it to be renewed.
 
     The leader that handles the request is exempt from that time limit, because no other node could recover the cluster.
@@ -115,5 +117,5 @@ def tls_validity_s(spec: ClusterSpec, max_s: float) -> float:
     return min(TLS_VALIDITY_S, certificate_validity_s(spec, max_s))
 
 
-def _token_error(reason: str, hint: str) -> InvalidArgument:
+def _join_token_error(reason: str, hint: str) -> InvalidArgument:
     return InvalidArgument.of((Problem(path="token", reason=reason, hint=hint),))

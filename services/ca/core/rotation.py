@@ -16,12 +16,12 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
-from swarmbus.ca.core.issuance import Root
+from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.kit.model.objects import Cluster, JoinTokens, Node, RootCa, RootRotation
-from swarmbus.kit.model.security.tokens import make_token, root_digest
+from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest
 from swarmbus.kit.model.states import IssuanceState
-from swarmbus.kit.state.transaction import Op, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import Op, build_update_op
+from swarmbus.kit.state.view import StoreView
 
 BATCH_MAX = 30
 """Maximum number of nodes in one batch of renewal requests."""
@@ -36,16 +36,16 @@ class StartRotation(Struct, frozen=True, kw_only=True):
     If ``root`` is None, a new root is generated. If the root has no key, an external CA holds the key.
     """
 
-    root: Root | None = None
+    root: RootCaMaterial | None = None
 
 
-class SwapKey(Struct, frozen=True, kw_only=True):
+class ReplaceRotationKey(Struct, frozen=True, kw_only=True):
     """Continue the rotation with a different key for the new root."""
 
     key: bytes
 
 
-class Abort(Struct, frozen=True, kw_only=True):
+class AbortRotation(Struct, frozen=True, kw_only=True):
     """Cancel the rotation and keep the current root."""
 
 
@@ -56,7 +56,7 @@ class UseExternalCa(Struct, frozen=True, kw_only=True):
     """
 
 
-RotationRequest = StartRotation | SwapKey | Abort | UseExternalCa
+RotationRequest = StartRotation | ReplaceRotationKey | AbortRotation | UseExternalCa
 
 
 def get_rotation_request(cluster: Cluster) -> RotationRequest | None:
@@ -72,87 +72,93 @@ def get_rotation_request(cluster: Cluster) -> RotationRequest | None:
         is_external = any(signer.ca_cert.split() == wanted.split() for signer in ca.external_cas)
         if rotation is None and is_external and not root.intermediates:
             return UseExternalCa()
-        return Abort() if rotation is not None or root.problem else None
+        return AbortRotation() if rotation is not None or root.problem else None
     if rotation is None or wanted != rotation.ca_cert:
-        return StartRotation(root=Root(certificate=wanted, key=ca.signing_ca_key))
+        return StartRotation(root=RootCaMaterial(certificate=wanted, key=ca.signing_ca_key))
     if ca.signing_ca_key and ca.signing_ca_key != rotation.ca_key:
-        return SwapKey(key=ca.signing_ca_key)
+        return ReplaceRotationKey(key=ca.signing_ca_key)
     return None
 
 
-def signing_root(cluster: Cluster) -> Root:
+def get_signing_root_ca(cluster: Cluster) -> RootCaMaterial:
     """Return the root that currently signs certificates.
 
     During a rotation, this is the new root, chained to the old one.
     """
     rotation = cluster.root_ca.rotation
     if rotation is None:
-        return settled_root(cluster)
+        return get_root_trusted_by_all_nodes(cluster)
     chain = rotation.intermediates + rotation.cross_signed_cert
-    return Root(certificate=rotation.ca_cert, key=rotation.ca_key, intermediates=chain)
+    return RootCaMaterial(certificate=rotation.ca_cert, key=rotation.ca_key, intermediates=chain)
 
 
-def settled_root(cluster: Cluster) -> Root:
+def get_root_trusted_by_all_nodes(cluster: Cluster) -> RootCaMaterial:
     """Return the root that every node trusts."""
     root = cluster.root_ca
-    return Root(certificate=root.ca_cert, key=root.ca_key, intermediates=root.intermediates)
+    return RootCaMaterial(certificate=root.ca_cert, key=root.ca_key, intermediates=root.intermediates)
 
 
-def plan_start(cluster: Cluster, root: Root, cross_signed: bytes) -> tuple[Op, ...]:
+def plan_rotation_start(cluster: Cluster, root: RootCaMaterial, cross_signed: bytes) -> tuple[Op, ...]:
     """Start signing all certificates with a new root."""
     rotation = RootRotation(
         ca_cert=root.certificate, ca_key=root.key, intermediates=root.intermediates, cross_signed_cert=cross_signed
     )
-    return _with_root(cluster, rotation=rotation, last_forced_rotation=cluster.spec.ca.force_rotate, problem="")
+    return _plan_root_ca_update(
+        cluster, rotation=rotation, last_forced_rotation=cluster.spec.ca.force_rotate, problem=""
+    )
 
 
-def plan_swap(cluster: Cluster, key: bytes) -> tuple[Op, ...]:
+def plan_rotation_key_swap(cluster: Cluster, key: bytes) -> tuple[Op, ...]:
     assert cluster.root_ca.rotation is not None, "there is a rotation whose key is swapped"
-    return _with_root(cluster, rotation=_replace(cluster.root_ca.rotation, ca_key=key, intermediates=b""))
+    return _plan_root_ca_update(cluster, rotation=_replace(cluster.root_ca.rotation, ca_key=key, intermediates=b""))
 
 
-def plan_abort(cluster: Cluster) -> tuple[Op, ...]:
+def plan_rotation_abort(cluster: Cluster) -> tuple[Op, ...]:
     """Return to signing with the old root.
 
     Certificates from the new root stay valid until they expire, through the cross-signed certificate.
     """
-    return _with_root(cluster, rotation=None, last_forced_rotation=cluster.spec.ca.force_rotate, problem="")
+    return _plan_root_ca_update(cluster, rotation=None, last_forced_rotation=cluster.spec.ca.force_rotate, problem="")
 
 
-def plan_certified(cluster: Cluster, root: Root) -> tuple[Op, ...]:
+def plan_switch_to_external_ca(cluster: Cluster, root: RootCaMaterial) -> tuple[Op, ...]:
     """Keep the same root, and sign with a key that an external CA has just certified."""
-    return _with_root(cluster, ca_key=root.key, intermediates=root.intermediates, problem="")
+    return _plan_root_ca_update(cluster, ca_key=root.key, intermediates=root.intermediates, problem="")
 
 
-def plan_problem(cluster: Cluster, problem: str) -> tuple[Op, ...]:
+def plan_record_rotation_error(cluster: Cluster, problem: str) -> tuple[Op, ...]:
     """Record why the rotation is blocked, so that users can see the reason."""
-    return () if cluster.root_ca.problem == problem else _with_root(cluster, problem=problem)
+    return () if cluster.root_ca.problem == problem else _plan_root_ca_update(cluster, problem=problem)
 
 
-def plan_batch(view: View, issuer: bytes) -> tuple[Op, ...]:
+def plan_next_renewal_batch(view: StoreView, issuer: bytes) -> tuple[Op, ...]:
     """Request certificate renewal from the next batch of nodes."""
-    behind = [node for node in nodes_behind(view, issuer) if node.certificate.state not in RENEWAL_REQUESTED_STATES]
+    behind = [
+        node
+        for node in find_nodes_pending_rotation(view, issuer)
+        if node.certificate.state not in RENEWAL_REQUESTED_STATES
+    ]
     return tuple(
-        update(_replace(node, certificate=_replace(node.certificate, state=IssuanceState.ROTATE)))
+        build_update_op(_replace(node, certificate=_replace(node.certificate, state=IssuanceState.ROTATE)))
         for node in behind[:BATCH_MAX]
     )
 
 
-def nodes_behind(view: View, issuer: bytes) -> list[Node]:
+def find_nodes_pending_rotation(view: StoreView, issuer: bytes) -> list[Node]:
     """Return the nodes that haven't confirmed that they use a certificate from this issuer."""
     nodes = sorted(view.nodes.values(), key=lambda node: node.id)
     return [node for node in nodes if node.certificate.issuer != issuer]
 
 
-def plan_completion(cluster: Cluster, worker_entropy: bytes, manager_entropy: bytes) -> tuple[Op, ...]:
+def plan_rotation_completion(cluster: Cluster, worker_entropy: bytes, manager_entropy: bytes) -> tuple[Op, ...]:
     """Replace the old root with the new one. Join tokens contain the root's digest, so they are regenerated."""
     rotation = cluster.root_ca.rotation
     assert rotation is not None, "there is a rotation to end"
-    digest = root_digest(rotation.ca_cert)
+    digest = compute_root_ca_digest(rotation.ca_cert)
     old_tokens = cluster.root_ca.join_tokens
     tokens = JoinTokens(
-        worker=make_token(digest, worker_entropy),
-        manager=make_token(digest, manager_entropy),
+        worker=build_join_token(digest, worker_entropy),
+        manager=build_join_token(digest, manager_entropy),
         worker_limits=old_tokens.worker_limits,
         manager_limits=old_tokens.manager_limits,
     )
@@ -164,8 +170,8 @@ def plan_completion(cluster: Cluster, worker_entropy: bytes, manager_entropy: by
         join_tokens=tokens,
         last_forced_rotation=cluster.root_ca.last_forced_rotation,
     )
-    return (update(_replace(cluster, root_ca=fresh)),)
+    return (build_update_op(_replace(cluster, root_ca=fresh)),)
 
 
-def _with_root(cluster: Cluster, **changes: object) -> tuple[Op, ...]:
-    return (update(_replace(cluster, root_ca=_replace(cluster.root_ca, **changes))),)
+def _plan_root_ca_update(cluster: Cluster, **changes: object) -> tuple[Op, ...]:
+    return (build_update_op(_replace(cluster, root_ca=_replace(cluster.root_ca, **changes))),)

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from swarmbus.ca.core.certificate_orders import Challenge, OrderStatus, base64url_encode
+from swarmbus.ca.core.certificate_orders import AcmeChallenge, OrderStatus, base64url_encode
 from swarmbus.ca.shell.crypto import load_signing_key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
@@ -38,7 +38,7 @@ _HALF_BYTES = 32
 _ERRORS = "urn:ietf:params:acme:error:"
 
 
-class _Error(Value, frozen=True, kw_only=True):
+class _AcmeProblemDocument(Value, frozen=True, kw_only=True):
     type: str = ""
     detail: str = ""
 
@@ -48,7 +48,7 @@ class _Challenge(Value, frozen=True, kw_only=True):
     url: str = ""
     token: str = ""
     status: str = "pending"
-    error: _Error | None = None
+    error: _AcmeProblemDocument | None = None
 
 
 class _Identifier(Value, frozen=True, kw_only=True):
@@ -68,10 +68,10 @@ class _Order(Value, frozen=True, kw_only=True):
     authorizations: tuple[str, ...] = ()
     finalize: str = ""
     certificate: str = ""
-    error: _Error | None = None
+    error: _AcmeProblemDocument | None = None
 
 
-class _Directory(Value, frozen=True, kw_only=True, rename="camel"):
+class _AcmeDirectory(Value, frozen=True, kw_only=True, rename="camel"):
     new_nonce: str
     new_account: str
     new_order: str
@@ -105,7 +105,7 @@ class AcmeClient:
         self._directory = directory
         self._account = account
         self._clock = clock
-        self._endpoints: _Directory | None = None
+        self._endpoints: _AcmeDirectory | None = None
         self._nonce = ""
         self._context = ssl.create_default_context()
         # Disable strict verification. Python 3.13 enables it by default, and it rejects private CAs that earlier
@@ -116,22 +116,22 @@ class AcmeClient:
     def thumbprint(self) -> str:
         """The account key's thumbprint (RFC 7638), which is part of every challenge response."""
         return base64url_encode(
-            hashlib.sha256(json.dumps(self._public, separators=(",", ":"), sort_keys=True).encode()).digest()
+            hashlib.sha256(json.dumps(self._public_jwk, separators=(",", ":"), sort_keys=True).encode()).digest()
         )
 
-    async def register(self, contact: str) -> str:
+    async def register_account(self, contact: str) -> str:
         """Create an account, or find the existing one for this key, and return its URL."""
         payload = {"termsOfServiceAgreed": True, "contact": [f"mailto:{contact}"]}
         response = await self._post((await self._get_endpoints()).new_account, payload)
-        self._account = _location(response)
+        self._account = _require_location_header(response)
         return self._account
 
-    async def order(self, names: Iterable[str]) -> str:
+    async def create_order(self, names: Iterable[str]) -> str:
         """Create an order and return its URL."""
         payload = {"identifiers": [{"type": "dns", "value": name} for name in names]}
-        return _location(await self._post((await self._get_endpoints()).new_order, payload))
+        return _require_location_header(await self._post((await self._get_endpoints()).new_order, payload))
 
-    async def check(self, order: str) -> OrderStatus:
+    async def get_order_status(self, order: str) -> OrderStatus:
         """Return an order's status, with the challenges for names that aren't validated yet."""
         parsed = _read(await self._post(order), _Order)
         authorizations = []
@@ -140,7 +140,7 @@ class AcmeClient:
         return OrderStatus(
             status=parsed.status,
             challenges=tuple(
-                Challenge(
+                AcmeChallenge(
                     name=authorization.identifier.value,
                     kind=each.type,
                     url=each.url,
@@ -154,7 +154,7 @@ class AcmeClient:
             finalize=parsed.finalize,
             certificate=parsed.certificate,
             problem=next(
-                (text for authorization in authorizations for text in _failures(authorization)),
+                (text for authorization in authorizations for text in _format_challenge_errors(authorization)),
                 _format_error(parsed.error),
             ),
             unproven=tuple(
@@ -162,7 +162,7 @@ class AcmeClient:
             ),
         )
 
-    async def validate(self, challenge: str) -> None:
+    async def request_challenge_validation(self, challenge: str) -> None:
         """Request validation of a challenge.
 
         If the challenge was already validated, the server rejects the request. That error is ignored, because the
@@ -183,21 +183,21 @@ class AcmeClient:
         )
         await self._post(finalize, {"csr": base64url_encode(request.public_bytes(serialization.Encoding.DER))})
 
-    async def fetch(self, certificate: str) -> bytes:
+    async def download_certificate(self, certificate: str) -> bytes:
         """Return a certificate and its chain in PEM format."""
         return (await self._post(certificate)).body.strip() + b"\n"
 
     # -- requests
 
     @property
-    def _public(self) -> dict[str, str]:
+    def _public_jwk(self) -> dict[str, str]:
         numbers = self._key.public_key().public_numbers()
         x, y = (base64url_encode(number.to_bytes(_HALF_BYTES, "big")) for number in (numbers.x, numbers.y))
         return {"crv": "P-256", "kty": "EC", "x": x, "y": y}
 
-    async def _get_endpoints(self) -> _Directory:
+    async def _get_endpoints(self) -> _AcmeDirectory:
         if self._endpoints is None:
-            self._endpoints = _read(self._check_response(await self._request("GET", self._directory)), _Directory)
+            self._endpoints = _read(self._check_response(await self._request("GET", self._directory)), _AcmeDirectory)
         return self._endpoints
 
     async def _post(self, url: str, payload: Mapping[str, object] | None = None) -> HttpResponse:
@@ -218,7 +218,7 @@ class AcmeClient:
         )
 
     def _sign_request(self, url: str, payload: Mapping[str, object] | None) -> bytes:
-        identity: dict[str, object] = {"kid": self._account} if self._account else {"jwk": self._public}
+        identity: dict[str, object] = {"kid": self._account} if self._account else {"jwk": self._public_jwk}
         head = base64url_encode(json.dumps({"alg": "ES256", "nonce": self._nonce, "url": url, **identity}).encode())
         body = "" if payload is None else base64url_encode(json.dumps(payload).encode())
         signature = decode_dss_signature(self._key.sign(f"{head}.{body}".encode(), ec.ECDSA(hashes.SHA256())))
@@ -245,9 +245,9 @@ class AcmeClient:
             return response
         retry_after_s = self._parse_retry_after(response.headers.get("retry-after", ""))
         try:
-            parsed = msgspec.json.decode(response.body, type=_Error)
+            parsed = msgspec.json.decode(response.body, type=_AcmeProblemDocument)
         except msgspec.DecodeError:
-            parsed = _Error(detail=f"the server returned status {response.status}")
+            parsed = _AcmeProblemDocument(detail=f"the server returned status {response.status}")
         text = _format_error(parsed)
         if response.status >= 500:
             raise AcmeUnavailable(text, retry_after_s)
@@ -267,7 +267,7 @@ def _parse_http_date(text: str) -> float:
     return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
 
 
-def _location(response: HttpResponse) -> str:
+def _require_location_header(response: HttpResponse) -> str:
     if not response.headers.get("location"):
         raise AcmeUnavailable("the ACME server's response has no Location header")
     return response.headers["location"]
@@ -280,11 +280,11 @@ def _read(response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
         raise AcmeUnavailable(f"the certificate authority's response is not valid ACME: {error}") from None
 
 
-def _failures(authorization: _Authorization) -> Iterable[str]:
+def _format_challenge_errors(authorization: _Authorization) -> Iterable[str]:
     for each in authorization.challenges:
         if each.error is not None:
             yield f"{authorization.identifier.value}: {_format_error(each.error)}"
 
 
-def _format_error(error: _Error | None) -> str:
+def _format_error(error: _AcmeProblemDocument | None) -> str:
     return "" if error is None else (error.detail or error.type or "no reason given")[:ERROR_LENGTH_MAX]

@@ -21,22 +21,22 @@ from swarmbus.ca.config import CaSettings
 from swarmbus.ca.core.certificate_orders import (
     POLL_MAX_S,
     POLL_S,
-    Abandon,
-    Fetch,
-    Publish,
-    Respond,
-    Sign,
+    AbandonOrder,
+    DownloadCertificate,
+    FinalizeOrder,
+    PublishDnsRecords,
+    RequestChallengeValidation,
+    ServeChallengeResponses,
     Step,
-    Validate,
-    Wait,
+    WaitForAcmeServer,
+    compute_certificate_renewal_time,
     next_step,
     plan_orders,
     postpone_order,
-    renewal_of,
+    required_host_names_by_secret,
     restart_order,
     retry_all_names,
-    wanted_certificates,
-    with_order,
+    upsert_order,
     without_failed_names,
 )
 from swarmbus.ca.shell.acme import AcmeClient, AcmeRejected, AcmeUnavailable
@@ -45,16 +45,16 @@ from swarmbus.ca.shell.external_ca import make_signing_key
 from swarmbus.ca.shell.store import CaStore, retry_on_conflict
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import InvalidArgument, NotFound, ResourceExhausted, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.objects import AcmeAccount, CertificateOrder, Cluster
-from swarmbus.kit.model.security.certificates import ORDERED_FROM, certificate_problem
+from swarmbus.kit.model.security.certificates import ORDERED_FROM, find_certificate_problem
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 
 SETTLE_S = 2.0
 """Time for every gateway to receive its challenge responses before the ACME server requests them."""
@@ -66,8 +66,8 @@ RETRY_S = 3.0
 _replace = msgspec.structs.replace
 
 
-class CertificateOrders:
-    def __init__(self, settings: CaSettings, runtime: Runtime, store: CaStore) -> None:
+class CertificateOrderLoop:
+    def __init__(self, settings: CaSettings, runtime: AppDependencies, store: CaStore) -> None:
         """``store`` reports which manager is the leader, and whether an ACME server is configured."""
         self._settings = settings
         self._runtime = runtime
@@ -79,34 +79,34 @@ class CertificateOrders:
         changed = self._cluster.subscribe()
         while True:
             changed.clear()
-            if self._is_active:
+            if self._is_leader_with_acme_enabled:
                 store = CaStore(
                     self._runtime, self._settings.socket("raft"), (Table.CLUSTER, Table.SERVICE, Table.SECRET)
                 )
                 try:
-                    await self._lead(store)
+                    await self._run_while_leader(store)
                 finally:
                     await store.close()
             else:
                 await changed.wait()
 
     @property
-    def _is_active(self) -> bool:
+    def _is_leader_with_acme_enabled(self) -> bool:
         view = self._cluster.leader_view
         return view is not None and view.cluster is not None and bool(view.cluster.spec.acme.directory)
 
-    async def _lead(self, store: CaStore) -> None:
+    async def _run_while_leader(self, store: CaStore) -> None:
         """Order certificates until this node loses leadership. Propagates failures of the background tasks."""
         async with TaskOwner("certificates") as tasks:
             store.start(tasks)
-            orders = tasks.spawn("orders", self._order(store))
+            orders = tasks.spawn("orders", self._process_orders(store))
             failure = tasks.spawn("failure", tasks.failed())
             await asyncio.wait((orders, failure), return_when=asyncio.FIRST_COMPLETED)
             if not orders.done():
                 raise failure.result()
             await orders
 
-    async def _order(self, store: CaStore) -> None:
+    async def _process_orders(self, store: CaStore) -> None:
         changed = store.subscribe()
         runtime = self._runtime
         client = Client(self._settings.socket("gateway"), bus=runtime.bus, clock=runtime.clock, ids=runtime.ids)
@@ -115,13 +115,13 @@ class CertificateOrders:
             store,
             client,
             timeout_s=self._settings.issue_timeout_s,
-            dns_drivers=self._settings.dns_drivers,
+            dns_drivers=self._settings.dns_drivers_path,
         )
         try:
-            while self._is_active:
+            while self._is_leader_with_acme_enabled:
                 changed.clear()
                 try:
-                    wait_s = await worker.work()
+                    wait_s = await worker.advance_due_orders()
                 except SwarmError as error:
                     self._log.warning("failed to process ACME certificate orders, will retry", cause=str(error))
                     wait_s = RETRY_S
@@ -135,7 +135,7 @@ class CertificateOrders:
             await client.close()
 
 
-class Delay(NamedTuple):
+class OrderDelay(NamedTuple):
     """A delay before an order is processed again."""
 
     url: str
@@ -149,30 +149,32 @@ class CertificateOrderWorker:
     """Advances each due order by one step at a time."""
 
     def __init__(self, clock: Clock, store: CaStore, client: Client, *, timeout_s: float, dns_drivers: Path) -> None:
-        """``dns_drivers`` is the directory that contains this node's DNS drivers."""
+        """``dns_drivers_path`` is the directory that contains this node's DNS drivers."""
         self._dns_drivers = dns_drivers
         self._clock = clock
         self._store = store
         self._client = client
         self._timeout_s = timeout_s
         self._authority: tuple[AcmeAccount, AcmeClient] | None = None
-        self._delays: dict[str, Delay] = {}
+        self._delays: dict[str, OrderDelay] = {}
         """Delays for the orders that the ACME server is still processing, by secret name."""
         self._log = Log("certificates")
 
-    async def work(self) -> float:
+    async def advance_due_orders(self) -> float:
         """Advance all due orders, and return the seconds until more work is due. Raises SwarmError."""
         view, now = self._store.leader_view, self._clock.wall()
         if view is None or view.cluster is None:
             return RETRY_S
         plan = plan_orders(view, now)
         if plan.remembered != view.cluster.certificate_orders:
-            await self._remove_records(each for each in view.cluster.certificate_orders if each not in plan.remembered)
-            await self._change(lambda cluster: _replace(cluster, certificate_orders=plan.remembered))
+            await self._remove_dns_records(
+                each for each in view.cluster.certificate_orders if each not in plan.remembered
+            )
+            await self._update_cluster(lambda cluster: _replace(cluster, certificate_orders=plan.remembered))
         waits = [plan.wake_at - now]
         for order in plan.due:
             if self._remaining_delay_s(order) <= 0:
-                await self._advance(order)
+                await self._advance_order(order)
             waits.append(self._remaining_delay_s(order))
         return max(0.0, min(waits))
 
@@ -180,71 +182,71 @@ class CertificateOrderWorker:
         delay = self._delays.get(order.secret)
         return 0.0 if delay is None else delay.until - self._clock.monotonic()
 
-    async def _advance(self, order: CertificateOrder) -> None:
+    async def _advance_order(self, order: CertificateOrder) -> None:
         """Run an order's next step. Errors from the ACME server are stored with the order."""
         now = self._clock.wall()
         try:
-            await self._step(order)
+            await self._plan_and_run_next_step(order)
         except AcmeRejected as rejection:
             if rejection.kind == "accountDoesNotExist":
-                await self._change(lambda cluster: _replace(cluster, acme_account=None))
+                await self._update_cluster(lambda cluster: _replace(cluster, acme_account=None))
             without_challenge_types = _replace(order, ways=())
-            await self._abandon(without_challenge_types, str(rejection), delay_s=rejection.retry_after_s)
+            await self._restart_failed_order(without_challenge_types, str(rejection), delay_s=rejection.retry_after_s)
         except AcmeUnavailable as failure:
-            await self._postpone(postpone_order(order, str(failure), now, retry_after_s=failure.retry_after_s))
+            await self._postpone_order(postpone_order(order, str(failure), now, retry_after_s=failure.retry_after_s))
         # The cluster store rejected this order, for example because of its size. Delay only this order, because others
         # may still succeed.
         except (InvalidArgument, ResourceExhausted) as error:
             self._log.error("failed to store ACME certificate order", secret=order.secret, cause=str(error))
-            self._delay(order, IDLE_S)
+            self._delay_order(order, IDLE_S)
 
-    async def _step(self, order: CertificateOrder) -> None:
+    async def _plan_and_run_next_step(self, order: CertificateOrder) -> None:
         authority = await self._get_acme_client()
         if authority is None:
             return
         if not order.url:
-            await self._save(_replace(order, url=await authority.order(order.names)))
+            await self._save_order(_replace(order, url=await authority.create_order(order.names)))
             return
-        reported = await authority.check(order.url)
-        await self._execute(next_step(order, reported, authority.thumbprint), order, authority)
+        reported = await authority.get_order_status(order.url)
+        await self._execute_step(next_step(order, reported, authority.thumbprint), order, authority)
 
-    async def _execute(self, step: Step, order: CertificateOrder, authority: AcmeClient) -> None:
+    async def _execute_step(self, step: Step, order: CertificateOrder, authority: AcmeClient) -> None:
         match step:
-            case Respond(responses=responses):
-                await self._save(_replace(order, answers={**order.answers, **responses}))
-                self._delay(order, SETTLE_S)
-            case Publish(records=records):
-                await self._publish(order, records)
-            case Validate(urls=urls):
+            case ServeChallengeResponses(responses=responses):
+                await self._save_order(_replace(order, answers={**order.answers, **responses}))
+                self._delay_order(order, SETTLE_S)
+            case PublishDnsRecords(records=records):
+                await self._publish_dns_records(order, records)
+            case RequestChallengeValidation(urls=urls):
                 for url in urls:
-                    await authority.validate(url)
-                self._delay(order)
-            case Sign(url=url):
+                    await authority.request_challenge_validation(url)
+                self._delay_order(order)
+            case FinalizeOrder(url=url):
                 if not order.key:
                     order = _replace(order, key=make_signing_key())
-                    await self._save(order)
+                    await self._save_order(order)
                 await authority.sign(url, order.key, order.names)
-                self._delay(order, POLL_S)
-            case Fetch(url=url):
-                await self._store_certificate(order, await authority.fetch(url) + order.key)
-            case Wait():
-                self._delay(order)
-            case Abandon(problem=problem, names=unproven):
-                await self._abandon(order, problem, unproven=unproven)
+                self._delay_order(order, POLL_S)
+            case DownloadCertificate(url=url):
+                await self._store_certificate(order, await authority.download_certificate(url) + order.key)
+            case WaitForAcmeServer():
+                self._delay_order(order)
+            case AbandonOrder(problem=problem, names=unproven):
+                await self._restart_failed_order(order, problem, unproven=unproven)
 
-    async def _publish(self, order: CertificateOrder, records: Mapping[str, str]) -> None:
+    async def _publish_dns_records(self, order: CertificateOrder, records: Mapping[str, str]) -> None:
         try:
-            visible_s = await self._dns.publish(records)
+            visible_s = await self._dns_driver.publish(records)
         except SwarmError as error:
             if len(order.ways) > 1:
-                await self._abandon(order, str(error))
+                await self._restart_failed_order(order, str(error))
             else:
-                await self._postpone(postpone_order(order, str(error), self._clock.wall()))
+                await self._postpone_order(postpone_order(order, str(error), self._clock.wall()))
         else:
             known = {**order.records, **records}
-            await self._save(_replace(order, records=known, not_before=self._clock.wall() + visible_s))
+            await self._save_order(_replace(order, records=known, not_before=self._clock.wall() + visible_s))
 
-    def _delay(self, order: CertificateOrder, delay_s: float = 0.0) -> None:
+    def _delay_order(self, order: CertificateOrder, delay_s: float = 0.0) -> None:
         """Delay an order's next step by ``delay_s``.
 
         If ``delay_s`` is 0, use a backoff that grows each time that the ACME server is still processing the order.
@@ -252,7 +254,7 @@ class CertificateOrderWorker:
         known = self._delays.get(order.secret)
         times = 1 if known is None or delay_s or known.url != order.url else known.times + 1
         delay_s = delay_s or back_off_s(times, first_s=POLL_S, max_s=POLL_MAX_S)
-        self._delays[order.secret] = Delay(url=order.url, times=times, until=self._clock.monotonic() + delay_s)
+        self._delays[order.secret] = OrderDelay(url=order.url, times=times, until=self._clock.monotonic() + delay_s)
 
     async def _get_acme_client(self) -> AcmeClient | None:
         """Return the ACME client for the cluster's account.
@@ -264,10 +266,10 @@ class CertificateOrderWorker:
         wanted = _replace(self._cluster.spec.acme, dns_driver="")
         if account is None or account.settings != wanted:
             key = make_signing_key()
-            url = await AcmeClient(wanted.directory, key, self._clock).register(wanted.contact)
+            url = await AcmeClient(wanted.directory, key, self._clock).register_account(wanted.contact)
             account = AcmeAccount(settings=wanted, key=key, url=url)
-            await self._remove_records(self._cluster.certificate_orders)
-            await self._change(lambda cluster: _replace(cluster, acme_account=account, certificate_orders=()))
+            await self._remove_dns_records(self._cluster.certificate_orders)
+            await self._update_cluster(lambda cluster: _replace(cluster, acme_account=account, certificate_orders=()))
             self._log.info("ACME account registered", directory=wanted.directory)
             return None
         if self._authority is None or self._authority[0] != account:
@@ -278,13 +280,13 @@ class CertificateOrderWorker:
     async def _store_certificate(self, order: CertificateOrder, pem: bytes) -> None:
         """Store a certificate and its key in the order's secret. Gateways serve the secret's newest version."""
         now = self._clock.wall()
-        problem = certificate_problem(pem)
-        if not problem and renewal_of(pem, order.names) <= now:
+        problem = find_certificate_problem(pem)
+        if not problem and compute_certificate_renewal_time(pem, order.names) <= now:
             problem = (
                 "the certificate does not cover these names, or has already expired according to this manager's clock"
             )
         if problem:
-            await self._abandon(order, problem)
+            await self._restart_failed_order(order, problem)
             return
         label = {ORDERED_FROM: self._cluster.spec.acme.directory}
         try:
@@ -295,15 +297,15 @@ class CertificateOrderWorker:
         else:
             assert rotation.secret is not None, "rotating a secret returns a secret"
             if not label.items() <= rotation.secret.spec.annotations.labels.items():
-                await self._client.secrets.update(order.secret, lambda spec: _labelled(spec, label))
+                await self._client.secrets.update(order.secret, lambda spec: _add_secret_labels(spec, label))
         # Wait until the local view of the store includes the new secret. With a stale view, the certificate would be
         # ordered again.
-        await self._store.fresh_view()
+        await self._store.read_consistent_view()
         self._delays.pop(order.secret, None)
         view = self._store.leader_view
-        wanted = () if view is None else wanted_certificates(view).get(order.secret, ())
+        wanted = () if view is None else required_host_names_by_secret(view).get(order.secret, ())
         if (whole := retry_all_names(order, wanted, self._clock.wall())) is not None:
-            await self._postpone(whole)
+            await self._postpone_order(whole)
         self._log.info("ACME certificate obtained", secret=order.secret, names=", ".join(order.names))
 
     # -- cluster store access
@@ -322,41 +324,41 @@ class CertificateOrderWorker:
         return next((s.spec.data for s in secrets if not s.superseded_by and s.name.lower() == order.secret), b"")
 
     @property
-    def _dns(self) -> DnsDriver:
+    def _dns_driver(self) -> DnsDriver:
         return DnsDriver(self._dns_drivers, self._cluster.spec.acme.dns_driver)
 
-    async def _remove_records(self, orders: Iterable[CertificateOrder]) -> None:
+    async def _remove_dns_records(self, orders: Iterable[CertificateOrder]) -> None:
         for order in tuple(orders):
-            await self._dns.remove(order.records)
+            await self._dns_driver.remove_txt_records(order.records)
 
-    async def _abandon(
+    async def _restart_failed_order(
         self, order: CertificateOrder, problem: str, *, delay_s: float = 0.0, unproven: tuple[str, ...] = ()
     ) -> None:
         """Restart an order later, or immediately without the names that failed validation."""
-        await self._remove_records((order,))
+        await self._remove_dns_records((order,))
         now = self._clock.wall()
         others = without_failed_names(_replace(order, problem=problem), unproven, self._current_certificate(order), now)
-        await self._postpone(others or restart_order(order, problem, now, retry_after_s=delay_s))
+        await self._postpone_order(others or restart_order(order, problem, now, retry_after_s=delay_s))
 
-    async def _postpone(self, order: CertificateOrder) -> None:
+    async def _postpone_order(self, order: CertificateOrder) -> None:
         """Store a postponed order with the reason for the delay."""
         self._log.warning("ACME certificate order postponed", secret=order.secret, cause=order.problem)
-        await self._save(order)
+        await self._save_order(order)
 
-    async def _save(self, order: CertificateOrder) -> None:
-        await self._change(
-            lambda cluster: _replace(cluster, certificate_orders=with_order(cluster.certificate_orders, order))
+    async def _save_order(self, order: CertificateOrder) -> None:
+        await self._update_cluster(
+            lambda cluster: _replace(cluster, certificate_orders=upsert_order(cluster.certificate_orders, order))
         )
 
-    async def _change(self, change: Callable[[Cluster], Cluster]) -> None:
+    async def _update_cluster(self, change: Callable[[Cluster], Cluster]) -> None:
         """Update the cluster object, and retry on concurrent changes. Raises SwarmError."""
 
         async def attempt() -> None:
-            await self._store.fresh_view()
-            await self._store.commit((update(change(self._cluster)),), timeout_s=self._timeout_s)
+            await self._store.read_consistent_view()
+            await self._store.commit((build_update_op(change(self._cluster)),), timeout_s=self._timeout_s)
 
         await retry_on_conflict("the cluster", attempt)
 
 
-def _labelled(spec: SecretSpec, labels: dict[str, str]) -> SecretSpec:
+def _add_secret_labels(spec: SecretSpec, labels: dict[str, str]) -> SecretSpec:
     return _replace(spec, annotations=_replace(spec.annotations, labels={**spec.annotations.labels, **labels}))

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa, x25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from swarmbus.ca.core.issuance import Root, Signed
+from swarmbus.ca.core.issuance import RootCaMaterial, SignedNodeCertificate
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Problem, Unavailable
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -34,7 +34,7 @@ RootKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 ROLE_UNITS = {Role.MANAGER: MANAGER, Role.WORKER: WORKER}
 
 
-def make_root(now: float, key_pem: bytes = b"") -> Root:
+def create_root_ca(now: float, key_pem: bytes = b"") -> RootCaMaterial:
     """Return a new root CA. If ``key_pem`` is set, use that key, which an interrupted earlier attempt generated."""
     key = load_signing_key(key_pem) if key_pem else ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, ROOT_NAME)])
@@ -47,24 +47,24 @@ def make_root(now: float, key_pem: bytes = b"") -> Root:
         .not_valid_before(_to_datetime(now - BACK_DATED_S))
         .not_valid_after(_to_datetime(now + ROOT_VALIDITY_S))
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
-        .add_extension(_usage(sign_certificates=True), critical=True)
+        .add_extension(_build_key_usage(sign_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    return Root(certificate=certificate.public_bytes(serialization.Encoding.PEM), key=key_bytes)
+    return RootCaMaterial(certificate=certificate.public_bytes(serialization.Encoding.PEM), key=key_bytes)
 
 
-def cross_sign(old: Root, new: Root, now: float) -> bytes:
+def cross_sign(old: RootCaMaterial, new: RootCaMaterial, now: float) -> bytes:
     """Cross-sign the new root's signing key with the old root. Returns the PEM intermediate and the rest of its chain.
 
     A node that trusts the old root then also trusts certificates from the new one. Raises FailedPrecondition if either
     root has expired.
     """
-    signer = Signer(old)
-    issuer = issuing_certificate(new)
+    signer = RootCaSigner(old)
+    issuer = get_issuer_certificate(new)
     key = issuer.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey | rsa.RSAPublicKey), (
         "the key type is validated before a rotation starts"
@@ -83,7 +83,7 @@ def cross_sign(old: Root, new: Root, now: float) -> bytes:
         .not_valid_before(_to_datetime(now - BACK_DATED_S))
         .not_valid_after(not_after)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(sign_certificates=True), critical=True)
+        .add_extension(_build_key_usage(sign_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.key.public_key()), critical=False)
         .sign(signer.key, hashes.SHA256())
@@ -91,77 +91,77 @@ def cross_sign(old: Root, new: Root, now: float) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM) + old.intermediates
 
 
-def issuing_certificate(root: Root) -> x509.Certificate:
+def get_issuer_certificate(root: RootCaMaterial) -> x509.Certificate:
     """Return the signing key's certificate: the root itself, or an intermediate from an external CA.
 
     Raises DataLoss.
     """
-    key = _public(load_signing_key(root.key))
+    key = _encode_public_key_der(load_signing_key(root.key))
     try:
         anchor = x509.load_pem_x509_certificate(root.certificate)
         others = x509.load_pem_x509_certificates(root.intermediates) if root.intermediates else []
     except ValueError as error:
         raise DataLoss(f"the root certificate cannot be read: {error}") from None
-    found = next((each for each in (anchor, *others) if _public(each) == key), None)
+    found = next((each for each in (anchor, *others) if _encode_public_key_der(each) == key), None)
     if found is None:
         raise DataLoss("the root key does not belong to the root certificate")
     return found
 
 
-def key_of(root: Root) -> bytes:
+def get_signing_public_key(root: RootCaMaterial) -> bytes:
     """Return the public part of a root's signing key, in DER format."""
-    return _public(issuing_certificate(root))
+    return _encode_public_key_der(get_issuer_certificate(root))
 
 
-def is_issued_by(chain: bytes, root: Root) -> bool:
+def is_issued_by(chain: bytes, root: RootCaMaterial) -> bool:
     """Return whether the first certificate of a chain was signed with this root's current key."""
     leaf = x509.load_pem_x509_certificates(chain)[0]
     try:
-        leaf.verify_directly_issued_by(issuing_certificate(root))
+        leaf.verify_directly_issued_by(get_issuer_certificate(root))
     except (ValueError, TypeError, InvalidSignature):
         return False
     return True
 
 
 class CertificateSigner(Protocol):
-    root: Root
+    root: RootCaMaterial
 
     def sign(
         self, *, public_key: bytes, node_id: NodeId, cluster_id: ClusterId, role: Role, validity_s: float, now: float
-    ) -> Signed:
+    ) -> SignedNodeCertificate:
         """Issue a certificate for a node's 32-byte X25519 public key."""
 
     def sign_tls(
         self, *, public_key: bytes, node_id: NodeId, cluster_id: ClusterId, role: Role, validity_s: float, now: float
-    ) -> Signed:
+    ) -> SignedNodeCertificate:
         """Certify a node's P-256 key for TLS between gateways. Raises InvalidArgument for any other key."""
 
 
-class Signer:
-    def __init__(self, root: Root) -> None:
+class RootCaSigner:
+    def __init__(self, root: RootCaMaterial) -> None:
         """Raise DataLoss if the certificate and key don't match."""
         self.key = load_signing_key(root.key)
-        self.certificate = issuing_certificate(root)
+        self.certificate = get_issuer_certificate(root)
         self.root = root
 
     def sign(
         self, *, public_key: bytes, node_id: NodeId, cluster_id: ClusterId, role: Role, validity_s: float, now: float
-    ) -> Signed:
+    ) -> SignedNodeCertificate:
         """Issue a certificate for a node's 32-byte X25519 public key. It expires no later than the CA's certificate."""
         names = (node_id, ROLE_UNITS[role], ROOT_NAME) if role is Role.MANAGER else (node_id, ROLE_UNITS[role])
         key = x25519.X25519PublicKey.from_public_bytes(public_key)
-        usage = _usage(sign_certificates=False)
-        return self._certify(public_key, key, usage, names, (node_id, role, cluster_id), validity_s, now)
+        usage = _build_key_usage(sign_certificates=False)
+        return self._issue_certificate(public_key, key, usage, names, (node_id, role, cluster_id), validity_s, now)
 
     def sign_tls(
         self, *, public_key: bytes, node_id: NodeId, cluster_id: ClusterId, role: Role, validity_s: float, now: float
-    ) -> Signed:
+    ) -> SignedNodeCertificate:
         """Certify a node's P-256 key for TLS between gateways. Raises InvalidArgument for any other key."""
         key = _load_tls_key(public_key)
-        usage = _usage(sign_certificates=False, sign_handshakes=True)
-        return self._certify(public_key, key, usage, (node_id,), (node_id, role, cluster_id), validity_s, now)
+        usage = _build_key_usage(sign_certificates=False, sign_handshakes=True)
+        return self._issue_certificate(public_key, key, usage, (node_id,), (node_id, role, cluster_id), validity_s, now)
 
-    def _certify(
+    def _issue_certificate(
         self,
         public_key: bytes,
         key: x25519.X25519PublicKey | ec.EllipticCurvePublicKey,
@@ -170,7 +170,7 @@ class Signer:
         subject: tuple[NodeId, Role, ClusterId],
         validity_s: float,
         now: float,
-    ) -> Signed:
+    ) -> SignedNodeCertificate:
         """Issue a certificate that expires no later than its issuer. Raises Unavailable if the issuer has expired."""
         node_id, role, cluster_id = subject
         root_not_after = self.certificate.not_valid_after_utc
@@ -180,7 +180,7 @@ class Signer:
             raise Unavailable(f"the cluster's signing certificate has expired{remedy}")
         certificate = (
             x509.CertificateBuilder()
-            .subject_name(_subject(node_id, ROLE_UNITS[role], cluster_id))
+            .subject_name(_build_subject_name(node_id, ROLE_UNITS[role], cluster_id))
             .issuer_name(self.certificate.subject)
             .public_key(key)
             .serial_number(x509.random_serial_number())
@@ -196,7 +196,7 @@ class Signer:
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)
             .sign(self.key, hashes.SHA256())
         )
-        return Signed(
+        return SignedNodeCertificate(
             node_id=node_id,
             role=role,
             public_key=public_key,
@@ -206,20 +206,20 @@ class Signer:
         )
 
 
-class Crypto(Struct, frozen=True, kw_only=True):
+class CaKeyOperations(Struct, frozen=True, kw_only=True):
     """The CA's key operations. Callers that need deterministic keys can substitute their own."""
 
-    signer: Callable[[Root], CertificateSigner] = Signer
-    make_root: Callable[[float], Root] = make_root
-    cross_sign: Callable[[Root, Root, float], bytes] = cross_sign
-    key_of: Callable[[Root], bytes] = key_of
-    is_issued_by: Callable[[bytes, Root], bool] = is_issued_by
+    signer: Callable[[RootCaMaterial], CertificateSigner] = RootCaSigner
+    make_root: Callable[[float], RootCaMaterial] = create_root_ca
+    cross_sign: Callable[[RootCaMaterial, RootCaMaterial, float], bytes] = cross_sign
+    key_of: Callable[[RootCaMaterial], bytes] = get_signing_public_key
+    is_issued_by: Callable[[bytes, RootCaMaterial], bool] = is_issued_by
 
 
-CRYPTO = Crypto()
+CRYPTO = CaKeyOperations()
 
 
-def _subject(node_id: NodeId, unit: str, cluster_id: ClusterId) -> x509.Name:
+def _build_subject_name(node_id: NodeId, unit: str, cluster_id: ClusterId) -> x509.Name:
     return x509.Name(
         [
             x509.NameAttribute(NameOID.COMMON_NAME, node_id),
@@ -229,7 +229,7 @@ def _subject(node_id: NodeId, unit: str, cluster_id: ClusterId) -> x509.Name:
     )
 
 
-def _usage(*, sign_certificates: bool, sign_handshakes: bool = False) -> x509.KeyUsage:
+def _build_key_usage(*, sign_certificates: bool, sign_handshakes: bool = False) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=sign_handshakes,
         content_commitment=False,
@@ -243,7 +243,7 @@ def _usage(*, sign_certificates: bool, sign_handshakes: bool = False) -> x509.Ke
     )
 
 
-def _public(holder: x509.Certificate | RootKey) -> bytes:
+def _encode_public_key_der(holder: x509.Certificate | RootKey) -> bytes:
     return holder.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 

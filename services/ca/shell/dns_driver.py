@@ -14,13 +14,13 @@ import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.drivers.driver_program import find_program, run_program
+from swarmbus.kit.runtime.drivers.driver_program import find_driver_executable, run_driver_step
 from swarmbus.kit.runtime.log import Log
 
 VISIBLE_MAX_S = 3600
 
 
-class RecordRequest(Value, frozen=True, kw_only=True, omit_defaults=False):
+class DnsRecordRequest(Value, frozen=True, kw_only=True, omit_defaults=False):
     """The JSON input of a DNS driver."""
 
     protocol: int = 1
@@ -44,27 +44,27 @@ class DnsDriver:
         wait_s = 0
         try:
             for text, name in records.items():
-                wait_s = max(wait_s, self._seconds(await self._run("set", name, text)))
+                wait_s = max(wait_s, self._parse_propagation_delay(await self._run_executable("set", name, text)))
         except SwarmError:
-            await self.remove(records)
+            await self.remove_txt_records(records)
             raise
         return wait_s
 
-    async def remove(self, records: Mapping[str, str]) -> None:
+    async def remove_txt_records(self, records: Mapping[str, str]) -> None:
         """Remove records. A record that can't be removed is logged and left in place."""
         for text, name in records.items():
             try:
-                await self._run("remove", name, text)
+                await self._run_executable("remove", name, text)
             except SwarmError as error:
                 self._log.warning(
                     "failed to remove TXT record of the ACME DNS challenge", record=name, text=text, cause=str(error)
                 )
 
-    async def _run(self, step: str, name: str, text: str) -> bytes:
-        program = find_program(self._directory, self._name, "DNS")
-        return await run_program(program, step, msgspec.json.encode(RecordRequest(name=name, text=text)))
+    async def _run_executable(self, step: str, name: str, text: str) -> bytes:
+        program = find_driver_executable(self._directory, self._name, "DNS")
+        return await run_driver_step(program, step, msgspec.json.encode(DnsRecordRequest(name=name, text=text)))
 
-    def _seconds(self, output: bytes) -> int:
+    def _parse_propagation_delay(self, output: bytes) -> int:
         text = output.decode(errors="replace").strip() or "0"
         if not (text.isascii() and text.isdigit() and len(text) <= len(str(VISIBLE_MAX_S))):
             raise FailedPrecondition(

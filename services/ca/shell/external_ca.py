@@ -27,10 +27,17 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from msgspec.structs import replace
 
-from swarmbus.ca.core.issuance import Root
-from swarmbus.ca.shell.crypto import ROOT_NAME, Signer, cross_sign, issuing_certificate, load_signing_key, make_root
+from swarmbus.ca.core.issuance import RootCaMaterial
+from swarmbus.ca.shell.crypto import (
+    ROOT_NAME,
+    RootCaSigner,
+    create_root_ca,
+    cross_sign,
+    get_issuer_certificate,
+    load_signing_key,
+)
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -49,7 +56,7 @@ class ExternalCaError(Exception):
     """An external CA didn't return a usable certificate. The message is shown to users."""
 
 
-class ExternalCas:
+class ExternalCaClient:
     """The external CAs in a cluster's settings."""
 
     def __init__(self, run_dir: Path, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
@@ -60,7 +67,7 @@ class ExternalCas:
         self._run_dir = run_dir
         self._request_timeout_s = request_timeout_s
 
-    async def certify(
+    async def request_signing_certificate(
         self,
         signers: Sequence[ExternalCa],
         *,
@@ -68,9 +75,9 @@ class ExternalCas:
         key: bytes,
         cluster_id: ClusterId,
         now: float,
-        client_issuer: Root | None = None,
-    ) -> Root:
-        """Request a certificate for the signing key from each external CA in turn, and return a ``Root`` for the first
+        client_issuer: RootCaMaterial | None = None,
+    ) -> RootCaMaterial:
+        """Request a certificate for the signing key from each external CA in turn, and return a ``RootCaMaterial`` for the first
         result.
 
         ``anchor`` is the external root certificate that the result must chain to. ``client_issuer`` is the cluster's
@@ -84,19 +91,21 @@ class ExternalCas:
         for signer in matching:
             try:
                 async with asyncio.timeout(self._request_timeout_s):
-                    context = self._context(anchor, cluster_id, now, client_issuer)
+                    context = self._create_tls_context(anchor, cluster_id, now, client_issuer)
                     response = await send_request(
                         "POST", signer.url, context, body=_build_signing_request(signer, key, cluster_id)
                     )
-                root = Root(certificate=anchor, key=key, intermediates=_certificate_in(response.body))
-                _check(root, cluster_id, now)
+                root = RootCaMaterial(certificate=anchor, key=key, intermediates=_parse_cfssl_response(response.body))
+                _validate_signing_chain(root, cluster_id, now)
             except (OSError, TimeoutError, BadResponse, ExternalCaError, SwarmError) as error:
                 reasons.append(f"{signer.url}: {str(error) or f'no response within {self._request_timeout_s:g} s'}")
             else:
                 return root
         raise Unavailable(f"no external CA certified this cluster's key: {'; '.join(reasons)}")
 
-    def _context(self, anchor: bytes, cluster_id: ClusterId, now: float, client_issuer: Root | None) -> ssl.SSLContext:
+    def _create_tls_context(
+        self, anchor: bytes, cluster_id: ClusterId, now: float, client_issuer: RootCaMaterial | None
+    ) -> ssl.SSLContext:
         """Create a TLS context that trusts the external CA's root, with a client certificate if one can be issued."""
         context = ssl.create_default_context(cadata=anchor.decode(errors="replace"))
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -109,7 +118,7 @@ class ExternalCas:
         public = private.public_key().public_bytes(
             serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
         )
-        signed = Signer(client_issuer).sign_tls(
+        signed = RootCaSigner(client_issuer).sign_tls(
             public_key=public,
             node_id=NodeId(ROOT_NAME),
             cluster_id=cluster_id,
@@ -118,7 +127,7 @@ class ExternalCas:
             now=now,
         )
         with tempfile.NamedTemporaryFile(dir=self._run_dir) as file:
-            file.write(signed.certificate + _pem(private))
+            file.write(signed.certificate + _encode_private_key_pem(private))
             file.flush()
             context.load_cert_chain(file.name)
         return context
@@ -126,10 +135,10 @@ class ExternalCas:
 
 def make_signing_key() -> bytes:
     """Return a new key in PEM format."""
-    return _pem(ec.generate_private_key(ec.SECP256R1()))
+    return _encode_private_key_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _encode_private_key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -165,7 +174,7 @@ def _build_signing_request(signer: ExternalCa, key: bytes, cluster_id: ClusterId
     return body
 
 
-def _certificate_in(response: bytes) -> bytes:
+def _parse_cfssl_response(response: bytes) -> bytes:
     """Return the certificate in a CFSSL response. Raises ExternalCaError with the CA's error messages."""
     try:
         parsed = json.loads(response)
@@ -177,10 +186,10 @@ def _certificate_in(response: bytes) -> bytes:
     raise ExternalCaError(f"the certificate signing request was rejected: {messages}")
 
 
-def _check(root: Root, cluster_id: ClusterId, now: float) -> None:
+def _validate_signing_chain(root: RootCaMaterial, cluster_id: ClusterId, now: float) -> None:
     """Raise unless nodes would accept certificates signed with this key, both now and after the next rotation."""
     try:
-        issuer = issuing_certificate(root)
+        issuer = get_issuer_certificate(root)
     except DataLoss:
         raise ExternalCaError(
             "the returned certificate is for a different key than the one sent to the external CA"
@@ -189,7 +198,7 @@ def _check(root: Root, cluster_id: ClusterId, now: float) -> None:
         raise ExternalCaError(
             f"the returned certificate expires within {LIFETIME_MIN_S / 3600:g} hours: the profile needs a longer expiry"
         )
-    next_root = make_root(now)
+    next_root = create_root_ca(now)
     moved = replace(next_root, intermediates=cross_sign(root, next_root, now))
     for signing, reason in (
         (root, "cannot sign node certificates"),
@@ -199,8 +208,8 @@ def _check(root: Root, cluster_id: ClusterId, now: float) -> None:
             "root's must be 2 or unset",
         ),
     ):
-        key, node = new_key(), NodeId("probe")
-        probe = Signer(signing).sign(
+        key, node = generate_key(), NodeId("probe")
+        probe = RootCaSigner(signing).sign(
             public_key=key.public, node_id=node, cluster_id=cluster_id, role=Role.WORKER, validity_s=60.0, now=now
         )
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from swarmbus.ca.core.issuance import Root
+from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.kit.runtime.files import make_directory, sync_directory, write_atomic
 
 ROOT_CERTIFICATE = "swarm-root-ca.crt"
@@ -18,19 +18,19 @@ INTERMEDIATES = "swarm-root-ca.way"
 """The file with the certificate chain from the signing key to an external root CA. It is stored alongside the key."""
 
 
-class Keystore:
+class RootCaKeystore:
     def __init__(self, directory: Path) -> None:
         self._certificate = directory / ROOT_CERTIFICATE
         self._key = directory / ROOT_KEY
         self._intermediates = directory / INTERMEDIATES
 
-    def load(self) -> Root:
+    def load(self) -> RootCaMaterial:
         """Load the root CA. A missing file is treated as empty."""
-        return Root(
+        return RootCaMaterial(
             certificate=_read(self._certificate), key=_read(self._key), intermediates=_read(self._intermediates)
         )
 
-    def save(self, root: Root) -> None:
+    def save(self, root: RootCaMaterial) -> None:
         make_directory(self._key.parent, mode=0o755)
         write_atomic(self._key, root.key, mode=0o600)
         if root.intermediates:

@@ -9,35 +9,35 @@ from __future__ import annotations
 import asyncio
 
 from swarmbus.ca.config import CaSettings
-from swarmbus.ca.core.issuance import Root
+from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.core.rotation import (
-    Abort,
+    AbortRotation,
+    ReplaceRotationKey,
     RotationRequest,
     StartRotation,
-    SwapKey,
     UseExternalCa,
+    find_nodes_pending_rotation,
+    get_root_trusted_by_all_nodes,
     get_rotation_request,
-    nodes_behind,
-    plan_abort,
-    plan_batch,
-    plan_certified,
-    plan_completion,
-    plan_problem,
-    plan_start,
-    plan_swap,
-    settled_root,
-    signing_root,
+    get_signing_root_ca,
+    plan_next_renewal_batch,
+    plan_record_rotation_error,
+    plan_rotation_abort,
+    plan_rotation_completion,
+    plan_rotation_key_swap,
+    plan_rotation_start,
+    plan_switch_to_external_ca,
 )
-from swarmbus.ca.shell.crypto import Crypto, issuing_certificate
-from swarmbus.ca.shell.external_ca import ExternalCas, make_signing_key
+from swarmbus.ca.shell.crypto import CaKeyOperations, get_issuer_certificate
+from swarmbus.ca.shell.external_ca import ExternalCaClient, make_signing_key
 from swarmbus.ca.shell.store import CaStore
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.model.objects import Cluster
 from swarmbus.kit.model.security.tokens import SECRET_BYTES
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.transaction import Op
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 TICK_S = 3.0
 """Minimum time between two batches of certificate renewal requests to nodes during a root rotation."""
@@ -46,9 +46,14 @@ EXTERNAL_RETRY_S = 10.0
 """Retry delay after the external CAs fail."""
 
 
-class RootRotator:
+class RootCaRotator:
     def __init__(
-        self, settings: CaSettings, runtime: Runtime, store: CaStore, crypto: Crypto, external: ExternalCas
+        self,
+        settings: CaSettings,
+        runtime: AppDependencies,
+        store: CaStore,
+        crypto: CaKeyOperations,
+        external: ExternalCaClient,
     ) -> None:
         self._crypto = crypto
         self._settings = settings
@@ -67,7 +72,7 @@ class RootRotator:
             wait_s = IDLE_S
             try:
                 view = self._store.leader_view
-                if view is not None and view.cluster is not None and await self._step(view, view.cluster):
+                if view is not None and view.cluster is not None and await self._advance_rotation(view, view.cluster):
                     wait_s = TICK_S
                 last_error = ""
             except SwarmError as error:
@@ -82,7 +87,7 @@ class RootRotator:
             except TimeoutError:
                 continue
 
-    async def _step(self, view: View, cluster: Cluster) -> bool:
+    async def _advance_rotation(self, view: StoreView, cluster: Cluster) -> bool:
         """Advance the rotation by one step, and return whether one is in progress."""
         request = get_rotation_request(cluster)
         if request is not None:
@@ -91,26 +96,30 @@ class RootRotator:
         if cluster.root_ca.rotation is None:
             await self._renew_signing_certificate(cluster)
             return False
-        root = signing_root(cluster)
+        root = get_signing_root_ca(cluster)
         issuer = self._crypto.key_of(root)
-        if nodes_behind(view, issuer):
+        if find_nodes_pending_rotation(view, issuer):
             await self._request_renewals(view, issuer)
         elif all(self._crypto.is_issued_by(member.certificate, root) for member in self._store.members):
-            secret = self._runtime.ids.secret
-            await self._commit(plan_completion(cluster, secret("token", SECRET_BYTES), secret("token", SECRET_BYTES)))
+            secret = self._runtime.ids.generate_secret
+            await self._commit(
+                plan_rotation_completion(cluster, secret("token", SECRET_BYTES), secret("token", SECRET_BYTES))
+            )
             self._log.info("root CA rotation completed", cluster=cluster.id)
         return True
 
-    async def _request_renewals(self, view: View, issuer: bytes) -> None:
+    async def _request_renewals(self, view: StoreView, issuer: bytes) -> None:
         """Request certificate renewals from the next batch of nodes, at most once per ``TICK_S``."""
         now = self._runtime.clock.monotonic()
-        ops = plan_batch(view, issuer)
+        ops = plan_next_renewal_batch(view, issuer)
         if not ops or (self._requested_at and now < self._requested_at + TICK_S):
             return
         self._requested_at = now
         await self._commit(ops)
         self._log.info(
-            "certificate renewal requested from nodes", nodes=len(ops), behind=len(nodes_behind(view, issuer))
+            "certificate renewal requested from nodes",
+            nodes=len(ops),
+            behind=len(find_nodes_pending_rotation(view, issuer)),
         )
 
     async def _apply_request(self, cluster: Cluster, request: RotationRequest) -> None:
@@ -119,26 +128,26 @@ class RootRotator:
                 now = self._runtime.clock.wall()
                 root = wanted or self._crypto.make_root(now)
                 if not root.key:
-                    root = await self._certify(cluster, root.certificate, make_signing_key())
+                    root = await self._request_external_certificate(cluster, root.certificate, make_signing_key())
                 try:
-                    cross_signed = self._crypto.cross_sign(settled_root(cluster), root, now)
+                    cross_signed = self._crypto.cross_sign(get_root_trusted_by_all_nodes(cluster), root, now)
                 except FailedPrecondition as error:
-                    await self._commit_problem(cluster, error)
+                    await self._record_rotation_error(cluster, error)
                     raise
-                await self._commit(plan_start(cluster, root, cross_signed))
+                await self._commit(plan_rotation_start(cluster, root, cross_signed))
                 self._requested_at = 0.0
                 self._log.info("root CA rotation started", own_root=wanted is not None)
-            case SwapKey(key=key):
-                await self._commit(plan_swap(cluster, key))
+            case ReplaceRotationKey(key=key):
+                await self._commit(plan_rotation_key_swap(cluster, key))
             case UseExternalCa():
-                root = await self._certify(cluster, cluster.root_ca.ca_cert, make_signing_key())
-                await self._commit(plan_certified(cluster, root))
+                root = await self._request_external_certificate(cluster, cluster.root_ca.ca_cert, make_signing_key())
+                await self._commit(plan_switch_to_external_ca(cluster, root))
                 self._log.info("root CA key removed from the cluster")
-            case Abort():
-                await self._commit(plan_abort(cluster))
+            case AbortRotation():
+                await self._commit(plan_rotation_abort(cluster))
                 self._log.info("root CA rotation aborted")
 
-    async def _certify(self, cluster: Cluster, anchor: bytes, key: bytes) -> Root:
+    async def _request_external_certificate(self, cluster: Cluster, anchor: bytes, key: bytes) -> RootCaMaterial:
         """Request a certificate for a signing key from an external CA.
 
         A failure is recorded for users to see, and delays the next request.
@@ -147,36 +156,40 @@ class RootRotator:
         if self._external_error is not None and now_s < self._external_failed_at + EXTERNAL_RETRY_S:
             raise self._external_error
         try:
-            return await self._external.certify(
+            return await self._external.request_signing_certificate(
                 cluster.spec.ca.external_cas,
                 anchor=anchor,
                 key=key,
                 cluster_id=cluster.id,
                 now=self._runtime.clock.wall(),
-                client_issuer=settled_root(cluster),
+                client_issuer=get_root_trusted_by_all_nodes(cluster),
             )
         except (Unavailable, FailedPrecondition) as error:
             self._external_error, self._external_failed_at = error, now_s
-            await self._commit_problem(cluster, error)
+            await self._record_rotation_error(cluster, error)
             raise
 
     async def _renew_signing_certificate(self, cluster: Cluster) -> None:
         """Renew the signing key's certificate with the external CA in the second half of its lifetime."""
-        root = settled_root(cluster)
+        root = get_root_trusted_by_all_nodes(cluster)
         if not root.intermediates:
             return
-        certificate = issuing_certificate(root)
+        certificate = get_issuer_certificate(root)
         not_before, not_after = (
             certificate.not_valid_before_utc.timestamp(),
             certificate.not_valid_after_utc.timestamp(),
         )
         if self._runtime.clock.wall() < (not_before + not_after) / 2:
             return
-        await self._commit(plan_certified(cluster, await self._certify(cluster, root.certificate, root.key)))
+        await self._commit(
+            plan_switch_to_external_ca(
+                cluster, await self._request_external_certificate(cluster, root.certificate, root.key)
+            )
+        )
         self._log.info("signing certificate renewed by external CA")
 
-    async def _commit_problem(self, cluster: Cluster, error: SwarmError) -> None:
-        ops = plan_problem(cluster, str(error))
+    async def _record_rotation_error(self, cluster: Cluster, error: SwarmError) -> None:
+        ops = plan_record_rotation_error(cluster, str(error))
         if ops:
             await self._commit(ops)
 

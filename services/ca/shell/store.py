@@ -11,15 +11,15 @@ from typing import TypeVar
 
 from swarmbus.kit.bus.reconnect import local
 from swarmbus.kit.errors import Details, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import CONCURRENT_WRITE_CONFLICTS, Op
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 from swarmbus.kit.store.client import StoreClient, TransactionConflict
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 
 _LOG = Log("store")
 CONFLICTS_MAX = 5
@@ -43,17 +43,17 @@ async def retry_on_conflict(subject: str, attempt: Callable[[], Awaitable[Result
 
 class CaStore:
     def __init__(
-        self, runtime: Runtime, raft_socket: str, tables: tuple[Table, ...] = (Table.CLUSTER, Table.NODE)
+        self, runtime: AppDependencies, raft_socket: str, tables: tuple[Table, ...] = (Table.CLUSTER, Table.NODE)
     ) -> None:
         dial = local(runtime.bus, raft_socket)
         self._client = StoreClient(dial=dial, client_id=runtime.ids.new("client"), clock=runtime.clock, actor="ca")
-        self._replica = Replica(dial, tables=tables)
+        self._replica = StoreReplica(dial, tables=tables)
         self._status: RaftStatus | None = None
         self._status_changed = asyncio.Event()
         self.changed = asyncio.Event()
         """Set when the store or the Raft status changes. The task that handles the change clears it."""
         self._subscribers = [self.changed]
-        self._replica.listen(lambda batch: self._notify())
+        self._replica.add_listener(lambda batch: self._notify_subscribers())
 
     def subscribe(self) -> asyncio.Event:
         """Return a new event that is set on each change to the store or the Raft status, for an additional waiter."""
@@ -62,21 +62,21 @@ class CaStore:
 
     def start(self, tasks: TaskOwner) -> None:
         tasks.spawn("replica", self._replica.run())
-        tasks.spawn("status", self._watch_status())
+        tasks.spawn("status", self._watch_raft_status())
 
-    async def fresh_view(self) -> View:
+    async def read_consistent_view(self) -> StoreView:
         """Return a view that includes all previously acknowledged writes.
 
         Raises Unavailable, with the leader in its details, if this node isn't the leader.
         """
         status = self._status
         if status is None or status.state != "leader" or not status.ready:
-            raise _not_leading(status)
-        await self._replica.wait_version(await self._client.barrier())
+            raise _not_leader_error(status)
+        await self._replica.wait_for_version(await self._client.read_barrier())
         return self._replica.state
 
     @property
-    def leader_view(self) -> View | None:
+    def leader_view(self) -> StoreView | None:
         """The latest known view, which may be slightly stale, or None if this node isn't the leader."""
         status = self._status
         is_leader = status is not None and status.state == "leader" and status.ready and self._replica.synced
@@ -89,9 +89,9 @@ class CaStore:
     async def commit(self, ops: Iterable[Op], *, timeout_s: float) -> None:
         """Run a transaction and wait until the view includes it. Raises the same errors as ``StoreClient.propose``."""
         result = await self._client.propose(ops, timeout_s=timeout_s)
-        await self._replica.wait_version(result.version)
+        await self._replica.wait_for_version(result.version)
 
-    async def wait_for_status_change(self, *, timeout_s: float) -> None:
+    async def wait_for_raft_status_change(self, *, timeout_s: float) -> None:
         self._status_changed.clear()
         try:
             async with asyncio.timeout(timeout_s):
@@ -104,18 +104,18 @@ class CaStore:
         await self._replica.close()
         await self._client.close()
 
-    async def _watch_status(self) -> None:
+    async def _watch_raft_status(self) -> None:
         async for status in self._client.watch_status():
             self._status = status
             self._status_changed.set()
-            self._notify()
+            self._notify_subscribers()
 
-    def _notify(self) -> None:
+    def _notify_subscribers(self) -> None:
         for subscriber in self._subscribers:
             subscriber.set()
 
 
-def _not_leading(status: RaftStatus | None) -> Unavailable:
+def _not_leader_error(status: RaftStatus | None) -> Unavailable:
     if status is None:
         return Unavailable("the store cannot be reached")
     if status.state == "leader":

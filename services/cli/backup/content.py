@@ -11,10 +11,10 @@ from msgspec import Struct
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service
-from swarmbus.kit.state.tables import Table, decode_object, name_of
+from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
 
 
-class Content(Struct, frozen=True, kw_only=True):
+class BackupContent(Struct, frozen=True, kw_only=True):
     version: int
     cluster_id: str
     at: float
@@ -31,7 +31,7 @@ class Content(Struct, frozen=True, kw_only=True):
         return frozenset(item.id for item in self.objects)
 
 
-def content_of(parts: Sequence[BackupItem]) -> Content:
+def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
     """Return the combined content of the parts. Raises FailedPrecondition if they are incomplete or inconsistent."""
     first = parts[0]
     stored = tuple(each for part in parts for each in part.objects)
@@ -41,20 +41,20 @@ def content_of(parts: Sequence[BackupItem]) -> Content:
         objects = tuple(decode_object(Table(each.table), each.object) for each in stored)
     except (ValueError, msgspec.MsgspecError) as error:
         raise FailedPrecondition(f"the backup contains an invalid cluster object: {error}") from None
-    content = Content(
+    content = BackupContent(
         version=first.version, cluster_id=first.cluster_id, at=first.at, parts=tuple(parts), objects=objects
     )
-    missing = sorted(_missing_references(content))
+    missing = sorted(_find_missing_references(content))
     if missing:
         raise FailedPrecondition(f"the backup is missing referenced objects: {', '.join(missing[:5])}")
     return content
 
 
-def _missing_references(content: Content) -> Iterator[str]:
-    kinds = {name_of(item) for item in content.objects if isinstance(item, Extension)}
+def _find_missing_references(content: BackupContent) -> Iterator[str]:
+    kinds = {get_unique_name(item) for item in content.objects if isinstance(item, Extension)}
     for item in content.objects:
         if isinstance(item, Resource) and item.spec.kind.lower() not in kinds:
-            yield f"extension {item.spec.kind} of resource {name_of(item)}"
+            yield f"extension {item.spec.kind} of resource {get_unique_name(item)}"
         if not isinstance(item, Service):
             continue
         container = item.spec.task.container
@@ -65,4 +65,4 @@ def _missing_references(content: Content) -> Iterator[str]:
         )
         for object_id, description in references:
             if object_id and object_id not in content.ids:
-                yield f"{description} of service {name_of(item)}"
+                yield f"{description} of service {get_unique_name(item)}"

@@ -44,7 +44,7 @@ def encrypt_backup(parts: Sequence[BackupItem], passphrase: str, salt: bytes, *,
     """Return the encrypted file content. ``salt`` must be newly generated."""
     assert parts, "a backup contains at least the cluster settings"
     header = json.dumps({"format": FORMAT, "version": 1, "kdf": "scrypt", "cost": cost, "salt": salt.hex()}).encode()
-    cipher = AESGCM(_key(passphrase, salt, cost))
+    cipher = AESGCM(_derive_encryption_key(passphrase, salt, cost))
     content = [header, b"\n"]
     for number, part in enumerate(parts):
         last = number == len(parts) - 1
@@ -70,7 +70,7 @@ def decrypt_backup(content: bytes, passphrase: str) -> tuple[BackupItem, ...]:
     """
     header = content[: _HEADER_BYTES_MAX + 1].partition(b"\n")[0]
     salt, cost = _read_header(header)
-    cipher = AESGCM(_key(passphrase, salt, cost))
+    cipher = AESGCM(_derive_encryption_key(passphrase, salt, cost))
     ciphertexts = list(_split_parts(content[len(header) + 1 :]))
     parts = []
     for number, ciphertext in enumerate(ciphertexts):
@@ -78,12 +78,12 @@ def decrypt_backup(content: bytes, passphrase: str) -> tuple[BackupItem, ...]:
         try:
             data = cipher.decrypt(_NONCE.pack(0, number), ciphertext, _POSITION.pack(number, last) + header)
         except InvalidTag:
-            _reject(_describe_failure(number))
+            _raise_invalid_backup(_describe_decryption_failure(number))
         parts.append(codec.decode(BackupItem, data))
     return tuple(parts)
 
 
-def _describe_failure(number: int) -> str:
+def _describe_decryption_failure(number: int) -> str:
     if number == 0:
         return "the passphrase is wrong, or the file was modified or truncated"
     return f"the file was modified or truncated: part {number + 1} failed verification"
@@ -95,13 +95,13 @@ def _read_header(header: bytes) -> tuple[bytes, int]:
         known = fields["format"] == FORMAT
         version, salt, cost = int(fields["version"]), bytes.fromhex(fields["salt"]), int(fields["cost"])
     except (ValueError, KeyError, TypeError):
-        _reject("the file is not a cluster backup")
+        _raise_invalid_backup("the file is not a cluster backup")
     if not known:
-        _reject("the file is not a cluster backup")
+        _raise_invalid_backup("the file is not a cluster backup")
     if version != 1:
-        _reject(f"the file has format version {version}, but this swarmctl supports only version 1")
+        _raise_invalid_backup(f"the file has format version {version}, but this swarmctl supports only version 1")
     if not 2 <= cost <= _COST_MAX or cost & (cost - 1):
-        _reject("the file's header was modified")
+        _raise_invalid_backup("the file's header was modified")
     return salt, cost
 
 
@@ -109,21 +109,21 @@ def _split_parts(data: bytes) -> Iterator[bytes]:
     offset = 0
     while offset < len(data):
         if offset + _LENGTH.size > len(data):
-            _reject("the file is truncated")
+            _raise_invalid_backup("the file is truncated")
         (size,) = _LENGTH.unpack_from(data, offset)
         offset += _LENGTH.size
         if size > codec.BYTES_MAX or offset + size > len(data):
-            _reject("the file was modified or truncated")
+            _raise_invalid_backup("the file was modified or truncated")
         yield data[offset : offset + size]
         offset += size
     if not data:
-        _reject("the file is truncated: it has no content")
+        _raise_invalid_backup("the file is truncated: it has no content")
 
 
 @lru_cache(1)  # Cache the last key, because a new backup is decrypted immediately to verify it, and scrypt is slow.
-def _key(passphrase: str, salt: bytes, cost: int) -> bytes:
+def _derive_encryption_key(passphrase: str, salt: bytes, cost: int) -> bytes:
     return Scrypt(salt=salt, length=_KEY_BYTES, n=cost, r=_BLOCKS, p=1).derive(passphrase.encode())
 
 
-def _reject(reason: str) -> NoReturn:
+def _raise_invalid_backup(reason: str) -> NoReturn:
     raise FailedPrecondition(reason)

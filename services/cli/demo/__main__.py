@@ -14,16 +14,16 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.agent.taskd.processes import become_subreaper, descendants
-from swarmbus.cli.demo.load import Load
+from swarmbus.agent.taskd.processes import become_subreaper, find_descendant_pids
+from swarmbus.cli.demo.load import LoadGenerator
 from swarmbus.cli.demo.nodes import (
     CLOCK,
     DemoFailed,
     DemoNode,
-    environment,
-    free_port,
+    env_without_swarmbus_vars,
+    find_free_port_range,
     free_single_port,
-    signal_all,
+    signal_processes,
 )
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.errors import SwarmError
@@ -63,25 +63,25 @@ def main() -> int:
 
 class Demo:
     def __init__(self, directory: Path) -> None:
-        port = free_port(ADDRESSES)
+        port = find_free_port_range(ADDRESSES)
         self.nodes = [DemoNode(f"n{number}", directory, address, port) for number, address in enumerate(ADDRESSES, 1)]
         self.published = free_single_port(ADDRESSES, 8080)
         self.failed_requests = 0
         self._directory = directory
 
     def run(self) -> None:
-        self._start()
-        self._deploy()
-        load = Load(ADDRESSES, self.published)
+        self._start_nodes()
+        self._deploy_stack()
+        load = LoadGenerator(ADDRESSES, self.published)
         load.start()
-        wait_until(lambda: load.succeeded() >= LOAD_BEFORE, "the first responses")
+        wait_until(lambda: load.count_successful_requests() >= LOAD_BEFORE, "the first responses")
         killed, gap_s = self._kill_leader(load)
-        baseline = load.succeeded()
-        wait_until(lambda: load.succeeded() >= baseline + LOAD_AFTER, "responses after the failover")
+        baseline = load.count_successful_requests()
+        wait_until(lambda: load.count_successful_requests() >= baseline + LOAD_AFTER, "responses after the failover")
         load.stop()
         self._restart_node(killed)
-        self._show(load, killed, gap_s)
-        self._remove()
+        self._print_results(load, killed, gap_s)
+        self._remove_service()
 
     def clean_up(self) -> list[int]:
         """Stop every node, then kill the processes that are left and return their PIDs."""
@@ -91,12 +91,12 @@ class Demo:
         for stopper in stoppers:
             stopper.join()
         deadline, tick = CLOCK.monotonic() + EXIT_S, threading.Event()
-        while (left := descendants(os.getpid())) and CLOCK.monotonic() < deadline:
+        while (left := find_descendant_pids(os.getpid())) and CLOCK.monotonic() < deadline:
             tick.wait(0.05)
-        signal_all(left, signal.SIGKILL)
+        signal_processes(left, signal.SIGKILL)
         return left
 
-    def _start(self) -> None:
+    def _start_nodes(self) -> None:
         print_line("Starting four nodes on this host, each with its own processes")
         first, *others = self.nodes
         first.start()
@@ -112,14 +112,14 @@ class Demo:
             role = "worker" if node is others[-1] else "manager"
             print_line(f"  {node.name} {node.address:<10} joined as {role}, ready after {node.ready_s:.2f} s")
 
-    def _deploy(self) -> None:
+    def _deploy_stack(self) -> None:
         print_line(f"\nDeploying {STACK.name}: three tasks behind port {self.published} of every node")
         stack = self._directory / STACK.name
         stack.write_text(STACK.read_text().replace("8080:", f"{self.published}:"))
         command = (sys.executable, "-P", "-m", "swarmbus.cli.swarmctl", "-s", self.nodes[0].control_socket)
         done = subprocess.run(
             [*command, "stack", "deploy", "-c", str(stack), "web"],
-            env=environment(),
+            env=env_without_swarmbus_vars(),
             capture_output=True,
             text=True,
             check=False,
@@ -130,15 +130,15 @@ class Demo:
             progress = client.services.wait(SERVICE, timeout_s=WAIT_S)
         print_line(f"  {progress.done} of {progress.desired} tasks are running")
 
-    def _kill_leader(self, load: Load) -> tuple[DemoNode, float]:
-        leader = self._leader()
+    def _kill_leader(self, load: LoadGenerator) -> tuple[DemoNode, float]:
+        leader = self._wait_for_leader()
         survivor = next(node for node in self.nodes[:3] if node is not leader)
         print_line(f"\nKilling the leader, {leader.name}, with all its processes and tasks, while requests run")
-        load.pause(leader.address)
+        load.pause_requests_to(leader.address)
         with BlockingClient(survivor.control_socket) as client:
             leader.kill()
             started_at = CLOCK.monotonic()
-            client.services.update(SERVICE, _relabelled)
+            client.services.update(SERVICE, _add_demo_label)
             gap_s = CLOCK.monotonic() - started_at
             print_line(f"  the next write through {survivor.name} was acknowledged after {gap_s:.2f} s")
             client.services.wait(SERVICE, timeout_s=WAIT_S)
@@ -149,8 +149,8 @@ class Demo:
         node.wait_ready()
         print_line(f"  {node.name} rejoined with the same identity, ready after {node.ready_s:.2f} s")
 
-    def _show(self, load: Load, killed: DemoNode, gap_s: float) -> None:
-        responses = load.succeeded()
+    def _print_results(self, load: LoadGenerator, killed: DemoNode, gap_s: float) -> None:
+        responses = load.count_successful_requests()
         self.failed_requests = sum(tally.failed for tally in load.tallies.values())
         print_line("\nResults\n")
         print_line(f"  {'gateway':<12} {'answered':>9} {'failed':>7} {'slowest':>9}")
@@ -164,19 +164,19 @@ class Demo:
             f"\n  {responses} requests succeeded, {self.failed_requests} failed; {gap_s:.2f} s without a leader\n"
         )
 
-    def _remove(self) -> None:
-        with BlockingClient(self._leader().control_socket) as client:
+    def _remove_service(self) -> None:
+        with BlockingClient(self._wait_for_leader().control_socket) as client:
             client.services.remove(SERVICE)
             wait_until(lambda: not client.tasks.list(), "the tasks to be removed")
         print_line("Service removed, stopping the nodes")
 
-    def _leader(self) -> DemoNode:
+    def _wait_for_leader(self) -> DemoNode:
         found: list[DemoNode] = []
 
         def find_leader() -> bool:
             for node in self.nodes[:3]:
                 if node.running:
-                    found.extend(self._leader_seen_by(node))
+                    found.extend(self._query_leader_from_node(node))
                 if found:
                     return True
             return False
@@ -184,7 +184,7 @@ class Demo:
         wait_until(find_leader, "a leader")
         return found[0]
 
-    def _leader_seen_by(self, observer: DemoNode) -> list[DemoNode]:
+    def _query_leader_from_node(self, observer: DemoNode) -> list[DemoNode]:
         try:
             with BlockingClient(observer.control_socket) as client:
                 leaders = {
@@ -197,7 +197,7 @@ class Demo:
         return [node for node in self.nodes if node.name in leaders]
 
 
-def _relabelled(spec: ServiceSpec) -> ServiceSpec:
+def _add_demo_label(spec: ServiceSpec) -> ServiceSpec:
     labels = {**spec.annotations.labels, "demo.written": "while the leader was gone"}
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
 

@@ -15,7 +15,7 @@ TIMEOUT_S = 5.0
 PAUSE_S = 0.01
 
 
-class Tally(Struct):
+class RequestResults(Struct):
     """The request results for one node's gateway."""
 
     succeeded: int = 0
@@ -24,11 +24,11 @@ class Tally(Struct):
     reasons: Counter[str] = field(default_factory=Counter)
 
 
-class Load:
+class LoadGenerator:
     """Runs one client thread per address until it is stopped."""
 
     def __init__(self, addresses: tuple[str, ...], port: int) -> None:
-        self.tallies = {address: Tally() for address in addresses}
+        self.tallies = {address: RequestResults() for address in addresses}
         self._port = port
         self._stopping = threading.Event()
         self._paused = {address: threading.Event() for address in addresses}
@@ -41,7 +41,7 @@ class Load:
         for thread in self._threads:
             thread.start()
 
-    def pause(self, address: str) -> None:
+    def pause_requests_to(self, address: str) -> None:
         """Stop sending requests to a node that is about to be killed, as if its clients were killed with it."""
         self._paused[address].set()
 
@@ -50,7 +50,7 @@ class Load:
         for thread in self._threads:
             thread.join(TIMEOUT_S + 1)
 
-    def succeeded(self) -> int:
+    def count_successful_requests(self) -> int:
         return sum(tally.succeeded for tally in self.tallies.values())
 
     def _send_requests(self, address: str) -> None:

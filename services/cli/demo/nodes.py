@@ -11,7 +11,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from swarmbus.agent.taskd.processes import descendants
+from swarmbus.agent.taskd.processes import find_descendant_pids
 from swarmbus.kit.runtime.clock import SystemClock
 
 READY_S = 120.0
@@ -56,7 +56,7 @@ class DemoNode:
                 *("--state-dir", str(self.state_dir), "--listen-remote-api", self.remote_api, "--hostname", self.name),
                 *self._options,
             ],
-            env={**environment(), **({"SWARMBUS_JOIN_TOKEN": token} if token else {})},
+            env={**env_without_swarmbus_vars(), **({"SWARMBUS_JOIN_TOKEN": token} if token else {})},
             stdin=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,
@@ -79,7 +79,7 @@ class DemoNode:
     def kill(self) -> None:
         """Kill every process of the node at the same time, including its tasks."""
         assert self._process is not None
-        signal_all([self._process.pid, *descendants(self._process.pid)], signal.SIGSTOP, signal.SIGKILL)
+        signal_processes([self._process.pid, *find_descendant_pids(self._process.pid)], signal.SIGSTOP, signal.SIGKILL)
         self._process.wait(STOP_S)
 
     def stop(self) -> None:
@@ -91,7 +91,9 @@ class DemoNode:
             return
         with self._log.open("a") as log:
             down = [*COMMAND, "down", "--tasks", "--state-dir", str(self.state_dir)]
-            subprocess.run(down, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
+            subprocess.run(
+                down, env=env_without_swarmbus_vars(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False
+            )
         self._process.poll()
 
     def _read_log(self, process: subprocess.Popen[str], started_at: float) -> None:
@@ -106,10 +108,10 @@ class DemoNode:
         self._ready.set()
 
 
-def free_port(addresses: tuple[str, ...]) -> int:
+def find_free_port_range(addresses: tuple[str, ...]) -> int:
     """Return a port P such that P, P+1 and P+2 are free on every address."""
     for port in range(4242, 9000, 10):
-        if all(_is_free(address, each) for address in addresses for each in (port, port + 1, port + 2)):
+        if all(_is_port_free(address, each) for address in addresses for each in (port, port + 1, port + 2)):
             return port
     raise DemoFailed("no three consecutive loopback ports are free between 4242 and 9000")
 
@@ -117,17 +119,17 @@ def free_port(addresses: tuple[str, ...]) -> int:
 def free_single_port(addresses: tuple[str, ...], first: int) -> int:
     """Return the first port, starting at ``first``, that is free on every address."""
     for port in range(first, first + 500):
-        if all(_is_free(address, port) for address in addresses):
+        if all(_is_port_free(address, port) for address in addresses):
             return port
     raise DemoFailed(f"no free port at or above {first}")
 
 
-def environment() -> dict[str, str]:
+def env_without_swarmbus_vars() -> dict[str, str]:
     """Return our environment without the user's swarmbus settings, which could point the demo at a real cluster."""
     return {name: value for name, value in os.environ.items() if not name.startswith(("SWARMBUS_", "SWARM_"))}
 
 
-def signal_all(pids: list[int], *numbers: signal.Signals) -> None:
+def signal_processes(pids: list[int], *numbers: signal.Signals) -> None:
     """Send each signal in turn to all processes that still exist."""
     for number in numbers:
         for pid in pids:
@@ -135,7 +137,7 @@ def signal_all(pids: list[int], *numbers: signal.Signals) -> None:
                 os.kill(pid, number)
 
 
-def _is_free(address: str, port: int) -> bool:
+def _is_port_free(address: str, port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

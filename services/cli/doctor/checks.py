@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 
 from swarmbus.cli.doctor import host, network, volumes
-from swarmbus.cli.doctor.findings import Finding, fine, problem, warning
-from swarmbus.cli.doctor.overlay import overlay_findings
+from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
+from swarmbus.cli.doctor.overlay import run_overlay_checks
 from swarmbus.client.quorum import STALE_STATE_MESSAGE
 from swarmbus.kit.bus.api import Bus, LocalAddress
 from swarmbus.kit.bus.identity import CERTIFICATE_FILE, Identity, load_identity, look_at_identity
-from swarmbus.kit.bus.node_key import KEY_FILE, is_sealed_file
-from swarmbus.kit.bus.ports import node_ports, parse_address
+from swarmbus.kit.bus.node_key import KEY_FILE, is_key_file_encrypted
+from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.messages import store, supervise
 from swarmbus.kit.messages.method import MANAGER, Empty
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
@@ -31,176 +31,186 @@ STALE_STATE_REMEDY = (
 )
 
 
-async def run_checks(settings: NodeSettings, bus: Bus, clock: Clock) -> tuple[Finding, ...]:
-    findings = list(host.state_findings(settings.state_dir))
-    status, new_findings = await _status(settings, bus)
+async def run_checks(settings: NodeSettings, bus: Bus, clock: Clock) -> tuple[DiagnosticFinding, ...]:
+    findings = list(host.check_state_directory(settings.state_dir))
+    status, new_findings = await _query_supervisor_status(settings, bus)
     findings += new_findings
     if settings.state_dir.is_dir() and not any(each.mend for each in findings if each.about == "state"):
-        findings += host.sync_findings(settings.state_dir, clock)
+        findings += host.check_fsync_latency(settings.state_dir, clock)
     listen = settings.listen_remote_api
     if status is None:
-        findings += network.free_port_findings(node_ports(listen))
-        findings += network.address_findings(listen, settings.advertise_remote_api, settings.join_addr)
+        findings += network.check_ports_available(derive_node_ports(listen))
+        findings += network.check_advertise_address(listen, settings.advertise_remote_api, settings.join_addr)
     else:
         remote = parse_address(status.remote_addr)
         found = network.open_port_findings(remote, manager=status.role is Role.MANAGER)
         findings += [finding async for finding in found]
-        published = network.published_findings(bus, str(settings.run_dir / "gateway.sock"))
+        published = network.check_published_ports(bus, str(settings.run_dir / "gateway.sock"))
         findings += [finding async for finding in published]
-        findings += network.address_findings(status.remote_addr, "", ())
+        findings += network.check_advertise_address(status.remote_addr, "", ())
         if status.role is Role.MANAGER:
-            findings += [finding async for finding in store_findings(bus, str(settings.run_dir / "raft.sock"))]
-    findings += host.clock_findings()
-    identity, new_findings = _identity(settings, clock)
+            findings += [finding async for finding in check_raft_store(bus, str(settings.run_dir / "raft.sock"))]
+    findings += host.check_clock_synchronization()
+    identity, new_findings = _load_and_check_identity(settings, clock)
     findings += new_findings
-    managers, new_findings = _managers(settings)
+    managers, new_findings = _load_known_managers(settings)
     findings += new_findings
     if identity is None:
-        findings += [finding async for finding in network.join_findings(settings.join_addr)]
+        findings += [finding async for finding in network.check_join_addresses(settings.join_addr)]
     else:
         own = identity.role == MANAGER
-        manager_results = network.manager_findings(bus, clock, identity, managers, own_role_manager=own)
+        manager_results = network.check_known_managers(bus, clock, identity, managers, own_role_manager=own)
         findings += [finding async for finding in manager_results]
-        findings += manager_count_findings(managers)
-    findings += host.engine_findings(settings.engine_addr)
+        findings += check_manager_count(managers)
+    findings += host.check_container_engine(settings.engine_addr)
     node = None if status is None else status.node_id
-    overlay_results = overlay_findings(bus, str(settings.run_dir / "overlay.sock"), node, clock.wall())
+    overlay_results = run_overlay_checks(bus, str(settings.run_dir / "overlay.sock"), node, clock.wall())
     findings += [finding async for finding in overlay_results]
-    findings += host.limit_findings()
+    findings += host.check_host_limits()
     if status is not None and status.role is Role.MANAGER:
-        findings += [finding async for finding in volumes.data_findings(bus, status.control_socket)]
+        findings += [finding async for finding in volumes.check_local_volumes(bus, status.control_socket)]
     return tuple(findings)
 
 
-async def _status(settings: NodeSettings, bus: Bus) -> tuple[supervise.StatusReply | None, list[Finding]]:
+async def _query_supervisor_status(
+    settings: NodeSettings, bus: Bus
+) -> tuple[supervise.StatusReply | None, list[DiagnosticFinding]]:
     try:
         connection = await bus.dial(LocalAddress(path=settings.supervisor_socket))
         status = await connection.call(supervise.STATUS, Empty())
     except Unavailable:
-        return None, [fine("processes", "no node is running with this state directory")]
+        return None, [ok_finding("processes", "no node is running with this state directory")]
     except SwarmError as error:
         remedy = "check its log; then run `supervisor down` and start it again"
-        return None, [problem("processes", f"the node is not responding: {error}", remedy)]
-    return status, list(process_findings(status))
+        return None, [error_finding("processes", f"the node is not responding: {error}", remedy)]
+    return status, list(check_node_processes(status))
 
 
-def process_findings(status: supervise.StatusReply) -> Iterator[Finding]:
+def check_node_processes(status: supervise.StatusReply) -> Iterator[DiagnosticFinding]:
     if status.trouble:
-        yield problem("certificate", status.trouble, DUPLICATE_NODE_HINT)
+        yield error_finding("certificate", status.trouble, DUPLICATE_NODE_HINT)
     restarted = [each for each in status.processes if each.restarts >= RESTARTS_MANY]
     not_ready = [each for each in status.processes if each.state != "ready"]
     if status.state == "locked":
-        yield problem(
+        yield error_finding(
             "processes",
             "the node is locked",
             "run `supervisor unlock`; to get the key, run `swarmctl cluster unlock-key` on another manager",
         )
         return
     for each in restarted:
-        yield warning("processes", f"{each.process} was restarted {each.restarts} times", "check its log for the cause")
+        yield warning_finding(
+            "processes", f"{each.process} was restarted {each.restarts} times", "check its log for the cause"
+        )
     for each in not_ready:
-        yield warning(
+        yield warning_finding(
             "processes",
             f"{each.process} is {each.state}",
             "check its log for the cause; `supervisor status` shows when this started",
         )
     if not restarted and not not_ready:
-        yield fine("processes", f"the node is {status.state}, {len(status.processes)} processes are running")
+        yield ok_finding("processes", f"the node is {status.state}, {len(status.processes)} processes are running")
 
 
-def _identity(settings: NodeSettings, clock: Clock) -> tuple[Identity | None, list[Finding]]:
+def _load_and_check_identity(settings: NodeSettings, clock: Clock) -> tuple[Identity | None, list[DiagnosticFinding]]:
     directory = settings.state_dir / "certificates"
     if not (directory / CERTIFICATE_FILE).exists():
-        return None, [fine("certificate", "the node has none yet: it will create a cluster, or join one with a token")]
+        return None, [
+            ok_finding("certificate", "the node has none yet: it will create a cluster, or join one with a token")
+        ]
     given = settings.unlock_key.get_secret_value()
     try:
-        if is_sealed_file(directory / KEY_FILE) and not given:
-            found = certificate_finding(look_at_identity(directory), clock.wall())
+        if is_key_file_encrypted(directory / KEY_FILE) and not given:
+            found = check_certificate_validity(look_at_identity(directory), clock.wall())
             return None, [
                 found,
-                fine("certificate", "the node's key is encrypted: pass --unlock-key to check the managers too"),
+                ok_finding("certificate", "the node's key is encrypted: pass --unlock-key to check the managers too"),
             ]
         identity = load_identity(directory, unlock_keys=(parse_unlock_key(given),) if given else ())
     except FailedPrecondition as error:
-        return None, [problem("certificate", str(error), "pass the cluster's --unlock-key")]
+        return None, [error_finding("certificate", str(error), "pass the cluster's --unlock-key")]
     except (DataLoss, SwarmError) as error:
         remedy = "restore the certificates directory from a backup, or remove the state directory and join again"
-        return None, [problem("certificate", str(error), remedy)]
-    return identity, [certificate_finding(identity, clock.wall())]
+        return None, [error_finding("certificate", str(error), remedy)]
+    return identity, [check_certificate_validity(identity, clock.wall())]
 
 
-def certificate_finding(identity: Identity, now: float) -> Finding:
+def check_certificate_validity(identity: Identity, now: float) -> DiagnosticFinding:
     owner = f"{identity.role} {identity.node_id}"
     if now < identity.not_before:
-        return problem(
+        return error_finding(
             "certificate",
-            f"the certificate of {owner} is not valid until {timestamp(identity.not_before)}, which is in the future",
+            f"the certificate of {owner} is not valid until {format_timestamp(identity.not_before)}, which is in the future",
             "correct this host's clock",
         )
     if now >= identity.not_after:
-        return problem(
+        return error_finding(
             "certificate",
-            f"the certificate of {owner} expired {timestamp(identity.not_after)}",
+            f"the certificate of {owner} expired {format_timestamp(identity.not_after)}",
             "start the node: managers renew a certificate that expired less than a year ago, unless the node was "
             "removed",
         )
     left_s, lifetime_s = identity.not_after - now, identity.not_after - identity.not_before
-    message = f"the certificate of {owner} is valid until {timestamp(identity.not_after)}"
+    message = f"the certificate of {owner} is valid until {format_timestamp(identity.not_after)}"
     if left_s < lifetime_s * REMAINING_LIFETIME_MIN_RATIO:
-        return warning(
+        return warning_finding(
             "certificate",
             f"{message}, and was not renewed in time",
             "the node must be running and reach a manager; the supervisor's log shows why renewal fails",
         )
-    return fine("certificate", message)
+    return ok_finding("certificate", message)
 
 
-def _managers(settings: NodeSettings) -> tuple[tuple[ManagerPeer, ...], list[Finding]]:
+def _load_known_managers(settings: NodeSettings) -> tuple[tuple[ManagerPeer, ...], list[DiagnosticFinding]]:
     try:
         return load_managers(settings.state_dir / "state.json"), []
     except (DataLoss, OSError) as error:
         return (), [
-            problem(
+            error_finding(
                 "managers", str(error), "remove the file, and start the node once with --join-addr set to a manager"
             )
         ]
 
 
-def manager_count_findings(managers: tuple[ManagerPeer, ...]) -> Iterator[Finding]:
+def check_manager_count(managers: tuple[ManagerPeer, ...]) -> Iterator[DiagnosticFinding]:
     number = len(managers)
     if number in {1, 2}:
         noun = "manager" if number == 1 else "managers"
-        yield warning(
+        yield warning_finding(
             "managers",
             f"the cluster has {number} {noun}: losing one manager loses the quorum",
             "use three managers: swarmctl node promote NODE",
         )
     elif number and number % 2 == 0:
-        yield warning(
+        yield warning_finding(
             "managers",
             f"the cluster has {number} managers, which tolerate only as many failures as {number - 1}",
             "promote or demote one",
         )
     elif number:
-        yield fine("managers", f"the cluster has {number} managers and can tolerate the loss of {(number - 1) // 2}")
+        yield ok_finding(
+            "managers", f"the cluster has {number} managers and can tolerate the loss of {(number - 1) // 2}"
+        )
 
 
-async def store_findings(bus: Bus, raft_socket: str) -> AsyncIterator[Finding]:
+async def check_raft_store(bus: Bus, raft_socket: str) -> AsyncIterator[DiagnosticFinding]:
     try:
         connection = await bus.dial(LocalAddress(path=raft_socket))
         status = await connection.call(store.STATUS, Empty())
     except SwarmError:
         return  # Report nothing here, because the process checks already report a missing or hung raft process.
-    for each in raft_findings(status):
+    for each in check_raft_status(status):
         yield each
 
 
-def raft_findings(status: store.RaftStatus) -> Iterator[Finding]:
+def check_raft_status(status: store.RaftStatus) -> Iterator[DiagnosticFinding]:
     for member in status.members:
         if member.is_older:
             subject = "this manager" if member.node_id == status.node_id else f"manager {member.node_id}"
-            yield problem("store", f"{subject} {STALE_STATE_MESSAGE}", STALE_STATE_REMEDY)
+            yield error_finding("store", f"{subject} {STALE_STATE_MESSAGE}", STALE_STATE_REMEDY)
     if status.leader is None:
-        yield warning("store", "the cluster has no leader, so it cannot be changed", "start the stopped managers")
+        yield warning_finding(
+            "store", "the cluster has no leader, so it cannot be changed", "start the stopped managers"
+        )
     else:
-        yield fine("store", f"{status.leader} is the leader; this node has applied entry {status.applied_index}")
+        yield ok_finding("store", f"{status.leader} is the leader; this node has applied entry {status.applied_index}")

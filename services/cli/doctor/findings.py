@@ -5,50 +5,50 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 
-from swarmbus.cli.formatting.output import counted
+from swarmbus.cli.formatting.output import format_count
 from swarmbus.kit.model.value import Value
 
 
-class Level(StrEnum):
+class FindingSeverity(StrEnum):
     FINE = "fine"
     WARNING = "warning"
     PROBLEM = "problem"
 
 
-class Finding(Value, frozen=True, kw_only=True):
+class DiagnosticFinding(Value, frozen=True, kw_only=True):
     about: str
     """The category: state, disk, ports, addresses, managers, store, clock, certificate, engine, overlay, machine,
     processes, or data.
     """
-    level: Level
+    level: FindingSeverity
     what: str
     mend: str = ""
     """The suggested fix. Empty if nothing is wrong."""
 
 
-def fine(about: str, message: str) -> Finding:
-    return Finding(about=about, level=Level.FINE, what=message)
+def ok_finding(about: str, message: str) -> DiagnosticFinding:
+    return DiagnosticFinding(about=about, level=FindingSeverity.FINE, what=message)
 
 
-def warning(about: str, message: str, remedy: str) -> Finding:
+def warning_finding(about: str, message: str, remedy: str) -> DiagnosticFinding:
     """Return a finding for something that works, but is degraded or likely to fail."""
-    return Finding(about=about, level=Level.WARNING, what=message, mend=remedy)
+    return DiagnosticFinding(about=about, level=FindingSeverity.WARNING, what=message, mend=remedy)
 
 
-def problem(about: str, message: str, remedy: str) -> Finding:
+def error_finding(about: str, message: str, remedy: str) -> DiagnosticFinding:
     """Return a finding for something that prevents the node from working."""
-    return Finding(about=about, level=Level.PROBLEM, what=message, mend=remedy)
+    return DiagnosticFinding(about=about, level=FindingSeverity.PROBLEM, what=message, mend=remedy)
 
 
-def lines(findings: Iterable[Finding]) -> Iterator[str]:
-    counts: dict[Level, int] = dict.fromkeys(Level, 0)
+def format_findings(findings: Iterable[DiagnosticFinding]) -> Iterator[str]:
+    counts: dict[FindingSeverity, int] = dict.fromkeys(FindingSeverity, 0)
     for each in findings:
         counts[each.level] += 1
         yield f"{each.level.value:<8} {each.about:<12} {each.what}"
         if each.mend:
             yield f"{'':<21} → {each.mend}"
     yield ""
-    if counts[Level.PROBLEM] or counts[Level.WARNING]:
-        yield f"{counted(counts[Level.PROBLEM], 'problem')}, {counted(counts[Level.WARNING], 'warning')}"
+    if counts[FindingSeverity.PROBLEM] or counts[FindingSeverity.WARNING]:
+        yield f"{format_count(counts[FindingSeverity.PROBLEM], 'problem')}, {format_count(counts[FindingSeverity.WARNING], 'warning')}"
     else:
         yield "no problems found"

@@ -10,23 +10,23 @@ from typing import Any
 
 import msgspec
 
-from swarmbus.cli.doctor.findings import Finding, fine, warning
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed, run
+from swarmbus.cli.doctor.findings import DiagnosticFinding, ok_finding, warning_finding
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, run
 from swarmbus.overlay.core.nftables_rules import FORWARDING
 from swarmbus.overlay.shell.forwarding import DEVICE_PREFIX
 
 _BLOCKING_VERDICTS = {"drop", "reject"}
 
 
-async def firewall_findings() -> Iterator[Finding]:
+async def check_firewall_forwarding() -> Iterator[DiagnosticFinding]:
     try:
         output = await run("nft", "-j", "list", "ruleset")
-    except ProgramFailed:
+    except SystemCommandFailed:
         return iter(())
     return blocked_forwarding_findings(msgspec.json.decode(output)["nftables"])
 
 
-def blocked_forwarding_findings(ruleset: list[dict[str, Any]]) -> Iterator[Finding]:
+def blocked_forwarding_findings(ruleset: list[dict[str, Any]]) -> Iterator[DiagnosticFinding]:
     """Yield a finding for each nftables forward chain that drops packets by default and has no exception for swarmbus.
 
     A chain is assumed to have an exception if any rule in its table mentions a swarmbus network device. Also report any
@@ -34,7 +34,7 @@ def blocked_forwarding_findings(ruleset: list[dict[str, Any]]) -> Iterator[Findi
     """
     for devices in (each["set"].get("elem", []) for each in ruleset if each.get("set", {}).get("table") == FORWARDING):
         if len(devices) > 1:
-            yield fine(
+            yield ok_finding(
                 "overlay",
                 f"this host forwards packets for its tasks, but still not between {', '.join(devices)}; to use it "
                 "as a router, set net.ipv4.ip_forward=1 in /etc/sysctl.d, run `nft delete table ip "
@@ -50,14 +50,14 @@ def blocked_forwarding_findings(ruleset: list[dict[str, Any]]) -> Iterator[Findi
         is_blocking = chain.get("policy") == "drop" or (bool(last) and set(last[0]) <= _BLOCKING_VERDICTS)
         if is_blocking and f'"{DEVICE_PREFIX}'.encode() not in msgspec.json.encode(table_rules):
             chain_path = " ".join((*table, chain["name"]))
-            yield warning(
+            yield warning_finding(
                 "overlay",
                 f"firewall chain {chain_path} blocks forwarding: tasks on overlay networks cannot reach external networks",
-                _format_remedy(chain_path),
+                _format_firewall_fix_command(chain_path),
             )
 
 
-def _format_remedy(chain_path: str) -> str:
+def _format_firewall_fix_command(chain_path: str) -> str:
     if "firewalld" in chain_path:
         return f"firewall-cmd --permanent --zone=trusted --add-interface={DEVICE_PREFIX}+ && firewall-cmd --reload"
     rules = (

@@ -8,18 +8,18 @@ import os
 import socket
 from collections.abc import AsyncIterator, Iterator, Sequence
 
-from swarmbus.cli.doctor.findings import Finding, fine, problem, warning
+from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
 from swarmbus.kit.bus.api import Bus, LocalAddress, RemoteAddress
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.ports import HostPort, NodePorts, node_ports, parse_address
+from swarmbus.kit.bus.ports import HostPort, NodePorts, derive_node_ports, parse_address
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import control, routes
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.host.port_owners import listener_on
-from swarmbus.supervisor.shell.addresses import PortUnavailable, advertised, check_free
+from swarmbus.kit.runtime.host.port_owners import describe_port_owner
+from swarmbus.supervisor.shell.addresses import PortUnavailable, check_free, resolve_advertise_address
 
 REACH_TIMEOUT_S = 3.0
 SKEW_WARNING_S = 1.0
@@ -31,37 +31,37 @@ Certificate and join token validity depend on the clock, so with more skew, node
 _NAMES = ("remote API", "join endpoint", "Raft")
 
 
-def free_port_findings(ports: NodePorts) -> Iterator[Finding]:
+def check_ports_available(ports: NodePorts) -> Iterator[DiagnosticFinding]:
     try:
         check_free(ports)
     except PortUnavailable as error:
-        holders = sorted({holder for endpoint in ports if (holder := listener_on(endpoint.port))})
+        holders = sorted({holder for endpoint in ports if (holder := describe_port_owner(endpoint.port))})
         suffix = f" ({', '.join(holders)})" if holders else ""
-        yield problem(
+        yield error_finding(
             "ports", error.reason + suffix, "stop the process that uses the port, or choose another --listen-remote-api"
         )
     else:
-        yield fine("ports", f"{', '.join(str(endpoint) for endpoint in ports)} are free")
+        yield ok_finding("ports", f"{', '.join(str(endpoint) for endpoint in ports)} are free")
 
 
-async def open_port_findings(remote: HostPort, *, manager: bool) -> AsyncIterator[Finding]:
+async def open_port_findings(remote: HostPort, *, manager: bool) -> AsyncIterator[DiagnosticFinding]:
     """Check that a running node is reachable at its advertised address."""
     if not manager:
-        yield fine("ports", "a worker has no API ports; published ports and task ports open when needed")
+        yield ok_finding("ports", "a worker has no API ports; published ports and task ports open when needed")
         return
-    ports = node_ports(str(remote))
-    unreachable = [f"{endpoint.port}: {reason}" for endpoint in ports if (reason := await _connect(endpoint))]
+    ports = derive_node_ports(str(remote))
+    unreachable = [f"{endpoint.port}: {reason}" for endpoint in ports if (reason := await _probe_tcp_port(endpoint))]
     if unreachable:
-        yield problem(
+        yield error_finding(
             "ports",
             f"this manager is not reachable at its advertised address {remote.host}: {', '.join(unreachable)}",
             "correct --advertise-remote-api, or open these ports in the firewall",
         )
     else:
-        yield fine("ports", f"this manager is reachable at {remote} and the next two ports")
+        yield ok_finding("ports", f"this manager is reachable at {remote} and the next two ports")
 
 
-async def published_findings(bus: Bus, gateway_socket: str) -> AsyncIterator[Finding]:
+async def check_published_ports(bus: Bus, gateway_socket: str) -> AsyncIterator[DiagnosticFinding]:
     """Query the node's gateway for published ports that it can't open or serve."""
     try:
         connection = await bus.dial(LocalAddress(path=gateway_socket))
@@ -69,30 +69,30 @@ async def published_findings(bus: Bus, gateway_socket: str) -> AsyncIterator[Fin
     except SwarmError:
         return  # Report nothing here, because the process checks already report a missing or hung gateway.
     for each in status.problems:
-        yield port_finding(each)
+        yield build_published_port_warning(each)
 
 
-def port_finding(found: PortProblem) -> Finding:
+def build_published_port_warning(found: PortProblem) -> DiagnosticFinding:
     if not found.port:
-        return warning(
+        return warning_finding(
             "ports",
             f"published ports may not respond on this node: {found.cause}",
             "check the gateway's log for the cause",
         )
-    return warning(
+    return warning_finding(
         "ports",
         f"published port {found.port} does not respond on this node: {found.cause}",
         "stop the process that uses the port, or publish a different port",
     )
 
 
-def address_findings(listen: str, advertise: str, join_addrs: tuple[str, ...]) -> Iterator[Finding]:
-    advertised_addr = advertised(parse_address(listen), advertise, join_addrs)
+def check_advertise_address(listen: str, advertise: str, join_addrs: tuple[str, ...]) -> Iterator[DiagnosticFinding]:
+    advertised_addr = resolve_advertise_address(parse_address(listen), advertise, join_addrs)
     host = parse_address(advertised_addr).host
     try:
         found = sorted({str(each[4][0]) for each in socket.getaddrinfo(host, None)})
     except OSError as error:
-        yield problem(
+        yield error_finding(
             "addresses",
             f"{host} does not resolve: {error.strerror or error}",
             "fix the DNS name, or advertise an IP address",
@@ -100,71 +100,71 @@ def address_findings(listen: str, advertise: str, join_addrs: tuple[str, ...]) -
         return
     message = f"this node advertises {advertised_addr}" + ("" if found == [host] else f" ({', '.join(found)})")
     if any(ipaddress.ip_address(each.partition("%")[0]).is_loopback for each in found):
-        yield warning(
+        yield warning_finding(
             "addresses",
             f"{message}: reachable only from this host",
             "for a cluster with several hosts, listen on a routable address, or set --advertise-remote-api",
         )
     else:
-        yield fine("addresses", message)
+        yield ok_finding("addresses", message)
     try:
         socket.getaddrinfo(socket.gethostname(), None)
     except OSError:
-        yield warning(
+        yield warning_finding(
             "addresses",
             f"the host name {socket.gethostname()!r} does not resolve",
             "add it to /etc/hosts; otherwise, some applications wait for the lookup",
         )
 
 
-async def join_findings(addresses: Sequence[str]) -> AsyncIterator[Finding]:
+async def check_join_addresses(addresses: Sequence[str]) -> AsyncIterator[DiagnosticFinding]:
     """Check that the managers at these join addresses are reachable.
 
     Used for a node that hasn't joined a cluster yet.
     """
     for address in addresses:
-        ports = node_ports(address)
-        async for finding in _reachability_findings(address, (ports.remote, ports.join), _NAMES):
+        ports = derive_node_ports(address)
+        async for finding in _check_ports_reachable(address, (ports.remote, ports.join), _NAMES):
             yield finding
 
 
-async def manager_findings(
+async def check_known_managers(
     bus: Bus, clock: Clock, identity: Identity, managers: Sequence[ManagerPeer], *, own_role_manager: bool
-) -> AsyncIterator[Finding]:
+) -> AsyncIterator[DiagnosticFinding]:
     """Check each known manager: its ports, whether it accepts this node, and its clock."""
     bus.set_identity(identity)
     for peer in managers:
         if peer.node_id == identity.node_id:
             continue
-        ports = node_ports(peer.addr)
+        ports = derive_node_ports(peer.addr)
         wanted = (ports.remote, ports.join, ports.raft) if own_role_manager else (ports.remote, ports.join)
-        worst = fine("managers", "")
-        async for finding in _reachability_findings(peer.addr, wanted, _NAMES):
+        worst = ok_finding("managers", "")
+        async for finding in _check_ports_reachable(peer.addr, wanted, _NAMES):
             worst = finding
             yield finding
         if not worst.mend:
             yield await _query_manager(bus, clock, peer)
 
 
-async def _reachability_findings(
+async def _check_ports_reachable(
     address: str, endpoints: Sequence[HostPort], names: Sequence[str]
-) -> AsyncIterator[Finding]:
+) -> AsyncIterator[DiagnosticFinding]:
     unreachable = [
         f"{endpoint.port} ({name}): {reason}"
         for endpoint, name in zip(endpoints, names, strict=False)
-        if (reason := await _connect(endpoint))
+        if (reason := await _probe_tcp_port(endpoint))
     ]
     if not unreachable:
-        yield fine("managers", f"{address} is reachable on all {len(endpoints)} ports")
+        yield ok_finding("managers", f"{address} is reachable on all {len(endpoints)} ports")
         return
-    yield problem(
+    yield error_finding(
         "managers",
         f"{parse_address(address).host} is not reachable on port {', '.join(unreachable)}",
         "check that the node is running, and that firewalls allow these ports from every node to every manager",
     )
 
 
-async def _connect(endpoint: HostPort) -> str:
+async def _probe_tcp_port(endpoint: HostPort) -> str:
     """Return the reason that a port is unreachable, or an empty string."""
     try:
         async with asyncio.timeout(REACH_TIMEOUT_S):
@@ -177,7 +177,7 @@ async def _connect(endpoint: HostPort) -> str:
     return ""
 
 
-async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> Finding:
+async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> DiagnosticFinding:
     host, port = parse_address(peer.addr)
     address = RemoteAddress(host=host, port=port, certificate=peer.certificate)
     try:
@@ -186,22 +186,22 @@ async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> Finding:
         reply = await connection.call(control.VERSION, Empty(), timeout_s=REACH_TIMEOUT_S)
         middle = (before + clock.wall()) / 2
     except SwarmError as error:
-        return problem(
+        return error_finding(
             "managers",
             f"{peer.addr} rejected this node: {error}",
             "check that `swarmctl node ls` lists the node; if it was removed, join again with an empty state directory",
         )
     return (
-        skew_finding(peer.addr, reply.at - middle)
+        check_clock_skew(peer.addr, reply.at - middle)
         if reply.at
-        else fine("clock", f"{peer.addr} did not report its time")
+        else ok_finding("clock", f"{peer.addr} did not report its time")
     )
 
 
-def skew_finding(address: str, skew_s: float) -> Finding:
+def check_clock_skew(address: str, skew_s: float) -> DiagnosticFinding:
     """Return the finding for a node whose clock is ``skew_s`` seconds ahead of the local clock."""
     message = f"the clock of {address} is {abs(skew_s):.2f} s {'ahead of' if skew_s > 0 else 'behind'} this host's"
     remedy = "synchronize both clocks with chrony or ntpd: certificates and join tokens depend on them"
     if abs(skew_s) > SKEW_PROBLEM_S:
-        return problem("clock", message, remedy)
-    return warning("clock", message, remedy) if abs(skew_s) > SKEW_WARNING_S else fine("clock", message)
+        return error_finding("clock", message, remedy)
+    return warning_finding("clock", message, remedy) if abs(skew_s) > SKEW_WARNING_S else ok_finding("clock", message)

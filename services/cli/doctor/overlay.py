@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Iterator
 from itertools import islice
 from pathlib import Path
 
-from swarmbus.cli.doctor.findings import Finding, fine, problem, warning
-from swarmbus.cli.doctor.firewall import firewall_findings
+from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
+from swarmbus.cli.doctor.firewall import check_firewall_forwarding
 from swarmbus.cli.doctor.ping import ping
 from swarmbus.kit.bus.api import Bus, LocalAddress
 from swarmbus.kit.errors import SwarmError, Unavailable
@@ -18,9 +18,9 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed, path_of, run
-from swarmbus.overlay.shell.kernel import TASK_ROUTE, Kernel
-from swarmbus.overlay.shell.namespaces import path_of as place_of
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
+from swarmbus.overlay.shell.kernel import TASK_ROUTE, KernelNetworking
+from swarmbus.overlay.shell.namespaces import get_namespace_path as place_of
 
 PEER_TIMEOUT_S = 200.0
 """A peer counts as unreachable after this long without packets.
@@ -34,9 +34,11 @@ TASKS_MAX = 8
 _BRIDGED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
-async def overlay_findings(bus: Bus, socket_path: str, node: NodeId | None, now: float) -> AsyncIterator[Finding]:
+async def run_overlay_checks(
+    bus: Bus, socket_path: str, node: NodeId | None, now: float
+) -> AsyncIterator[DiagnosticFinding]:
     """Run all overlay checks. ``node`` is None if no node is running."""
-    for each in support_findings(missing_overlay_requirement()):
+    for each in check_overlay_support(missing_overlay_requirement()):
         yield each
     if node is None:
         return
@@ -46,60 +48,60 @@ async def overlay_findings(bus: Bus, socket_path: str, node: NodeId | None, now:
     except Unavailable:
         return
     except SwarmError as error:
-        yield problem("overlay", f"the overlay process is not responding: {error}", "check its log for the cause")
+        yield error_finding("overlay", f"the overlay process is not responding: {error}", "check its log for the cause")
         return
-    for each in status_findings(status):
+    for each in check_overlay_status(status):
         yield each
-    for each in peer_findings(status.peers, now):
+    for each in check_peer_connectivity(status.peers, now):
         yield each
     mtu_checks = (asyncio.to_thread(_check_path_mtu, peer.addr, status.mtu) for peer in status.peers)
     for found in await asyncio.gather(*mtu_checks):
         if found is not None:
             yield found
-    async for each in _task_findings(Kernel(node, status.port).netns):
+    async for each in _ping_local_tasks(KernelNetworking(node, status.port).netns):
         yield each
 
 
-def support_findings(lacks: str) -> Iterator[Finding]:
+def check_overlay_support(lacks: str) -> Iterator[DiagnosticFinding]:
     reason, _, remedy = lacks.partition(": ")
     if remedy:
-        yield warning("overlay", f"this node cannot run tasks on overlay networks: {reason}", remedy)
+        yield warning_finding("overlay", f"this node cannot run tasks on overlay networks: {reason}", remedy)
     elif reason:
-        yield fine("overlay", f"this node cannot run tasks on overlay networks: {reason}")
+        yield ok_finding("overlay", f"this node cannot run tasks on overlay networks: {reason}")
     else:
-        yield fine("overlay", "this node supports overlay networks")
+        yield ok_finding("overlay", "this node supports overlay networks")
 
 
-def status_findings(status: OverlayStatus) -> Iterator[Finding]:
+def check_overlay_status(status: OverlayStatus) -> Iterator[DiagnosticFinding]:
     if status.problem:
-        yield problem("overlay", f"failed to configure networks: {status.problem}", "check its log for the cause")
+        yield error_finding("overlay", f"failed to configure networks: {status.problem}", "check its log for the cause")
     elif status.epoch < 0:
-        yield warning(
+        yield warning_finding(
             "overlay", "no network configuration received from the leader yet", "check that the managers are reachable"
         )
     else:
         names = ", ".join(sorted(status.networks)) or "no network"
-        yield fine("overlay", f"attached to {names}: {status.tasks} tasks, {status.nodes} other nodes")
+        yield ok_finding("overlay", f"attached to {names}: {status.tasks} tasks, {status.nodes} other nodes")
     if status.carrier == "wireguard-go":
-        yield warning(
+        yield warning_finding(
             "overlay",
             "packets between nodes pass through wireguard-go, which uses many times the CPU time of kernel WireGuard",
             "use a kernel with WireGuard (Linux 5.6 or later, module wireguard), then restart the node",
         )
     if status.carrier == "vxlan":
-        yield fine(
+        yield ok_finding(
             "overlay", "packets to other nodes are not encrypted, because of `cluster update --overlay-encryption off`"
         )
-    if path_of("conntrack") is None:
-        yield warning(
+    if find_command_path("conntrack") is None:
+        yield warning_finding(
             "overlay", "UDP clients may keep being routed to a task that has stopped", "install the package conntrack"
         )
 
 
-def peer_findings(peers: tuple[OverlayPeer, ...], now: float) -> Iterator[Finding]:
+def check_peer_connectivity(peers: tuple[OverlayPeer, ...], now: float) -> Iterator[DiagnosticFinding]:
     for peer in peers:
         if now - peer.heard_at > PEER_TIMEOUT_S:
-            yield warning(
+            yield warning_finding(
                 "overlay",
                 f"no packets from the node at {peer.addr} for minutes: its tasks are unreachable from this node",
                 f"allow UDP between both nodes in firewalls, to port {peer.port} on that node; if it has just "
@@ -107,17 +109,17 @@ def peer_findings(peers: tuple[OverlayPeer, ...], now: float) -> Iterator[Findin
             )
     reachable = sum(now - peer.heard_at <= PEER_TIMEOUT_S for peer in peers)
     if reachable:
-        yield fine("overlay", f"{reachable} of {len(peers)} other nodes are reachable")
+        yield ok_finding("overlay", f"{reachable} of {len(peers)} other nodes are reachable")
 
 
-def _check_path_mtu(addr: str, mtu: int) -> Finding | None:
+def _check_path_mtu(addr: str, mtu: int) -> DiagnosticFinding | None:
     """Ping a node with the tunnel's largest packet size. Returns None if the node doesn't respond to any ping."""
     size = mtu + HEADERS_BYTES[6 if ":" in addr else 4]
     if ping(addr, size):
-        return fine("overlay", f"{addr} receives packets of {size} bytes")
+        return ok_finding("overlay", f"{addr} receives packets of {size} bytes")
     if not ping(addr):
         return None
-    return warning(
+    return warning_finding(
         "overlay",
         f"{addr} responds to ping, but not with packets of {size} bytes: large responses from tasks may hang",
         "on every node, set the device MTU to the smallest MTU on the path: ip link set DEVICE mtu BYTES; the "
@@ -125,7 +127,7 @@ def _check_path_mtu(addr: str, mtu: int) -> Finding | None:
     )
 
 
-async def _task_findings(namespace: str) -> AsyncIterator[Finding]:
+async def _ping_local_tasks(namespace: str) -> AsyncIterator[DiagnosticFinding]:
     """Ping one local task on each overlay network.
 
     The pings pass through the container engine's bridge, where the host's firewall may filter packets.
@@ -134,17 +136,17 @@ async def _task_findings(namespace: str) -> AsyncIterator[Finding]:
     arguments = ("-j", "route", "show", "table", "local", "proto", TASK_ROUTE)
     try:
         routes = json.loads(await run("ip", *arguments, namespace=path))
-    except ProgramFailed as error:
-        yield problem("overlay", f"the node's overlay network namespace is missing: {error}", "restart the node")
+    except SystemCommandFailed as error:
+        yield error_finding("overlay", f"the node's overlay network namespace is missing: {error}", "restart the node")
         return
-    for each in await firewall_findings() if routes else ():
+    for each in await check_firewall_forwarding() if routes else ():
         yield each
     # Choose one task address per device. Skip the tunnel device, which like swarmbus's other devices has a name that
     # starts with "sb".
     one_each = {each["dev"]: each["dst"] for each in routes if not each["dev"].startswith("sb")}
     for address in islice(one_each.values(), TASKS_MAX):
         if not await asyncio.to_thread(ping, address, namespace=path):
-            yield unreachable_task_finding(address, is_bridged=_filters_bridged_packets())
+            yield build_unreachable_task_finding(address, is_bridged=_filters_bridged_packets())
 
 
 def _filters_bridged_packets() -> bool:
@@ -152,11 +154,11 @@ def _filters_bridged_packets() -> bool:
     return _BRIDGED.exists() and _BRIDGED.read_text().strip() == "1"
 
 
-def unreachable_task_finding(address: str, *, is_bridged: bool) -> Finding:
+def build_unreachable_task_finding(address: str, *, is_bridged: bool) -> DiagnosticFinding:
     remedy = "check that the task is running; its own firewall may also block ping"
     if is_bridged:
         remedy = (
             "run `sysctl -w net.bridge.bridge-nf-call-iptables=0`, or allow forwarding within a bridge in the host's "
             "firewall"
         )
-    return warning("overlay", f"the task at {address} is not reachable from its own node", remedy)
+    return warning_finding("overlay", f"the task at {address} is not reachable from its own node", remedy)

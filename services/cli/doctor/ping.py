@@ -8,7 +8,7 @@ import struct
 from collections.abc import Callable
 
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.overlay.shell.namespaces import inside
+from swarmbus.overlay.shell.namespaces import call_in_namespace
 
 TIMEOUT_S = 1.0
 _HEADER = struct.Struct("!BBHHH")
@@ -31,7 +31,7 @@ def ping(address: str, packet_bytes: int = 0, *, namespace: str = "") -> bool:
     # Fill in the ICMP checksum. Only IPv4 needs it, because the kernel computes the checksum for IPv6.
     packet = packet[:2] + struct.pack("!H", _checksum(packet)) + packet[4:]
     open_socket: Callable[[], socket.socket] = lambda: _open_socket(version)  # noqa: E731
-    with inside(namespace, open_socket) if namespace else open_socket() as raw_socket:
+    with call_in_namespace(namespace, open_socket) if namespace else open_socket() as raw_socket:
         clock = SystemClock()
         deadline = clock.monotonic() + TIMEOUT_S
         try:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 
-from swarmbus.cli.doctor.findings import Finding, fine, warning
+from swarmbus.cli.doctor.findings import DiagnosticFinding, ok_finding, warning_finding
 from swarmbus.client.client import Client
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import SwarmError, Unimplemented
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 
 TIMEOUT_S = 3.0
 LISTED_MAX = 10
 
 
-async def data_findings(bus: Bus, socket: str) -> AsyncIterator[Finding]:
+async def check_local_volumes(bus: Bus, socket: str) -> AsyncIterator[DiagnosticFinding]:
     """Yield findings about local volumes from a manager's control socket.
 
     Yields nothing if the manager doesn't support the calls.
@@ -30,19 +30,23 @@ async def data_findings(bus: Bus, socket: str) -> AsyncIterator[Finding]:
     except Unimplemented:
         return
     except SwarmError as error:
-        yield warning("data", f"cannot list the cluster's volumes: {error}", "fix the problems with the managers")
+        yield warning_finding(
+            "data", f"cannot list the cluster's volumes: {error}", "fix the problems with the managers"
+        )
         return
-    for each in (*problem_findings(problems), *pinned_findings(entries, names)):
+    for each in (*volume_problems_to_findings(problems), *check_node_pinned_tasks(entries, names)):
         yield each
 
 
-def problem_findings(problems: Iterable[VolumeProblem]) -> Iterator[Finding]:
+def volume_problems_to_findings(problems: Iterable[VolumeProblem]) -> Iterator[DiagnosticFinding]:
     for each in problems:
-        since = f" since {timestamp(each.since)}" if each.since else ""
-        yield warning("data", f"{each.what}{since}", each.mend)
+        since = f" since {format_timestamp(each.since)}" if each.since else ""
+        yield warning_finding("data", f"{each.what}{since}", each.mend)
 
 
-def pinned_findings(entries: Iterable[LocalVolumeEntry], names: Mapping[NodeId, str]) -> Iterator[Finding]:
+def check_node_pinned_tasks(
+    entries: Iterable[LocalVolumeEntry], names: Mapping[NodeId, str]
+) -> Iterator[DiagnosticFinding]:
     """Report the tasks that are pinned to a node by a volume, and so wouldn't be rescheduled if that node failed.
 
     They are listed because some of those volumes may be only caches, which the user can unpin.
@@ -54,7 +58,7 @@ def pinned_findings(entries: Iterable[LocalVolumeEntry], names: Mapping[NodeId, 
     ]
     if descriptions:
         more = f" and {len(pinned) - LISTED_MAX} more" if len(pinned) > LISTED_MAX else ""
-        yield fine(
+        yield ok_finding(
             "data",
             f"pinned to their volumes: {'; '.join(descriptions)}{more}. To unpin a cache, set {NO_PIN_OPTION} on the mount",
         )

@@ -10,8 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from swarmbus.cli.formatting.tables import task_name
-from swarmbus.cli.framework.parser import Parser, UsageError, add_list, add_listing, add_resolve, did_you_mean
+from swarmbus.cli.formatting.tables import format_task_name
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_list_output_flags,
+    add_no_resolve_flag,
+    add_repeatable_flag,
+    did_you_mean,
+)
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import format_mode
@@ -37,27 +44,27 @@ Any other value is rejected, because printing an empty list for a mistyped value
 """
 
 
-def filtered_listing(*keys: str) -> Callable[[Parser], None]:
+def make_list_flags_adder(*keys: str) -> Callable[[CommandParser], None]:
     """Return a function that adds the list flags to a parser, including ``--filter`` with these keys."""
 
-    def arguments(parser: Parser) -> None:
-        add_listing(parser)
-        add_filter(parser, keys)
+    def add_flags(parser: CommandParser) -> None:
+        add_list_output_flags(parser)
+        add_filter_flag(parser, keys)
 
-    return arguments
+    return add_flags
 
 
-def add_filter(parser: Parser, keys: Iterable[str]) -> None:
+def add_filter_flag(parser: CommandParser, keys: Iterable[str]) -> None:
     help_text = f"filter the output; KEY is one of {', '.join(keys)} (repeatable)"
-    add_list(parser, "-f", "--filter", metavar="KEY=VALUE", help=help_text)
+    add_repeatable_flag(parser, "-f", "--filter", metavar="KEY=VALUE", help=help_text)
 
 
-def suffixes_of(name: str) -> tuple[str, ...]:
+def list_name_suffixes(name: str) -> tuple[str, ...]:
     """Return all suffixes of a name, so that a prefix match on them is a substring match on the name."""
     return tuple(name[start:] for start in range(len(name)))
 
 
-def labels_of(labels: Mapping[str, str]) -> tuple[str, ...]:
+def build_label_filter_values(labels: Mapping[str, str]) -> tuple[str, ...]:
     """Return the filter values for labels: each key, and each ``key=value`` pair."""
     return (*labels, *(f"{key}={value}" for key, value in labels.items()))
 
@@ -78,10 +85,10 @@ def apply_filters(items: Iterable[ItemT], filters: Sequence[str], keys: Keys[Ite
             hint = did_you_mean(value, possible) or f"values are {', '.join(possible)}"
             raise UsageError(f"invalid value {value!r} for --filter {key}", hint)
         wanted.setdefault(key, []).append(value)
-    return tuple(item for item in items if all(_matches(key, keys[key](item), wanted[key]) for key in wanted))
+    return tuple(item for item in items if all(_matches_filter(key, keys[key](item), wanted[key]) for key in wanted))
 
 
-def _matches(key: str, candidates: Iterable[str], values: Iterable[str]) -> bool:
+def _matches_filter(key: str, candidates: Iterable[str], values: Iterable[str]) -> bool:
     if key in PREFIX_KEYS:
         return any(candidate.startswith(value) for candidate in candidates for value in values)
     if key.endswith("label"):
@@ -92,14 +99,14 @@ def _matches(key: str, candidates: Iterable[str], values: Iterable[str]) -> bool
 SERVICE_KEYS: Keys[Service] = {
     "id": lambda service: (service.id,),
     "name": lambda service: (service.name,),
-    "label": lambda service: labels_of(service.spec.annotations.labels),
+    "label": lambda service: build_label_filter_values(service.spec.annotations.labels),
     "mode": lambda service: (format_mode(service.spec.mode), format_mode(service.spec.mode).replace(" ", "-")),
 }
 NODE_KEYS: Keys[Node] = {
     "id": lambda node: (node.id,),
     "name": lambda node: (node.name,),
-    "label": lambda node: labels_of(node.description.engine.labels),
-    "node.label": lambda node: labels_of(node.spec.annotations.labels),
+    "label": lambda node: build_label_filter_values(node.description.engine.labels),
+    "node.label": lambda node: build_label_filter_values(node.spec.annotations.labels),
     "membership": lambda node: (node.spec.membership.value,),
     "role": lambda node: (node.role.value,),
     "archived": lambda node: (str(node.status.archived),),
@@ -107,18 +114,18 @@ NODE_KEYS: Keys[Node] = {
 TASK_KEYS = ("id", "name", "node", "state", "desired-state")
 
 
-def task_keys(services: Mapping[ServiceId, str], nodes: Mapping[NodeId, str]) -> Keys[Task]:
+def build_task_filter_keys(services: Mapping[ServiceId, str], nodes: Mapping[NodeId, str]) -> Keys[Task]:
     """Return the filter keys for tasks. Task names are built from the service and node names."""
     return {
         "id": lambda task: (task.id,),
-        "name": lambda task: (task_name(task, services.get(task.service_id, task.service_id), nodes),),
+        "name": lambda task: (format_task_name(task, services.get(task.service_id, task.service_id), nodes),),
         "node": lambda task: (task.node_id or "", nodes.get(task.node_id, "") if task.node_id else ""),
         "state": lambda task: (task.status.state.name,),
         "desired-state": lambda task: (task.desired_state.name,),
     }
 
 
-def task_listing(parser: Parser) -> None:
-    add_listing(parser)
-    add_filter(parser, TASK_KEYS)
-    add_resolve(parser)
+def add_task_list_flags(parser: CommandParser) -> None:
+    add_list_output_flags(parser)
+    add_filter_flag(parser, TASK_KEYS)
+    add_no_resolve_flag(parser)

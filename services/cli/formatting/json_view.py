@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import sys
 
-from swarmbus.cli.formatting.output import is_unicode
-from swarmbus.kit.model.languages.flatten import plain as plain
+from swarmbus.cli.formatting.output import stream_supports_unicode
+from swarmbus.kit.model.languages.flatten import to_json_value as plain
 
 
 def to_json(value: object) -> str:
-    return dumped(plain(value), indent=2)
+    return serialize_json_for_stdout(plain(value), indent=2)
 
 
-def dumped(value: object, indent: int | None = None) -> str:
+def serialize_json_for_stdout(value: object, indent: int | None = None) -> str:
     """Serialize a plain value as JSON, and escape characters that standard output can't encode."""
-    return json.dumps(value, indent=indent, ensure_ascii=not is_unicode(sys.stdout))
+    return json.dumps(value, indent=indent, ensure_ascii=not stream_supports_unicode(sys.stdout))

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from swarmbus.cli.formatting.json_view import plain, to_json
-from swarmbus.cli.formatting.output import Cell, Row, clean
+from swarmbus.cli.formatting.output import Row, TableCell, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 
 
-class Identified(Protocol):
+class HasId(Protocol):
     @property
     def id(self) -> str:
         """The object's ID."""
@@ -20,36 +20,38 @@ class Identified(Protocol):
 def show_list(
     context: Context,
     flags: argparse.Namespace,
-    items: Sequence[Identified],
+    items: Sequence[HasId],
     header: Sequence[str],
     rows: Sequence[Row],
 ) -> None:
     """Print a list in the format that the flags select. ``rows`` and ``items`` must be in the same order."""
     if flags.json or flags.format == "json":
-        context.output.line(to_json(tuple(items)))
+        context.output.print_line(to_json(tuple(items)))
     elif flags.quiet:
         for item in items:
-            context.output.line(item.id)
+            context.output.print_line(item.id)
     elif flags.format:
         from swarmbus.cli.formatting import template  # noqa: PLC0415 - imported on demand, because only --format needs it
 
-        columns = [template.column_name(heading) for heading in header]
+        columns = [template.heading_to_field_name(heading) for heading in header]
         texts = [dict(zip(columns, map(_text, row), strict=True)) for row in rows]
         _print_with_template(context, flags.format, zip(texts, map(plain, items), strict=True))
     else:
         context.output.table(header, rows)
 
 
-def show_page(context: Context, flags: argparse.Namespace, item: object, page: Callable[[], Iterable[str]]) -> bool:
+def print_object_details(
+    context: Context, flags: argparse.Namespace, item: object, page: Callable[[], Iterable[str]]
+) -> bool:
     """Print one object in the format that the flags select. Return True for the text view, which callers can extend."""
     if flags.json or flags.format == "json":
-        context.output.line(to_json(item))
+        context.output.print_line(to_json(item))
     elif flags.format:
         _print_with_template(context, flags.format, [({}, plain(item))])
     else:
         # Replace line breaks within each line, so that a user-defined label can't appear as a separate field.
         for line in page():
-            context.output.line(clean(line, allowed="\t"))
+            context.output.print_line(replace_control_chars(line, allowed="\t"))
         return True
     return False
 
@@ -59,11 +61,11 @@ def _print_with_template(
 ) -> None:
     from swarmbus.cli.formatting import template  # noqa: PLC0415 - imported on demand, because only --format needs it
 
-    parsed = template.Template(text)
+    parsed = template.FormatTemplate(text)
     lines = [parsed.render(columns, item) for columns, item in items]
-    for line in template.table([parsed.heading(), *lines]) if parsed.is_table else lines:
-        context.output.line(line)
+    for line in template.table([parsed.render_table_header(), *lines]) if parsed.is_table else lines:
+        context.output.print_line(line)
 
 
-def _text(cell: str | Cell) -> str:
-    return cell.text if isinstance(cell, Cell) else cell
+def _text(cell: str | TableCell) -> str:
+    return cell.text if isinstance(cell, TableCell) else cell

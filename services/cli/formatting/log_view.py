@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from datetime import UTC, datetime
 from operator import itemgetter
 
-from swarmbus.cli.formatting.output import Output, clean
+from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.states import LogStream
@@ -27,12 +27,12 @@ BACKLOG_TIMEOUT_S = 2.0
 """When following logs, the maximum time to buffer existing lines for sorting. Some tasks never pause their output."""
 
 
-class LogView:
+class TaskLogPrinter:
     """Writes the standard output and standard error of tasks to the corresponding local streams."""
 
     def __init__(
         self,
-        output: Output,
+        output: CommandOutput,
         *,
         services: Mapping[ServiceId, str],
         nodes: Mapping[NodeId, str],
@@ -56,13 +56,15 @@ class LogView:
             if line.stream is not previous:
                 self._output.flush()
                 previous = line.stream
-            self._output.data(self._prefix(line), line.data + b"\n", is_error=line.stream is LogStream.STDERR)
+            self._output.data(
+                self._format_line_prefix(line), line.data + b"\n", is_error=line.stream is LogStream.STDERR
+            )
         self._output.flush()
         for missing in batch.missing:
             self.incomplete = True
-            self._output.error(f"no logs from {missing}", ["the output above is missing the lines of its tasks"])
+            self._output.print_error(f"no logs from {missing}", ["the output above is missing the lines of its tasks"])
 
-    def _prefix(self, line: LogLine) -> str:
+    def _format_line_prefix(self, line: LogLine) -> str:
         when = ""
         if self._timestamps:
             moment = datetime.fromtimestamp(line.timestamp, tz=UTC)
@@ -71,12 +73,12 @@ class LogView:
             return when
         node = self._nodes.get(line.node_id, line.node_id)
         service = self._services.get(line.service_id, line.service_id)
-        name = clean(f"{service}.{line.slot or node}@{node}")
+        name = replace_control_chars(f"{service}.{line.slot or node}@{node}")
         self._width = max(self._width, len(name))
         return f"{when}{name:<{self._width}} | "
 
 
-class Backlog:
+class LogSortBuffer:
     """Buffers lines for sorting. Only the last ``tail`` lines are retained, or all if ``tail`` is -1."""
 
     def __init__(self, tail: int) -> None:
@@ -93,20 +95,20 @@ class Backlog:
             self._bytes += len(line.data) + LINE_BYTES
         if self._bytes <= BUFFER_BYTES_MAX:
             return ()
-        self._sort()
-        return self._pop(len(self._buffer) // 2 if self._tail < 0 else 0)
+        self._sort_and_trim_to_tail()
+        return self._pop_oldest_lines(len(self._buffer) // 2 if self._tail < 0 else 0)
 
     def drain(self) -> tuple[LogLine, ...]:
         """Remove and return all buffered lines in order."""
-        self._sort()
-        return self._pop(len(self._buffer))
+        self._sort_and_trim_to_tail()
+        return self._pop_oldest_lines(len(self._buffer))
 
-    def _sort(self) -> None:
+    def _sort_and_trim_to_tail(self) -> None:
         self._buffer.sort(key=itemgetter(0))
         if self._tail >= 0:
             self._buffer = self._buffer[max(0, len(self._buffer) - self._tail) :]
 
-    def _pop(self, count: int) -> tuple[LogLine, ...]:
+    def _pop_oldest_lines(self, count: int) -> tuple[LogLine, ...]:
         popped, self._buffer = self._buffer[:count], self._buffer[count:]
         self._bytes = sum(len(line.data) + LINE_BYTES for _, line in self._buffer)
         return tuple(line for _, line in popped)
@@ -116,9 +118,9 @@ async def sort_by_time(
     batches: AsyncGenerator[LogBatch, None], *, tail: int, follow: bool
 ) -> AsyncGenerator[LogBatch, None]:
     """Yield batches of lines in chronological order, along with the nodes whose logs are missing."""
-    backlog = Backlog(tail)
+    backlog = LogSortBuffer(tail)
     async with TaskOwner("logs") as owner:
-        pending = owner.spawn("next", _next(batches))
+        pending = owner.spawn("next", _next_log_batch(batches))
         batch = await pending
         loop = asyncio.get_running_loop()
         deadline = loop.time() + BACKLOG_TIMEOUT_S
@@ -126,7 +128,7 @@ async def sort_by_time(
             lines = backlog.add(batch.lines)
             if lines or batch.missing:
                 yield LogBatch(lines=lines, missing=batch.missing)
-            pending = owner.spawn("next", _next(batches))
+            pending = owner.spawn("next", _next_log_batch(batches))
             if follow:
                 await asyncio.wait({pending}, timeout=min(PAUSE_S, max(0.0, deadline - loop.time())))
                 if not pending.done():
@@ -135,8 +137,8 @@ async def sort_by_time(
         yield LogBatch(lines=backlog.drain())
         while (batch := await pending) is not None:
             yield batch
-            pending = owner.spawn("next", _next(batches))
+            pending = owner.spawn("next", _next_log_batch(batches))
 
 
-async def _next(batches: AsyncGenerator[LogBatch, None]) -> LogBatch | None:
+async def _next_log_batch(batches: AsyncGenerator[LogBatch, None]) -> LogBatch | None:
     return await anext(batches, None)

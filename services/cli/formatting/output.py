@@ -1,6 +1,6 @@
 """Prints command output: lines, tables, JSON, and errors. Color is used only on terminals.
 
-Commands run inside the ``printing`` function, which sets up the standard streams. Invariant: while it is active,
+Commands run inside the ``run_with_safe_streams`` function, which sets up the standard streams. Invariant: while it is active,
 printing never causes a traceback, even with an unusual terminal or locale, a full disk, or a closed file descriptor.
 """
 
@@ -26,7 +26,7 @@ _ASCII_FALLBACKS = {"…": "...", "→": ">", "×": "x", "·": ".", "━": "=", 
 """ASCII replacements for the non-ASCII characters that swarmbus prints. Other unencodable characters become ``?``."""
 
 
-class Style(StrEnum):
+class TextStyle(StrEnum):
     """A text style, as an ANSI SGR code."""
 
     PLAIN = ""
@@ -36,20 +36,20 @@ class Style(StrEnum):
     FAINT = "2"
 
 
-class Cell(NamedTuple):
+class TableCell(NamedTuple):
     text: str
-    style: Style = Style.PLAIN
+    style: TextStyle = TextStyle.PLAIN
 
 
-Row = Sequence[str | Cell]
+Row = Sequence[str | TableCell]
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Format a count with its noun: 1 task, 2 tasks."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
-class Output:
+class CommandOutput:
     """A command's output streams. Results go to ``out``; progress and errors go to ``err``."""
 
     def __init__(self, out: TextIO | None = None, err: TextIO | None = None) -> None:
@@ -58,12 +58,14 @@ class Output:
         self.on_interrupt = ""
         """The message to print if the user interrupts the command now."""
 
-    def line(self, text: str = "") -> None:
+    def print_line(self, text: str = "") -> None:
         self.out.write(text + "\n")
 
-    def note(self, text: str) -> None:
+    def print_to_stderr(self, text: str) -> None:
         """Print one or more lines to standard error, without control characters or credentials."""
-        self.err.write("\n".join(clean(line, allowed="\t") for line in redact_credentials(text).split("\n")) + "\n")
+        self.err.write(
+            "\n".join(replace_control_chars(line, allowed="\t") for line in redact_credentials(text).split("\n")) + "\n"
+        )
         self.err.flush()
 
     def data(self, text: str, data: bytes, *, is_error: bool = False) -> None:
@@ -77,25 +79,25 @@ class Output:
 
     def table(self, header: Sequence[str], rows: Iterable[Row]) -> None:
         color = has_color(self.out)
-        for line in table_lines(header, rows, color=color):
-            self.line(line)
+        for line in format_table_lines(header, rows, color=color):
+            self.print_line(line)
 
-    def error(self, message: str, hints: Iterable[str] = ()) -> None:
-        self.err.write(paint("error:", Style.BAD, color=has_color(self.err)))
-        self.note(f" {message}")
+    def print_error(self, message: str, hints: Iterable[str] = ()) -> None:
+        self.err.write(colorize("error:", TextStyle.BAD, color=has_color(self.err)))
+        self.print_to_stderr(f" {message}")
         for hint in hints:
-            self.note(f"  hint: {hint}")
+            self.print_to_stderr(f"  hint: {hint}")
 
     @property
-    def is_unicode(self) -> bool:
+    def supports_unicode(self) -> bool:
         """Whether standard output can encode any character.
 
         If not, JSON and similar output must escape non-ASCII ones.
         """
-        return is_unicode(self.out)
+        return stream_supports_unicode(self.out)
 
     @property
-    def pipe(self) -> int | None:
+    def stdout_pipe_fd(self) -> int | None:
         """The file descriptor of standard output if it is a pipe, otherwise None."""
         try:
             descriptor = self.out.fileno()
@@ -104,7 +106,7 @@ class Output:
             return None
 
     @property
-    def width(self) -> int:
+    def terminal_width(self) -> int:
         """The width of the terminal that shows progress (standard error), in columns."""
         try:
             return os.get_terminal_size(self.err.fileno()).columns or WIDTH
@@ -117,37 +119,37 @@ def has_color(stream: TextIO) -> bool:
     return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
-def paint(text: str, style: Style, *, color: bool) -> str:
-    return f"\x1b[{style.value}m{text}\x1b[0m" if color and style is not Style.PLAIN else text
+def colorize(text: str, style: TextStyle, *, color: bool) -> str:
+    return f"\x1b[{style.value}m{text}\x1b[0m" if color and style is not TextStyle.PLAIN else text
 
 
-def table_lines(header: Sequence[str], rows: Iterable[Row], *, color: bool = False) -> list[str]:
+def format_table_lines(header: Sequence[str], rows: Iterable[Row], *, color: bool = False) -> list[str]:
     """Return a table's lines. Columns fit their longest cell and are three spaces apart, with no trailing spaces."""
-    cells = [[_cell(value) for value in row] for row in (header, *rows)]
+    cells = [[_to_sanitized_cell(value) for value in row] for row in (header, *rows)]
     widths = [max(len(row[column].text) for row in cells) for column in range(len(header))]
     lines = []
     for row in cells:
         parts = [
-            paint(cell.text, cell.style, color=color) + " " * (width - len(cell.text))
+            colorize(cell.text, cell.style, color=color) + " " * (width - len(cell.text))
             for cell, width in zip(row, widths, strict=True)
         ]
         lines.append("   ".join(parts).rstrip())
     return lines
 
 
-def _cell(value: str | Cell) -> Cell:
-    cell = value if isinstance(value, Cell) else Cell(value)
-    return Cell(clean(cell.text), cell.style)
+def _to_sanitized_cell(value: str | TableCell) -> TableCell:
+    cell = value if isinstance(value, TableCell) else TableCell(value)
+    return TableCell(replace_control_chars(cell.text), cell.style)
 
 
-def clean(text: str, *, allowed: str = "") -> str:
+def replace_control_chars(text: str, *, allowed: str = "") -> str:
     """Replace control characters with spaces, so that no name, label, or message can control the terminal."""
     if text.isprintable():
         return text
     return "".join(character if character.isprintable() or character in allowed else " " for character in text)
 
 
-def is_unicode(stream: TextIO) -> bool:
+def stream_supports_unicode(stream: TextIO) -> bool:
     """Return whether a stream can encode any character."""
     return codecs.lookup(stream.encoding or "utf-8").name.startswith("utf")
 
@@ -156,13 +158,13 @@ class OutputError(OSError):
     """Standard output can't be written: the disk is full, or it was closed before the process started."""
 
 
-def printing(command: Callable[[], int]) -> int:
+def run_with_safe_streams(command: Callable[[], int]) -> int:
     """Run a command with fault-tolerant standard streams, flush them, and return the exit code.
 
     Characters that can't be encoded are replaced; bytes written to ``buffer`` are unchanged. If the output can't be
     written, this prints an error and returns 1. A broken pipe isn't an error.
     """
-    _open_streams()
+    _set_up_standard_streams()
     try:
         try:
             code = command()
@@ -173,7 +175,7 @@ def printing(command: Callable[[], int]) -> int:
     except BrokenPipeError:
         code = 0
     except OutputError as error:
-        Output().error(f"cannot write output: {error.strerror}")
+        CommandOutput().print_error(f"cannot write output: {error.strerror}")
         code = 1
     else:
         return code
@@ -182,7 +184,7 @@ def printing(command: Callable[[], int]) -> int:
     return code
 
 
-def _open_streams() -> None:
+def _set_up_standard_streams() -> None:
     codecs.register_error(ERROR_HANDLER, _replace_unencodable)
     if sys.stdin is None:
         _open_null_device(0, os.O_RDONLY)
@@ -193,8 +195,8 @@ def _open_streams() -> None:
         _open_null_device(1, os.O_RDONLY)
     if sys.stderr is None:
         _open_null_device(2, os.O_WRONLY)
-    sys.stdout = _stream(1, sys.stdout)
-    sys.stderr = _stream(2, sys.stderr)
+    sys.stdout = _open_fault_tolerant_stream(1, sys.stdout)
+    sys.stderr = _open_fault_tolerant_stream(2, sys.stderr)
 
 
 def _open_null_device(descriptor: int, flags: int) -> None:
@@ -202,10 +204,10 @@ def _open_null_device(descriptor: int, flags: int) -> None:
     os.dup2(os.open(os.devnull, flags), descriptor)
 
 
-def _stream(descriptor: int, before: TextIO | None) -> TextIO:
+def _open_fault_tolerant_stream(descriptor: int, before: TextIO | None) -> TextIO:
     """Return a fault-tolerant stream with the settings of Python's original stream."""
     return (_RedactingStream if descriptor == 2 else io.TextIOWrapper)(
-        io.BufferedWriter(_Descriptor(descriptor, "w", closefd=False)),
+        io.BufferedWriter(_RawOutputStream(descriptor, "w", closefd=False)),
         encoding=before.encoding if before else "utf-8",
         errors=ERROR_HANDLER,
         line_buffering=descriptor == 2 or (before is not None and before.isatty()),
@@ -224,7 +226,7 @@ class _RedactingStream(io.TextIOWrapper):
         return len(text)
 
 
-class _Descriptor(io.FileIO):
+class _RawOutputStream(io.FileIO):
     """The raw file descriptor of standard output or standard error, with handling for write errors."""
 
     def write(self, data: Any) -> int:

@@ -40,7 +40,7 @@ _LOGIN = re.compile(r"(?<=:)//[^/\s@]+@")
 """The user name and optional password in a URL such as ``https://ana:secret@ca.example``."""
 
 
-def redacted(value: Any, key: str = "") -> Any:
+def redact_secrets(value: Any, key: str = "") -> Any:
     """Return a copy of a JSON-compatible value with its secrets redacted.
 
     ``key`` is the name of the field that holds it.
@@ -56,7 +56,7 @@ def redacted(value: Any, key: str = "") -> Any:
     if key in VALUE_KEYS and isinstance(value, dict):
         return dict.fromkeys(value, REDACTED)
     if isinstance(value, dict):
-        return {name: redacted(each, name) for name, each in value.items()}
+        return {name: redact_secrets(each, name) for name, each in value.items()}
     if isinstance(value, list):
-        return [redacted(each) for each in value]
+        return [redact_secrets(each) for each in value]
     return _LOGIN.sub(f"//{REDACTED}@", value) if isinstance(value, str) else value

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator
 
 from swarmbus.cli.formatting.json_view import plain
-from swarmbus.kit.model.languages.flatten import leaves
+from swarmbus.kit.model.languages.flatten import flatten_json
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     FileTarget,
@@ -21,56 +21,58 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.driver_fields import set_fields
+from swarmbus.kit.model.workloads.driver_fields import get_non_default_fields
 from swarmbus.kit.model.workloads.spec_equivalence import with_default_timings
-from swarmbus.spec.inspect_view import lines
+from swarmbus.spec.inspect_view import format_section_settings
 from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, RESTART, SWAPPING, UPDATE
 
 
-def template_fields(task: TaskSpec) -> list[tuple[str, object]]:
+def format_task_template_fields(task: TaskSpec) -> list[tuple[str, object]]:
     return [
         ("Driver", task.driver),
-        ("Runs", _container(task.container)),
-        ("Limits", resources_fields(task.resources.limits)),
-        ("Reservations", resources_fields(task.resources.reservations)),
-        *lines(SWAPPING, task.resources),
-        ("Placement", _placement(task.placement)),
-        ("Restart", _restart(task.restart)),
+        ("Runs", _format_container_fields(task.container)),
+        ("Limits", format_resource_fields(task.resources.limits)),
+        ("Reservations", format_resource_fields(task.resources.reservations)),
+        *format_section_settings(SWAPPING, task.resources),
+        ("Placement", _format_placement_fields(task.placement)),
+        ("Restart", _format_restart_policy(task.restart)),
         ("Forced updates", task.force_update or ""),
     ]
 
 
-def _container(container: ContainerSpec) -> list[tuple[str, object]]:
+def _format_container_fields(container: ContainerSpec) -> list[tuple[str, object]]:
     health = None if container.health_check is None else with_default_timings(container.health_check)
-    return lines(
+    return format_section_settings(
         CONTAINER,
         container,
-        mounts=tuple(map(_mount, container.mounts)),
-        secrets=tuple(_file(each.secret_name, each.target) for each in container.secrets),
-        configs=tuple(_file(each.config_name, each.target) for each in container.configs),
-        health_check=[] if health is None else lines(HEALTH, health, test=shlex.join(health.test)),
+        mounts=tuple(map(_format_mount, container.mounts)),
+        secrets=tuple(_format_file_target(each.secret_name, each.target) for each in container.secrets),
+        configs=tuple(_format_file_target(each.config_name, each.target) for each in container.configs),
+        health_check=[] if health is None else format_section_settings(HEALTH, health, test=shlex.join(health.test)),
         privileges=tuple(
             f"{name.replace('_', ' ')}: {_format_compact(plain(getattr(container.privileges, name)))}"
-            for name in sorted(set_fields(container.privileges))
+            for name in sorted(get_non_default_fields(container.privileges))
         ),
         ulimits=tuple(f"{each.name}={each.soft}:{each.hard}" for each in container.ulimits),
         registry_auth="",
     )
 
 
-def _mount(mount: Mount) -> str:
-    return f"{mount.type} {mount.source or '-'} at {mount.target}{_extra_fields(mount, 'type', 'source', 'target')}"
+def _format_mount(mount: Mount) -> str:
+    return (
+        f"{mount.type} {mount.source or '-'} at {mount.target}{_format_extra_fields(mount, 'type', 'source', 'target')}"
+    )
 
 
-def _file(name: str, target: FileTarget | None) -> str:
-    return f"{name} at -" if target is None else f"{name} at {target.name}{_extra_fields(target, 'name')}"
+def _format_file_target(name: str, target: FileTarget | None) -> str:
+    return f"{name} at -" if target is None else f"{name} at {target.name}{_format_extra_fields(target, 'name')}"
 
 
-def _extra_fields(struct: Value, *excluded: str) -> str:
+def _format_extra_fields(struct: Value, *excluded: str) -> str:
     """Format a struct's fields that are set, other than the ``excluded`` ones, as a list in parentheses."""
     others = (
         name.replace("_", "-") if value is True else f"{name.replace('_', '-')} {_format_compact(plain(value))}"
-        for name in sorted(set_fields(struct) - set(excluded))
+        for name in sorted(get_non_default_fields(struct) - set(excluded))
         for value in (
             f"{struct.mode:o}" if name == "mode" and isinstance(struct, FileTarget) else getattr(struct, name),
         )
@@ -79,13 +81,13 @@ def _extra_fields(struct: Value, *excluded: str) -> str:
     return f" ({text})" if text else ""
 
 
-def resources_fields(resources: Resources) -> list[tuple[str, object]]:
+def format_resource_fields(resources: Resources) -> list[tuple[str, object]]:
     generic = tuple(f"{item.kind}={','.join(item.names) or item.count}" for item in resources.generic)
-    return lines(RESOURCES, resources, generic=generic)
+    return format_section_settings(RESOURCES, resources, generic=generic)
 
 
-def _placement(placement: Placement) -> list[tuple[str, object]]:
-    return lines(
+def _format_placement_fields(placement: Placement) -> list[tuple[str, object]]:
+    return format_section_settings(
         PLACEMENT,
         placement,
         preferences=tuple(preference.descriptor for preference in placement.preferences),
@@ -93,12 +95,16 @@ def _placement(placement: Placement) -> list[tuple[str, object]]:
     )
 
 
-def _restart(restart: RestartPolicy) -> list[tuple[str, object]]:
-    return [("Condition", "none")] if restart.condition is RestartCondition.NONE else lines(RESTART, restart)
+def _format_restart_policy(restart: RestartPolicy) -> list[tuple[str, object]]:
+    return (
+        [("Condition", "none")]
+        if restart.condition is RestartCondition.NONE
+        else format_section_settings(RESTART, restart)
+    )
 
 
-def update_fields(update: UpdateConfig) -> list[tuple[str, object]]:
-    return lines(UPDATE, update, parallelism=update.parallelism or "all at once")
+def format_update_config(update: UpdateConfig) -> list[tuple[str, object]]:
+    return format_section_settings(UPDATE, update, parallelism=update.parallelism or "all at once")
 
 
 _DEDICATED_SETTINGS = (
@@ -114,18 +120,18 @@ _DEDICATED_PORT_SETTINGS = {"published_port", "publish_mode"}
 _EMPTY_VALUES: tuple[object, ...] = (None, "", [], {})
 
 
-def other_settings(spec: ServiceSpec) -> Iterator[str]:
+def format_remaining_settings(spec: ServiceSpec) -> Iterator[str]:
     """Yield a line for each of the service's non-default settings that the inspect output doesn't show elsewhere."""
-    defaults = dict(leaves(plain(ServiceSpec(annotations=spec.annotations, mode=type(spec.mode)()))))
-    for path, value in leaves(plain(spec)):
+    defaults = dict(flatten_json(plain(ServiceSpec(annotations=spec.annotations, mode=type(spec.mode)()))))
+    for path, value in flatten_json(plain(spec)):
         has_own_line = any(path == each or path.startswith(f"{each}.") for each in _DEDICATED_SETTINGS)
         if value != defaults.get(path, _EMPTY_VALUES) and value not in _EMPTY_VALUES and not has_own_line:
             yield f"{path.removeprefix('task.')}: {_format_compact(value)}"
     for port in spec.endpoint.ports:
-        common = dict(leaves(plain(PortConfig(target_port=port.target_port, protocol=port.protocol))))
+        common = dict(flatten_json(plain(PortConfig(target_port=port.target_port, protocol=port.protocol))))
         own = [
             f"{path.removeprefix('ingress.')}={_format_compact(value)}"
-            for path, value in leaves(plain(port))
+            for path, value in flatten_json(plain(port))
             if value != common.get(path, _EMPTY_VALUES)
             and value not in _EMPTY_VALUES
             and path not in _DEDICATED_PORT_SETTINGS
@@ -139,6 +145,6 @@ def _format_compact(value: object) -> str:
         return "; ".join(map(_format_compact, value))
     if isinstance(value, dict):
         return " ".join(
-            f"{name}={_format_compact(each)}" for name, each in leaves(value) if each not in (*_EMPTY_VALUES, 0)
+            f"{name}={_format_compact(each)}" for name, each in flatten_json(value) if each not in (*_EMPTY_VALUES, 0)
         )
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -6,12 +6,12 @@ import shlex
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 
-from swarmbus.cli.formatting.certificates import certificate_cell
-from swarmbus.cli.formatting.output import Cell, Row, Style
+from swarmbus.cli.formatting.certificates import format_certificate_expiry_cell
+from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.languages.image_names import split_image
-from swarmbus.kit.model.languages.time_format import ago
+from swarmbus.kit.model.languages.time_format import format_time_ago
 from swarmbus.kit.model.objects import Cluster, Node, Service, Task
 from swarmbus.kit.model.specs import (
     GlobalJob,
@@ -21,7 +21,7 @@ from swarmbus.kit.model.specs import (
     format_mode,
 )
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, Reachability, TaskState
-from swarmbus.kit.model.status.display_text import display_text
+from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
 
 SHORT_ID = 12
@@ -33,39 +33,43 @@ SERVICE_HEADER = ("ID", "NAME", "MODE", "REPLICAS", "RUNS", "PORTS")
 TASK_HEADER = ("ID", "NAME", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
 
 
-def short(object_id: str, *, no_trunc: bool) -> str:
+def truncate_id(object_id: str, *, no_trunc: bool) -> str:
     return object_id if no_trunc else object_id[:SHORT_ID]
 
 
-def cluster_rows(clusters: Iterable[Cluster], *, now: float, no_trunc: bool) -> list[Row]:
+def build_cluster_rows(clusters: Iterable[Cluster], *, now: float, no_trunc: bool) -> list[Row]:
     return [
-        (short(cluster.id, no_trunc=no_trunc), cluster.spec.annotations.name, ago(cluster.meta.created_at, now))
+        (
+            truncate_id(cluster.id, no_trunc=no_trunc),
+            cluster.spec.annotations.name,
+            format_time_ago(cluster.meta.created_at, now),
+        )
         for cluster in clusters
     ]
 
 
-def node_rows(nodes: Iterable[Node], *, local_node_id: str, now: float, no_trunc: bool) -> list[Row]:
+def build_node_rows(nodes: Iterable[Node], *, local_node_id: str, now: float, no_trunc: bool) -> list[Row]:
     """Return the rows of ``node ls``. An asterisk marks the node that served the request."""
     return [
         (
-            short(node.id, no_trunc=no_trunc) + (" *" if node.id == local_node_id else ""),
+            truncate_id(node.id, no_trunc=no_trunc) + (" *" if node.id == local_node_id else ""),
             node.description.hostname,
-            Cell(format_node_state(node), _node_style(node)),
+            TableCell(format_node_state(node), _get_node_status_style(node)),
             node.spec.availability.value.capitalize(),
             format_manager_status(node),
-            certificate_cell(node, now),
+            format_certificate_expiry_cell(node, now),
             ", ".join(node.description.drivers),
         )
         for node in nodes
     ]
 
 
-def _node_style(node: Node) -> Style:
+def _get_node_status_style(node: Node) -> TextStyle:
     if expected_by(node):
-        return Style.WAITING
+        return TextStyle.WAITING
     if node.status.state is not NodeState.READY:
-        return Style.BAD
-    return Style.GOOD if node.spec.availability is Availability.ACTIVE else Style.WAITING
+        return TextStyle.BAD
+    return TextStyle.GOOD if node.spec.availability is Availability.ACTIVE else TextStyle.WAITING
 
 
 def format_manager_status(node: Node) -> str:
@@ -79,40 +83,40 @@ def format_manager_status(node: Node) -> str:
     return labels.get(node.manager_status.reachability, "Unknown")
 
 
-def service_rows(services: Iterable[Service], statuses: Iterable[ServiceStatus], *, no_trunc: bool) -> list[Row]:
+def build_service_rows(services: Iterable[Service], statuses: Iterable[ServiceStatus], *, no_trunc: bool) -> list[Row]:
     counts = {status.service_id: status for status in statuses}
     return [
         (
-            short(service.id, no_trunc=no_trunc),
+            truncate_id(service.id, no_trunc=no_trunc),
             service.name,
             format_mode(service.spec.mode),
-            _replicas(service, counts.get(service.id)),
-            format_workload(service.spec.task, no_trunc=no_trunc),
-            format_ports(_ports(service)),
+            _format_replicas_cell(service, counts.get(service.id)),
+            format_image_or_command(service.spec.task, no_trunc=no_trunc),
+            format_ports(_get_service_ports(service)),
         )
         for service in services
     ]
 
 
-def _replicas(service: Service, status: ServiceStatus | None) -> Cell:
+def _format_replicas_cell(service: Service, status: ServiceStatus | None) -> TableCell:
     if status is None:
-        return Cell("?", Style.WAITING)
-    style = Style.GOOD if status.running >= status.desired else Style.WAITING
+        return TableCell("?", TextStyle.WAITING)
+    style = TextStyle.GOOD if status.running >= status.desired else TextStyle.WAITING
     match service.spec.mode:
         case ReplicatedJob(total_completions=total):
-            return Cell(f"{status.running}/{status.desired} ({status.completed}/{total} completed)")
+            return TableCell(f"{status.running}/{status.desired} ({status.completed}/{total} completed)")
         case GlobalJob():
-            return Cell(f"{status.running}/{status.desired} ({status.completed}/{status.desired} completed)")
+            return TableCell(f"{status.running}/{status.desired} ({status.completed}/{status.desired} completed)")
         case _:
             # Count tasks on unreachable nodes separately, because they may still be running or may have stopped with
             # their node.
             if status.unknown:
                 reachable = status.running - status.unknown
-                return Cell(f"{reachable}/{status.desired} ({status.unknown} unreachable)", Style.WAITING)
-            return Cell(f"{status.running}/{status.desired}", style)
+                return TableCell(f"{reachable}/{status.desired} ({status.unknown} unreachable)", TextStyle.WAITING)
+            return TableCell(f"{status.running}/{status.desired}", style)
 
 
-def format_workload(task: TaskSpec, *, no_trunc: bool) -> str:
+def format_image_or_command(task: TaskSpec, *, no_trunc: bool) -> str:
     """Return a task's image, or its driver and command."""
     if image := task.container.image:
         _, tag, digest = split_image(image)
@@ -122,7 +126,7 @@ def format_workload(task: TaskSpec, *, no_trunc: bool) -> str:
     return text if no_trunc or len(text) <= RUNS_MAX else text[: RUNS_MAX - 1] + "…"
 
 
-def _ports(service: Service) -> tuple[PortConfig, ...]:
+def _get_service_ports(service: Service) -> tuple[PortConfig, ...]:
     return service.endpoint.ports if service.endpoint is not None else service.spec.endpoint.ports
 
 
@@ -135,13 +139,13 @@ def format_ports(ports: Iterable[PortConfig]) -> str:
     return ", ".join(formatted)
 
 
-def task_name(task: Task, service_name: str, nodes: Mapping[NodeId, str]) -> str:
+def format_task_name(task: Task, service_name: str, nodes: Mapping[NodeId, str]) -> str:
     """Return a task's name: its service and its slot, or its node for tasks of a global service."""
     suffix = str(task.slot) if task.slot else (nodes.get(task.node_id, task.node_id) if task.node_id else "-")
     return f"{service_name}.{suffix}"
 
 
-def task_rows(
+def build_task_rows(
     tasks: Iterable[Task],
     *,
     names: Mapping[ServiceId, str],
@@ -158,58 +162,60 @@ def task_rows(
     rows: list[Row] = []
     above: tuple[str, int, str] | None = None
     for task in sort_tasks(tasks, names):
-        key = _slot_key(task, names)
-        name = task_name(task, names.get(task.service_id, task.service_id), nodes)
+        key = _slot_sort_key(task, names)
+        name = format_task_name(task, names.get(task.service_id, task.service_id), nodes)
         rows.append(
             (
-                short(task.id, no_trunc=no_trunc),
+                truncate_id(task.id, no_trunc=no_trunc),
                 rf" \_ {name}" if key == above else name,
                 nodes.get(task.node_id, task.node_id) if task.node_id else "",
                 task.desired_state.name.capitalize(),
                 _state(task, node_states, now),
-                Cell(
-                    task.status.error or task.status.waiting or display_text(task.reason),
-                    Style.BAD if task.status.error else Style.WAITING,
+                TableCell(
+                    task.status.error or task.status.waiting or format_status_message(task.reason),
+                    TextStyle.BAD if task.status.error else TextStyle.WAITING,
                 ),
-                _listening(task),
+                _format_task_ports(task),
             )
         )
         above = key
     return rows
 
 
-def unreachable_nodes(nodes: Iterable[Node]) -> dict[NodeId, str]:
+def get_unready_node_states(nodes: Iterable[Node]) -> dict[NodeId, str]:
     """Return the state of each node that isn't ready."""
     return {node.id: format_node_state(node).lower() for node in nodes if node.status.state is not NodeState.READY}
 
 
-def _state(task: Task, node_states: Mapping[NodeId, str], now: float) -> Cell:
+def _state(task: Task, node_states: Mapping[NodeId, str], now: float) -> TableCell:
     state, node_state = task.status.state, node_states.get(task.node_id) if task.node_id else None
     if node_state and TaskState.ASSIGNED <= state <= TaskState.RUNNING:
-        return Cell(f"Node {node_state}, was {state.name.lower()}", Style.WAITING)
-    return Cell(f"{state.name.capitalize()} {ago(task.status.timestamp, now)}", state_style(state))
+        return TableCell(f"Node {node_state}, was {state.name.lower()}", TextStyle.WAITING)
+    return TableCell(
+        f"{state.name.capitalize()} {format_time_ago(task.status.timestamp, now)}", get_task_state_style(state)
+    )
 
 
 def sort_tasks(tasks: Iterable[Task], names: Mapping[ServiceId, str]) -> tuple[Task, ...]:
     """Sort tasks by service and slot. Within a slot, tasks that should run come first, then the newest."""
-    return tuple(sorted(tasks, key=lambda task: (*_slot_key(task, names), _newest_first(task))))
+    return tuple(sorted(tasks, key=lambda task: (*_slot_sort_key(task, names), _newest_first_sort_key(task))))
 
 
-def _slot_key(task: Task, names: Mapping[ServiceId, str]) -> tuple[str, int, str]:
+def _slot_sort_key(task: Task, names: Mapping[ServiceId, str]) -> tuple[str, int, str]:
     return names.get(task.service_id, task.service_id), task.slot, "" if task.slot else task.node_id or ""
 
 
-def _newest_first(task: Task) -> tuple[bool, float, str]:
+def _newest_first_sort_key(task: Task) -> tuple[bool, float, str]:
     return task.desired_state > TaskState.RUNNING, -task.meta.created_at, task.id
 
 
-def _listening(task: Task) -> str:
+def _format_task_ports(task: Task) -> str:
     return ", ".join(f"{port.port}->{port.target_port}/{port.protocol}" for port in task.status.ports)
 
 
-def state_style(state: TaskState) -> Style:
+def get_task_state_style(state: TaskState) -> TextStyle:
     if state == TaskState.RUNNING:
-        return Style.GOOD
+        return TextStyle.GOOD
     if state in {TaskState.FAILED, TaskState.REJECTED, TaskState.ORPHANED}:
-        return Style.BAD
-    return Style.FAINT if state.terminal else Style.WAITING
+        return TextStyle.BAD
+    return TextStyle.FAINT if state.terminal else TextStyle.WAITING

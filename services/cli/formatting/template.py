@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from swarmbus.cli.formatting.json_view import dumped
+from swarmbus.cli.formatting.json_view import serialize_json_for_stdout
 from swarmbus.cli.framework.parser import UsageError, did_you_mean
 from swarmbus.kit.model.languages import template_language
 from swarmbus.kit.model.languages.template_language import Names
@@ -33,7 +33,7 @@ _COLUMN_ALIASES = {"kept": "Pinned", "drill": "RestoreTest"}
 _Texts = Mapping[str, str]
 
 
-class Template:
+class FormatTemplate:
     """A parsed template. The constructor raises UsageError if the template is invalid."""
 
     def __init__(self, text: str) -> None:
@@ -43,26 +43,26 @@ class Template:
         try:
             self._read = template_language.Template(body)
         except BadTemplate as error:
-            raise self._usage_error(error) from None
+            raise self._to_usage_error(error) from None
 
-    def heading(self) -> str:
+    def render_table_header(self) -> str:
         """Return the table header, made of the field names."""
-        return self._read.heading(_heading)
+        return self._read.format_table_heading(_field_name_to_heading)
 
     def render(self, columns: _Texts, record: Mapping[str, Any]) -> str:
         """Render the template with a row's columns and the object's fields. Raises UsageError."""
         try:
-            return self._read.fill(_Row(columns, record or dict(columns)))
+            return self._read.fill(_RowFieldResolver(columns, record or dict(columns)))
         except BadTemplate as error:
-            raise self._usage_error(error) from None
+            raise self._to_usage_error(error) from None
 
-    def _usage_error(self, error: BadTemplate) -> UsageError:
+    def _to_usage_error(self, error: BadTemplate) -> UsageError:
         action = _ACTION.match("\n".join(self._lines[error.location.line - 1 :]), error.location.column - 1)
         where = f", in {action[0]}" if action is not None and action[0] not in error.reason else ""
         return UsageError(f"--format: {error.reason}{where}", error.hint)
 
 
-class _Row(Names):
+class _RowFieldResolver(Names):
     """Resolves a template's field names from a table row's columns and from the current value (``.`` in Go templates)."""
 
     def __init__(self, columns: _Texts, value: Any) -> None:
@@ -83,11 +83,11 @@ class _Row(Names):
             if found is None:
                 known = [*(self._columns if depth == 0 else ()), *fields]
                 reason = f"unknown field {'.'.join(path[: depth + 1])}"
-                raise BadTemplate(reason, hint=did_you_mean(key, known) or _list_fields(known))
+                raise BadTemplate(reason, hint=did_you_mean(key, known) or _format_available_fields(known))
             value = fields[found] if found in fields else fields["annotations"][found]
         return value
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         if name.lower() == ".label" and len(arguments) == 1:  # Support {{.Label "key"}}, as Docker's list commands do.
             labels = self.field(".labels")
             return labels.get(arguments[0], "") if isinstance(labels, dict) else ""
@@ -97,14 +97,14 @@ class _Row(Names):
         except (TypeError, ValueError, AttributeError):
             raise BadTemplate(f"invalid arguments for the template function {name}") from None
 
-    def inside(self, value: object) -> Names:
-        return _Row({}, value)
+    def with_dot_value(self, value: object) -> Names:
+        return _RowFieldResolver({}, value)
 
     def format_value(self, value: object) -> str:
         return _format_value(value)
 
 
-def column_name(heading: str) -> str:
+def heading_to_field_name(heading: str) -> str:
     return "".join(part if part == "ID" else part.capitalize() for part in heading.split())
 
 
@@ -116,14 +116,14 @@ def table(rows: Sequence[str]) -> list[str]:
     return ["   ".join(f"{cell:<{widths[index]}}" for index, cell in enumerate(row)).rstrip() for row in cells]
 
 
-def _heading(field: str) -> str:
+def _field_name_to_heading(field: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", field.rpartition(".")[2]).upper()
 
 
 def _format_value(value: object) -> str:
     match value:
         case dict() | list():
-            return dumped(value)
+            return serialize_json_for_stdout(value)
         case bool():
             return str(value).lower()
         case _:
@@ -141,26 +141,30 @@ def _normalize_key(name: str) -> str:
     return name.replace("_", "").lower()
 
 
-def _list_fields(names: Sequence[str]) -> str:
+def _format_available_fields(names: Sequence[str]) -> str:
     return "available fields: " + ", ".join(names) if names else "the value has no fields"
 
 
-def _printf(form: str, *values: Any) -> str:
+def _go_printf(form: str, *values: Any) -> str:
     """Format values with the subset of Go's verbs that JSON values need."""
     left = list(values)
 
-    def one(found: re.Match[str]) -> str:
+    def format_verb(found: re.Match[str]) -> str:
         if found[2] == "%":
             return "%"
         value = left.pop(0) if left else ""
         if found[2] in "svt":
             return f"%{found[1]}s" % _format_value(value)
-        return f"%{found[1]}s" % dumped(str(value)) if found[2] == "q" else f"%{found[1]}{found[2]}" % value
+        return (
+            f"%{found[1]}s" % serialize_json_for_stdout(str(value))
+            if found[2] == "q"
+            else f"%{found[1]}{found[2]}" % value
+        )
 
-    return _VERB.sub(one, form)
+    return _VERB.sub(format_verb, form)
 
 
-def _print(*values: object) -> str:
+def _go_print(*values: object) -> str:
     """Concatenate values, with a space between two that aren't strings."""
     text = ""
     for index, value in enumerate(values):
@@ -169,12 +173,12 @@ def _print(*values: object) -> str:
     return text
 
 
-def _slice(value: Any, start: int = 0, end: int | None = None) -> Any:
+def _go_slice(value: Any, start: int = 0, end: int | None = None) -> Any:
     return value[start:end]
 
 
 _FUNCTIONS: Mapping[str, Callable[..., object]] = {
-    "json": dumped,
+    "json": serialize_json_for_stdout,
     "upper": lambda value: str(value).upper(),
     "lower": lambda value: str(value).lower(),
     "title": lambda value: re.sub(r"\b\w", lambda first: first[0].upper(), str(value)),
@@ -182,10 +186,10 @@ _FUNCTIONS: Mapping[str, Callable[..., object]] = {
     "join": lambda parts, separator: separator.join(map(_format_value, parts)),
     "pad": lambda text, before, after: f"{' ' * before}{text}{' ' * after}" if text else text,
     "truncate": lambda text, width: text[:width],
-    "slice": _slice,
-    "print": _print,
+    "slice": _go_slice,
+    "print": _go_print,
     "println": lambda *values: " ".join(map(_format_value, values)) + "\n",
-    "printf": _printf,
+    "printf": _go_printf,
     "lt": operator.lt,
     "le": operator.le,
     "gt": operator.gt,

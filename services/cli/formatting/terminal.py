@@ -34,11 +34,11 @@ async def relay_session(session: ExecSession, *, with_input: bool, terminal: boo
     async with TaskOwner("talk") as owner:
         output_task = owner.spawn("output", _copy_output(session))
         waiting = {output_task}
-        with _raw(on=terminal and with_input):
+        with _raw_terminal_mode(on=terminal and with_input):
             if terminal:
-                owner.spawn("size", _watch_size(session))
+                owner.spawn("size", _forward_terminal_size(session))
             if with_input:
-                waiting.add(owner.spawn("input", _feed(session, detachable=detachable and terminal)))
+                waiting.add(owner.spawn("input", _forward_stdin(session, detachable=detachable and terminal)))
             while not output_task.done():
                 done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 waiting -= done
@@ -50,7 +50,7 @@ async def relay_session(session: ExecSession, *, with_input: bool, terminal: boo
 async def _copy_output(session: ExecSession) -> bool:
     """Copy the task's output to standard output and standard error until EOF. Returns False (not detached)."""
     async for chunk in session.output():
-        await asyncio.to_thread(_write, chunk)
+        await asyncio.to_thread(_write_output_chunk, chunk)
     return False
 
 
@@ -59,7 +59,7 @@ async def read_input_chunks() -> AsyncGenerator[bytes, None]:
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[bytes] = asyncio.Queue(1)
 
-    def read() -> None:
+    def read_stdin_into_queue() -> None:
         try:
             while True:
                 data = os.read(sys.stdin.fileno(), CHUNK_BYTES_MAX)
@@ -69,12 +69,12 @@ async def read_input_chunks() -> AsyncGenerator[bytes, None]:
         except (OSError, RuntimeError, asyncio.CancelledError):
             return  # Stop reading, because the terminal or the event loop was closed.
 
-    threading.Thread(target=read, name="standard-input", daemon=True).start()
+    threading.Thread(target=read_stdin_into_queue, name="standard-input", daemon=True).start()
     while data := await queue.get():
         yield data
 
 
-async def _feed(session: ExecSession, *, detachable: bool) -> bool:
+async def _forward_stdin(session: ExecSession, *, detachable: bool) -> bool:
     """Send standard input to the task. Returns True if the user detaches."""
     keys = _DetachKeyFilter() if detachable else None
     try:
@@ -107,7 +107,7 @@ class _DetachKeyFilter:
         return data, False
 
 
-async def _watch_size(session: ExecSession) -> None:
+async def _forward_terminal_size(session: ExecSession) -> None:
     """Send the terminal size to the task, initially and whenever it changes."""
     changed = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -128,7 +128,7 @@ async def _watch_size(session: ExecSession) -> None:
 
 
 @contextmanager
-def _raw(*, on: bool) -> Iterator[None]:
+def _raw_terminal_mode(*, on: bool) -> Iterator[None]:
     """Put the terminal in raw mode, and restore it afterward."""
     if not on or not sys.stdin.isatty():
         yield
@@ -144,7 +144,7 @@ def _raw(*, on: bool) -> Iterator[None]:
         termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
 
 
-def _write(chunk: OutputChunk) -> None:
+def _write_output_chunk(chunk: OutputChunk) -> None:
     stream = sys.stderr.buffer if chunk.stream is LogStream.STDERR else sys.stdout.buffer
     stream.write(chunk.data)
     stream.flush()

@@ -6,11 +6,11 @@ import argparse
 from collections.abc import Iterable
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import Output
-from swarmbus.cli.formatting.progress import Display, display_for
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.formatting.progress import ProgressDisplay, create_progress_display
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client import parsing
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
@@ -27,25 +27,31 @@ class WaitOptions:
         self.stable_s = parsing.duration_s(flags.stable, "--stable")
 
 
-async def report_change(
+async def report_change_and_wait(
     context: Context,
     service: Service,
     wait_options: WaitOptions,
     *,
     rollback: bool = False,
     notices: Iterable[str] = (),
-) -> Outcome:
+) -> CommandExitCode:
     """Print the changed service and any notices, then wait for it to converge unless detached."""
-    context.output.line(to_json(service) if wait_options.json else service.id)
+    context.output.print_line(to_json(service) if wait_options.json else service.id)
     context.output.out.flush()
     for notice in () if wait_options.quiet else notices:
-        context.output.note(notice)
-    return Outcome.OK if wait_options.detach else await wait(context, service, wait_options, rollback=rollback)
+        context.output.print_to_stderr(notice)
+    return (
+        CommandExitCode.OK
+        if wait_options.detach
+        else await wait_and_report_convergence(context, service, wait_options, rollback=rollback)
+    )
 
 
-async def wait(context: Context, service: Service, wait_options: WaitOptions, *, rollback: bool = False) -> Outcome:
+async def wait_and_report_convergence(
+    context: Context, service: Service, wait_options: WaitOptions, *, rollback: bool = False
+) -> CommandExitCode:
     """Wait until a service converges, and report the result."""
-    display, outcome = start(context.output, service, quiet=wait_options.quiet), Outcome.OK
+    display, outcome = start_progress_display(context.output, service, quiet=wait_options.quiet), CommandExitCode.OK
     try:
         await context.client.services.wait(
             service.name,
@@ -56,27 +62,27 @@ async def wait(context: Context, service: Service, wait_options: WaitOptions, *,
         )
     except (FailedPrecondition, DeadlineExceeded) as error:
         report_failure(context.output, service.name, error)
-        outcome = outcome_of(error)
+        outcome = exit_code_for_error(error)
     # Don't clear the message in a finally block, because the interrupt handler must still be able to print it.
     context.output.on_interrupt = ""
     return outcome
 
 
-def start(output: Output, service: Service, *, quiet: bool) -> Display:
+def start_progress_display(output: CommandOutput, service: Service, *, quiet: bool) -> ProgressDisplay:
     """Set the message for an interrupted wait, and return the display for the service's progress."""
     output.on_interrupt = (
         f"stopped waiting; the operation continues in the cluster. Run `swarmctl service ps {service.name}` to "
         f"see its progress, or `swarmctl why {service.name}` to see what it is waiting for."
     )
-    return display_for(output, quiet=quiet)
+    return create_progress_display(output, quiet=quiet)
 
 
-def report_failure(output: Output, name: str, error: SwarmError) -> None:
+def report_failure(output: CommandOutput, name: str, error: SwarmError) -> None:
     """Print why a service did not converge."""
     if isinstance(error, DeadlineExceeded):
-        output.error(
+        output.print_error(
             str(error), [f"the cluster keeps trying; run `swarmctl why {name}` to see what the service is waiting for"]
         )
     else:
         remedy = f"run `swarmctl service ps {name}` to list its tasks, or `swarmctl why {name}` for a suggested fix"
-        output.error(str(error), [*getattr(error, "__notes__", ()), remedy])
+        output.print_error(str(error), [*getattr(error, "__notes__", ()), remedy])

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from swarmbus.cli.formatting.output import Output, clean
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.operations import context as workflow
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 class Context(workflow.Context):
     """The context of one command invocation."""
 
-    output: Output
+    output: CommandOutput
 
     @asynccontextmanager
     async def until_output_closed(self) -> AsyncIterator[None]:
         """Cancel the enclosed block when the output pipe's reader exits, even if nothing is being written."""
         await lazy_event_loop.ensure_started()
-        loop, task, descriptor = asyncio.get_running_loop(), asyncio.current_task(), self.output.pipe
+        loop, task, descriptor = asyncio.get_running_loop(), asyncio.current_task(), self.output.stdout_pipe_fd
         assert task is not None, "a command is a task"
         if descriptor is None:
             yield
@@ -56,41 +56,41 @@ class Context(workflow.Context):
         """Prompt for confirmation. Without a terminal, raises InvalidArgument that suggests ``--force``."""
         if not sys.stdin.isatty():
             raise InvalidArgument.at(path, f"{reason}, and there is no terminal to confirm on", hint="--force")
-        self.output.err.write(clean(question))
+        self.output.err.write(replace_control_chars(question))
         self.output.err.flush()
         return sys.stdin.readline().strip().lower() in {"y", "yes"}
 
-    async def each(self, refs: Iterable[str], act: Callable[[str], Awaitable[Object]]) -> Outcome:
+    async def apply_to_each(self, refs: Iterable[str], act: Callable[[str], Awaitable[Object]]) -> CommandExitCode:
         """Apply an action to several objects and print their IDs.
 
         An error is printed, and doesn't stop the remaining objects. Returns the exit code of the first error, if any.
         """
-        outcome = Outcome.OK
+        outcome = CommandExitCode.OK
         for ref in refs:
             try:
-                self.output.line((await act(ref)).id)
+                self.output.print_line((await act(ref)).id)
             except SwarmError as error:
-                report(self.output, error)
-                outcome = outcome or outcome_of(error)
+                print_error_with_hints(self.output, error)
+                outcome = outcome or exit_code_for_error(error)
         return outcome
 
 
-def report(output: Output, error: SwarmError) -> None:
+def print_error_with_hints(output: CommandOutput, error: SwarmError) -> None:
     """Print an error with its hints. An invalid spec gets one line per problem."""
     hints = getattr(error, "__notes__", [])
     problems = error.problems if isinstance(error, InvalidArgument) else ()
     if not problems:
         method, _, rest = str(error).partition(" ")
-        output.error("the request timed out" if rest == "took too long" and "." in method else str(error), hints)
+        output.print_error("the request timed out" if rest == "took too long" and "." in method else str(error), hints)
         return
     if len(problems) > 1:
-        output.error(f"found {len(problems)} errors:")
+        output.print_error(f"found {len(problems)} errors:")
         for problem in problems:
             value = f" (got {problem.value})" if problem.value else ""
-            output.note(f"  {problem.path}: {problem.reason}{value}")
+            output.print_to_stderr(f"  {problem.path}: {problem.reason}{value}")
             if problem.hint:
-                output.note(f"    hint: {problem.hint}")
+                output.print_to_stderr(f"    hint: {problem.hint}")
         return
     only = problems[0]
     value = f" (got {only.value})" if only.value else ""
-    output.error(f"{only.path}: {only.reason}{value}", [only.hint] if only.hint else [])
+    output.print_error(f"{only.path}: {only.reason}{value}", [only.hint] if only.hint else [])

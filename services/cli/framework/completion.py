@@ -16,10 +16,10 @@ import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from swarmbus.cli.formatting.output import Output, clean
-from swarmbus.cli.framework.groups import GROUPS, Command, Group, Tail, parser_of
-from swarmbus.cli.framework.parser import Parser
-from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, Contexts, selected_cluster
+from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
+from swarmbus.cli.framework.groups import GROUPS, Command, CommandGroup, TrailingArgumentsMode, build_command_parser
+from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts, find_selected_cluster
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import SwarmError, Unimplemented
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -64,17 +64,17 @@ Candidate = tuple[str, str]
 """A completion and its description."""
 
 
-def complete(arguments: Sequence[str], output: Output) -> None:
+def print_completions(arguments: Sequence[str], output: CommandOutput) -> None:
     """Print the candidates for the last argument."""
     *before, current = arguments or ("",)
-    found = _candidates(before, current)
-    prefix = _unquoted(current)
+    found = _find_candidates(before, current)
+    prefix = _strip_shell_quotes(current)
     for candidate, text in found:
         if candidate.isprintable() and (candidate.startswith(prefix) or candidate == FILES):
-            output.line(f"{candidate}\t{clean(text)}" if text else candidate)
+            output.print_line(f"{candidate}\t{replace_control_chars(text)}" if text else candidate)
 
 
-def _unquoted(candidate: str) -> str:
+def _strip_shell_quotes(candidate: str) -> str:
     """Remove shell quoting from a partially typed argument."""
     if not any(character in candidate for character in "\\'\""):
         return candidate
@@ -84,20 +84,20 @@ def _unquoted(candidate: str) -> str:
     return candidate
 
 
-def _candidates(before: list[str], current: str) -> Iterable[Candidate]:
-    socket, arguments = _leading(before)
+def _find_candidates(before: list[str], current: str) -> Iterable[Candidate]:
+    socket, arguments = _split_leading_flags(before)
     if not arguments:
         return [(group.name, group.summary) for group in GROUPS]
     group = next((group for group in GROUPS if group.name == arguments[0]), None)
     if group is None:
         return []
-    command, rest = _command(group, arguments[1:])
+    command, rest = _find_subcommand(group, arguments[1:])
     if command is None:
-        return [] if rest else [(each.name, each.summary) for each in group.commands()]
-    return _arguments(parser_of(group, command), command, rest, current, socket)
+        return [] if rest else [(each.name, each.summary) for each in group.load_commands()]
+    return _complete_arguments(build_command_parser(group, command), command, rest, current, socket)
 
 
-def _leading(arguments: list[str]) -> tuple[str | None, list[str]]:
+def _split_leading_flags(arguments: list[str]) -> tuple[str | None, list[str]]:
     """Return the socket given by the leading flags, and the arguments after those flags."""
     socket = None
     while arguments and arguments[0].startswith("-"):
@@ -107,8 +107,8 @@ def _leading(arguments: list[str]) -> tuple[str | None, list[str]]:
     return socket, arguments
 
 
-def _command(group: Group, arguments: list[str]) -> tuple[Command | None, list[str]]:
-    commands = group.commands()
+def _find_subcommand(group: CommandGroup, arguments: list[str]) -> tuple[Command | None, list[str]]:
+    commands = group.load_commands()
     if len(commands) == 1 and commands[0].name == group.name:
         return commands[0], arguments
     for command in commands:
@@ -117,30 +117,30 @@ def _command(group: Group, arguments: list[str]) -> tuple[Command | None, list[s
     return None, arguments
 
 
-def _arguments(
-    parser: Parser, command: Command, arguments: list[str], current: str, socket: str | None
+def _complete_arguments(
+    parser: CommandParser, command: Command, arguments: list[str], current: str, socket: str | None
 ) -> Iterable[Candidate]:
     if "--" in arguments:
         return [(FILES, "")]
     flags = parser._option_string_actions
     last = flags.get(arguments[-1]) if arguments else None
     if last is not None and last.nargs is None:
-        return _value(arguments[-1], last, arguments, socket)
+        return _complete_flag_value(arguments[-1], last, arguments, socket)
     if current.startswith("-"):
         shown = (action for action in parser._actions if action.help != argparse.SUPPRESS)
         return [
             (name, action.help or "") for action in shown for name in action.option_strings if name.startswith("--")
         ]
     positionals = [action for action in parser._actions if not action.option_strings]
-    given = _positionals_given(arguments, flags)
-    if command.tail is Tail.ARGUMENTS:
-        return _names_of(command.usage.partition(" ")[0], socket) if not given else []
+    given = _count_positionals(arguments, flags)
+    if command.tail is TrailingArgumentsMode.ARGUMENTS:
+        return _complete_object_names(command.usage.partition(" ")[0], socket) if not given else []
     if not positionals or (given >= len(positionals) and positionals[-1].nargs not in {"+", "*"}):
         return []
-    return _value("", positionals[min(given, len(positionals) - 1)], arguments, socket)
+    return _complete_flag_value("", positionals[min(given, len(positionals) - 1)], arguments, socket)
 
 
-def _positionals_given(arguments: list[str], flags: dict[str, argparse.Action]) -> int:
+def _count_positionals(arguments: list[str], flags: dict[str, argparse.Action]) -> int:
     count, skip = 0, False
     for candidate in arguments:
         action = None if skip else flags.get(candidate)
@@ -149,7 +149,9 @@ def _positionals_given(arguments: list[str], flags: dict[str, argparse.Action]) 
     return count
 
 
-def _value(flag: str, action: argparse.Action, arguments: list[str], socket: str | None) -> Iterable[Candidate]:
+def _complete_flag_value(
+    flag: str, action: argparse.Action, arguments: list[str], socket: str | None
+) -> Iterable[Candidate]:
     if flag in _CHOICES:
         return [(candidate, "") for candidate in _CHOICES[flag]]
     if action.choices is not None:
@@ -160,26 +162,26 @@ def _value(flag: str, action: argparse.Action, arguments: list[str], socket: str
     for name in ("-s", "--socket"):
         if name in arguments[:-1]:
             socket = arguments[arguments.index(name) + 1]
-    return _names_of(metavar, socket)
+    return _complete_object_names(metavar, socket)
 
 
-def _names_of(metavar: str, socket: str | None) -> list[Candidate]:
+def _complete_object_names(metavar: str, socket: str | None) -> list[Candidate]:
     if metavar == "CONTEXT":
-        return [(LOCAL_CONTEXT, "the local node"), *Contexts().addresses.items()]
+        return [(LOCAL_CONTEXT, "the local node"), *SavedContexts().addresses.items()]
     # Offer no names for a remote cluster, because querying it is too slow for shell completion.
-    return [] if selected_cluster(socket) else lazy_event_loop.run(_names(metavar, socket))
+    return [] if find_selected_cluster(socket) else lazy_event_loop.run(_fetch_names_with_timeout(metavar, socket))
 
 
-async def _names(metavar: str, socket: str | None) -> list[Candidate]:
+async def _fetch_names_with_timeout(metavar: str, socket: str | None) -> list[Candidate]:
     """Return the object names for a metavar, or none if the cluster doesn't respond quickly."""
     try:
         async with Client(socket, timeout_s=QUERY_TIMEOUT_S) as client:
-            return await _live(metavar, client)
+            return await _fetch_object_names(metavar, client)
     except SwarmError:
         return []
 
 
-async def _live(metavar: str, client: Client) -> list[Candidate]:
+async def _fetch_object_names(metavar: str, client: Client) -> list[Candidate]:
     found: list[Candidate] = []
     match metavar:
         case "NODE":
@@ -193,7 +195,7 @@ async def _live(metavar: str, client: Client) -> list[Candidate]:
                 for node in nodes
             ]
         case "TASK":
-            return await _tasks(client)
+            return await _fetch_task_names(client)
         case "SERVICE" | "SERVICE|TASK" | "SERVICE|TASK|NODE" | "SERVICE=REPLICAS":
             end = "=" if metavar == "SERVICE=REPLICAS" else ""
             services = await client.services.list(stale=True)
@@ -216,7 +218,7 @@ async def _live(metavar: str, client: Client) -> list[Candidate]:
             return []
 
 
-async def _tasks(client: Client) -> list[Candidate]:
+async def _fetch_task_names(client: Client) -> list[Candidate]:
     """Return current service tasks by name, and other tasks by ID."""
     names = {service.id: service.name for service in await client.services.list(stale=True)}
     return [

@@ -75,11 +75,11 @@ _SWARMKIT_FLAGS = {
 }
 
 
-def renamed(command: str, flag: str) -> str:
+def find_equivalent_flag(command: str, flag: str) -> str:
     """Return the equivalent of a SwarmKit CLI flag, or an empty string for any other flag."""
     return _SWARMKIT_FLAGS.get(flag, "") if command in {"service create", "service update"} else ""
 
 
-def unsupported_reason(command: str, flag: str) -> str:
+def explain_unsupported_flag(command: str, flag: str) -> str:
     """Return the reason that a Docker flag is unsupported, or an empty string if Docker doesn't have the flag either."""
     return _FLAGS.get(f"{command} {flag}") or _FLAGS.get(flag, "")

@@ -5,7 +5,7 @@ This is separate from ``exit_codes``, so that showing help doesn't import the er
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import (
     AlreadyExists,
     Cancelled,
@@ -19,20 +19,20 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 
-_BY_ERROR: tuple[tuple[type[SwarmError], Outcome], ...] = (
-    (InvalidArgument, Outcome.USAGE),
-    (NotFound, Outcome.NOT_FOUND),
-    (AlreadyExists, Outcome.CONFLICT),
-    (Conflict, Outcome.CONFLICT),
-    (Unavailable, Outcome.UNAVAILABLE),
-    (DeadlineExceeded, Outcome.TIMED_OUT),
-    (Cancelled, Outcome.INTERRUPTED),
-    (PermissionDenied, Outcome.DENIED),
-    (Unauthenticated, Outcome.DENIED),
+_BY_ERROR: tuple[tuple[type[SwarmError], CommandExitCode], ...] = (
+    (InvalidArgument, CommandExitCode.USAGE),
+    (NotFound, CommandExitCode.NOT_FOUND),
+    (AlreadyExists, CommandExitCode.CONFLICT),
+    (Conflict, CommandExitCode.CONFLICT),
+    (Unavailable, CommandExitCode.UNAVAILABLE),
+    (DeadlineExceeded, CommandExitCode.TIMED_OUT),
+    (Cancelled, CommandExitCode.INTERRUPTED),
+    (PermissionDenied, CommandExitCode.DENIED),
+    (Unauthenticated, CommandExitCode.DENIED),
 )
 
 
-def outcome_of(error: SwarmError) -> Outcome:
+def exit_code_for_error(error: SwarmError) -> CommandExitCode:
     if isinstance(error, Unavailable) and error.details.maybe_executed:
-        return Outcome.TIMED_OUT
-    return next((outcome for kind, outcome in _BY_ERROR if isinstance(error, kind)), Outcome.FAILED)
+        return CommandExitCode.TIMED_OUT
+    return next((outcome for kind, outcome in _BY_ERROR if isinstance(error, kind)), CommandExitCode.FAILED)

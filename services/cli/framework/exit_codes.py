@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 
-class Outcome(IntEnum):
+class CommandExitCode(IntEnum):
     OK = 0
     FAILED = 1
     USAGE = 2
@@ -19,14 +19,14 @@ class Outcome(IntEnum):
 
 
 MEANINGS = {
-    Outcome.OK: "success",
-    Outcome.FAILED: "the operation failed, or the service cannot converge to its spec",
-    Outcome.USAGE: "invalid command line, spec, or stack file; nothing was changed",
-    Outcome.NOT_FOUND: "no such object",
-    Outcome.CONFLICT: "the name is already in use, or the object was changed concurrently",
-    Outcome.UNAVAILABLE: "the control socket is unavailable, or the cluster has no leader",
-    Outcome.TIMED_OUT: "timed out waiting for a response or for convergence; the change may have been applied",
-    Outcome.DENIED: "permission denied",
-    Outcome.CHANGES: "`stack plan --exit-code` found changes",
-    Outcome.INTERRUPTED: "interrupted; operations that already started continue in the cluster",
+    CommandExitCode.OK: "success",
+    CommandExitCode.FAILED: "the operation failed, or the service cannot converge to its spec",
+    CommandExitCode.USAGE: "invalid command line, spec, or stack file; nothing was changed",
+    CommandExitCode.NOT_FOUND: "no such object",
+    CommandExitCode.CONFLICT: "the name is already in use, or the object was changed concurrently",
+    CommandExitCode.UNAVAILABLE: "the control socket is unavailable, or the cluster has no leader",
+    CommandExitCode.TIMED_OUT: "timed out waiting for a response or for convergence; the change may have been applied",
+    CommandExitCode.DENIED: "permission denied",
+    CommandExitCode.CHANGES: "`stack plan --exit-code` found changes",
+    CommandExitCode.INTERRUPTED: "interrupted; operations that already started continue in the cluster",
 }

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
 
-from swarmbus.cli.framework.parser import Parser
+from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.socket import SOCKET_VARIABLE
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ Run = Callable[["Context", argparse.Namespace], Awaitable[int | None]]
 """A command's implementation. It returns the exit code (usually an ``Outcome``), or None on success."""
 
 
-class Tail(Enum):
+class TrailingArgumentsMode(Enum):
     """The trailing arguments that a command accepts without parsing them as flags."""
 
     NONE = "none"
@@ -41,12 +41,12 @@ class Tail(Enum):
 class Command(Struct, frozen=True, kw_only=True):
     name: str
     summary: str
-    arguments: Callable[[Parser], None]
+    arguments: Callable[[CommandParser], None]
     run: Run
     aliases: tuple[str, ...] = ()
     hidden_aliases: tuple[str, ...] = ()
     """Names that are accepted but left out of help and shell completion."""
-    tail: Tail = Tail.NONE
+    tail: TrailingArgumentsMode = TrailingArgumentsMode.NONE
     usage: str = ""
     """The text after the flags in the usage line."""
     needs_node: bool = True
@@ -57,7 +57,7 @@ class Command(Struct, frozen=True, kw_only=True):
         return (self.name, *self.aliases, *self.hidden_aliases)
 
 
-class Group(Struct, frozen=True, kw_only=True):
+class CommandGroup(Struct, frozen=True, kw_only=True):
     """A top-level command, whose subcommands are listed in the ``COMMANDS`` constant of ``module``.
 
     If ``COMMANDS`` has a single entry with the same name as the group, the top-level command has no subcommands.
@@ -67,15 +67,15 @@ class Group(Struct, frozen=True, kw_only=True):
     summary: str
     module: str
 
-    def commands(self) -> tuple[Command, ...]:
+    def load_commands(self) -> tuple[Command, ...]:
         return cast("tuple[Command, ...]", importlib.import_module(self.module).COMMANDS)
 
 
-def parser_of(group: Group, command: Command) -> Parser:
+def build_command_parser(group: CommandGroup, command: Command) -> CommandParser:
     """Return the argument parser for a command."""
     prog = f"swarmctl {group.name}" if command.name == group.name else f"swarmctl {group.name} {command.name}"
     usage = f"{prog} [flags] {command.usage}" if command.usage else None
-    parser = Parser(prog, command.summary[:1].upper() + command.summary[1:] + ".", usage=usage)
+    parser = CommandParser(prog, command.summary[:1].upper() + command.summary[1:] + ".", usage=usage)
     socket_help = f"control socket or context name (default: ${SOCKET_VARIABLE}, then the well-known socket)"
     parser.add_argument("-s", "--socket", metavar="PATH", help=socket_help)
     command.arguments(parser)
@@ -85,48 +85,64 @@ def parser_of(group: Group, command: Command) -> Parser:
 
 
 GROUPS = (
-    Group(name="init", summary="create a cluster on a remote host", module="swarmbus.cli.subcommands.init"),
-    Group(name="cluster", summary="manage cluster settings and join tokens", module="swarmbus.cli.subcommands.cluster"),
-    Group(name="node", summary="manage nodes", module="swarmbus.cli.subcommands.node"),
-    Group(name="service", summary="manage services", module="swarmbus.cli.subcommands.service"),
-    Group(name="task", summary="manage tasks", module="swarmbus.cli.subcommands.task"),
-    Group(name="secret", summary="manage secrets", module="swarmbus.cli.subcommands.secret"),
-    Group(name="config", summary="manage configs", module="swarmbus.cli.subcommands.config"),
-    Group(name="network", summary="manage networks", module="swarmbus.cli.subcommands.network"),
-    Group(name="volume", summary="manage volumes", module="swarmbus.cli.subcommands.volume"),
-    Group(name="extension", summary="manage custom resource types", module="swarmbus.cli.subcommands.extension"),
-    Group(name="resource", summary="manage custom resources", module="swarmbus.cli.subcommands.resource"),
-    Group(name="stack", summary="manage stacks defined in Compose files", module="swarmbus.cli.subcommands.stack"),
-    Group(name="deploy", summary="deploy the application in this directory", module="swarmbus.cli.subcommands.deploy"),
-    Group(name="image", summary="distribute images without a registry", module="swarmbus.cli.subcommands.image"),
-    Group(name="import", summary="import from a Docker Swarm cluster", module="swarmbus.cli.subcommands.import_docker"),
-    Group(name="rebalance", summary="rebalance tasks across nodes", module="swarmbus.cli.subcommands.rebalance"),
-    Group(name="exec", summary="run a command inside a task", module="swarmbus.cli.subcommands.exec"),
-    Group(name="attach", summary="attach to a task's main process", module="swarmbus.cli.subcommands.attach"),
-    Group(name="cp", summary="copy files to or from a task", module="swarmbus.cli.subcommands.cp"),
-    Group(name="logs", summary="show task logs", module="swarmbus.cli.subcommands.logs"),
-    Group(name="stats", summary="show task resource usage", module="swarmbus.cli.subcommands.stats"),
-    Group(name="port-forward", summary="forward local ports to a task", module="swarmbus.cli.subcommands.port_forward"),
-    Group(name="events", summary="stream cluster events", module="swarmbus.cli.subcommands.events"),
-    Group(name="history", summary="show an object's change history", module="swarmbus.cli.subcommands.history"),
-    Group(
+    CommandGroup(name="init", summary="create a cluster on a remote host", module="swarmbus.cli.subcommands.init"),
+    CommandGroup(
+        name="cluster", summary="manage cluster settings and join tokens", module="swarmbus.cli.subcommands.cluster"
+    ),
+    CommandGroup(name="node", summary="manage nodes", module="swarmbus.cli.subcommands.node"),
+    CommandGroup(name="service", summary="manage services", module="swarmbus.cli.subcommands.service"),
+    CommandGroup(name="task", summary="manage tasks", module="swarmbus.cli.subcommands.task"),
+    CommandGroup(name="secret", summary="manage secrets", module="swarmbus.cli.subcommands.secret"),
+    CommandGroup(name="config", summary="manage configs", module="swarmbus.cli.subcommands.config"),
+    CommandGroup(name="network", summary="manage networks", module="swarmbus.cli.subcommands.network"),
+    CommandGroup(name="volume", summary="manage volumes", module="swarmbus.cli.subcommands.volume"),
+    CommandGroup(name="extension", summary="manage custom resource types", module="swarmbus.cli.subcommands.extension"),
+    CommandGroup(name="resource", summary="manage custom resources", module="swarmbus.cli.subcommands.resource"),
+    CommandGroup(
+        name="stack", summary="manage stacks defined in Compose files", module="swarmbus.cli.subcommands.stack"
+    ),
+    CommandGroup(
+        name="deploy", summary="deploy the application in this directory", module="swarmbus.cli.subcommands.deploy"
+    ),
+    CommandGroup(name="image", summary="distribute images without a registry", module="swarmbus.cli.subcommands.image"),
+    CommandGroup(
+        name="import", summary="import from a Docker Swarm cluster", module="swarmbus.cli.subcommands.import_docker"
+    ),
+    CommandGroup(name="rebalance", summary="rebalance tasks across nodes", module="swarmbus.cli.subcommands.rebalance"),
+    CommandGroup(name="exec", summary="run a command inside a task", module="swarmbus.cli.subcommands.exec"),
+    CommandGroup(name="attach", summary="attach to a task's main process", module="swarmbus.cli.subcommands.attach"),
+    CommandGroup(name="cp", summary="copy files to or from a task", module="swarmbus.cli.subcommands.cp"),
+    CommandGroup(name="logs", summary="show task logs", module="swarmbus.cli.subcommands.logs"),
+    CommandGroup(name="stats", summary="show task resource usage", module="swarmbus.cli.subcommands.stats"),
+    CommandGroup(
+        name="port-forward", summary="forward local ports to a task", module="swarmbus.cli.subcommands.port_forward"
+    ),
+    CommandGroup(name="events", summary="stream cluster events", module="swarmbus.cli.subcommands.events"),
+    CommandGroup(name="history", summary="show an object's change history", module="swarmbus.cli.subcommands.history"),
+    CommandGroup(
         name="why", summary="explain why an object isn't in its desired state", module="swarmbus.cli.subcommands.why"
     ),
-    Group(name="alert", summary="manage alerts", module="swarmbus.cli.subcommands.alert"),
-    Group(name="top", summary="show a live view of the cluster", module="swarmbus.cli.subcommands.top"),
-    Group(name="backup", summary="back up or restore the cluster state", module="swarmbus.cli.subcommands.backup"),
-    Group(
+    CommandGroup(name="alert", summary="manage alerts", module="swarmbus.cli.subcommands.alert"),
+    CommandGroup(name="top", summary="show a live view of the cluster", module="swarmbus.cli.subcommands.top"),
+    CommandGroup(
+        name="backup", summary="back up or restore the cluster state", module="swarmbus.cli.subcommands.backup"
+    ),
+    CommandGroup(
         name="support-bundle",
         summary="collect diagnostics into a file",
         module="swarmbus.cli.subcommands.support_bundle",
     ),
-    Group(name="context", summary="manage connections to remote clusters", module="swarmbus.cli.subcommands.context"),
-    Group(name="user", summary="manage users for remote access", module="swarmbus.cli.subcommands.user"),
-    Group(name="quota", summary="manage resource quotas of stacks", module="swarmbus.cli.subcommands.quota"),
-    Group(
+    CommandGroup(
+        name="context", summary="manage connections to remote clusters", module="swarmbus.cli.subcommands.context"
+    ),
+    CommandGroup(name="user", summary="manage users for remote access", module="swarmbus.cli.subcommands.user"),
+    CommandGroup(name="quota", summary="manage resource quotas of stacks", module="swarmbus.cli.subcommands.quota"),
+    CommandGroup(
         name="completion",
         summary="print a shell completion script",
         module="swarmbus.cli.subcommands.completion",
     ),
-    Group(name="version", summary="show the swarmctl and node versions", module="swarmbus.cli.subcommands.version"),
+    CommandGroup(
+        name="version", summary="show the swarmctl and node versions", module="swarmbus.cli.subcommands.version"
+    ),
 )

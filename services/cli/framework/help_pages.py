@@ -382,17 +382,17 @@ def setting_metavar(setting: str) -> str:
 
 def format_help_page(parser: argparse.ArgumentParser) -> str:
     formatter = parser._get_formatter()
-    formatter.add_usage(_usage(parser), parser._actions, parser._mutually_exclusive_groups)
+    formatter.add_usage(_format_usage_line(parser), parser._actions, parser._mutually_exclusive_groups)
     formatter.add_text(parser.description)
-    for title, actions in _sections(parser):
+    for title, actions in _group_arguments_by_section(parser):
         formatter.start_section(title)
         formatter.add_arguments(actions)
         formatter.end_section()
     formatter.add_text(parser.epilog)
-    return formatter.format_help() + "".join(_footer(parser))
+    return formatter.format_help() + "".join(_format_help_footer(parser))
 
 
-def _usage(parser: argparse.ArgumentParser) -> str | None:
+def _format_usage_line(parser: argparse.ArgumentParser) -> str | None:
     """Return the usage line, or None to let argparse list every flag of a command that has few."""
     if parser.usage or parser.prog not in _GROUPS:
         return parser.usage
@@ -400,7 +400,7 @@ def _usage(parser: argparse.ArgumentParser) -> str | None:
     return " ".join((parser.prog, "[flags]", *positionals))
 
 
-def _sections(parser: argparse.ArgumentParser) -> Iterator[tuple[str | None, list[argparse.Action]]]:
+def _group_arguments_by_section(parser: argparse.ArgumentParser) -> Iterator[tuple[str | None, list[argparse.Action]]]:
     """Yield each section's title and arguments: positional arguments first, then the flag groups in order."""
     groups = _GROUPS.get(parser.prog)
     if groups is None:
@@ -423,7 +423,7 @@ def _is_in_group(action: argparse.Action, names: str) -> bool:
     return any(flag == f"--{name}" or flag.startswith(f"--{name}-") for name in names.split())
 
 
-def _footer(parser: argparse.ArgumentParser) -> Iterator[str]:
+def _format_help_footer(parser: argparse.ArgumentParser) -> Iterator[str]:
     """Yield the sections with value formats and examples."""
     metavars = {str(action.metavar) for action in parser._actions if action.help != argparse.SUPPRESS}
     values = [(value, text) for value, text in _VALUES.items() if value in metavars]
@@ -431,9 +431,9 @@ def _footer(parser: argparse.ArgumentParser) -> Iterator[str]:
         yield "\nvalues:\n" + "".join(f"  {value:<10} {text}\n" for value, text in values)
     examples = EXAMPLES.get(parser.prog, ())
     if examples:
-        yield "\nexamples:\n" + "".join(f"  {wrapped(example)}\n" for example in examples)
+        yield "\nexamples:\n" + "".join(f"  {wrap_example_command(example)}\n" for example in examples)
 
 
-def wrapped(example: str) -> str:
+def wrap_example_command(example: str) -> str:
     """Wrap a long example after ``--`` with a line continuation, so that it can still be pasted."""
     return re.sub(r" -- ", " -- \\\\\n      ", example) if len(example) > 100 else example

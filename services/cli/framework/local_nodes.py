@@ -13,7 +13,7 @@ import re
 from pathlib import Path
 
 from swarmbus.client.socket import SOCKET_VARIABLE
-from swarmbus.kit.runtime.host.ownership import ownership_problem
+from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 
 UNIX_SOCKETS = "/proc/net/unix"
 CONTROL_SOCKET = "/control.sock"
@@ -29,33 +29,33 @@ Other lines can have any form, because a socket's path can contain line breaks.
 
 def has_nodes() -> bool:
     """Return whether a node of any user seems to run on this host."""
-    return bool(_listening_sockets(CONTROL_SOCKET) or _listening_sockets(SUPERVISOR_SOCKET))
+    return bool(_find_listening_sockets(CONTROL_SOCKET) or _find_listening_sockets(SUPERVISOR_SOCKET))
 
 
-def control_sockets() -> list[str]:
-    return list(filter(_is_trusted, _listening_sockets(CONTROL_SOCKET)))
+def find_control_sockets() -> list[str]:
+    return list(filter(_is_trusted_socket, _find_listening_sockets(CONTROL_SOCKET)))
 
 
-def waiting_nodes() -> list[str]:
+def find_starting_or_locked_nodes() -> list[str]:
     """Return the state directories of nodes that aren't serving yet because they are starting or locked."""
-    serving = {path.removesuffix(CONTROL_SOCKET) for path in control_sockets()}
-    supervisors = filter(_is_trusted, _listening_sockets(SUPERVISOR_SOCKET))
+    serving = {path.removesuffix(CONTROL_SOCKET) for path in find_control_sockets()}
+    supervisors = filter(_is_trusted_socket, _find_listening_sockets(SUPERVISOR_SOCKET))
     return [path for each in supervisors if (path := each.removesuffix(SUPERVISOR_SOCKET)) not in serving]
 
 
-def _is_trusted(socket: str) -> bool:
+def _is_trusted_socket(socket: str) -> bool:
     try:
         return (
             socket.startswith("/")
             and socket.isprintable()
             and os.path.exists(socket)
-            and not ownership_problem(Path(socket).parent)
+            and not find_ownership_problem(Path(socket).parent)
         )
     except OSError:
         return False
 
 
-def _listening_sockets(name: str) -> list[str]:
+def _find_listening_sockets(name: str) -> list[str]:
     """Return the listening sockets with this name, or none if the system's socket table is unreadable."""
     try:
         with open(UNIX_SOCKETS, encoding="utf-8", errors="replace") as table:
@@ -71,7 +71,11 @@ def other_clusters_notice(socket: str) -> str:
     Returns an empty string unless another cluster has nodes on this host.
     """
     own = os.path.realpath(socket)
-    others = [path for path in control_sockets() if path != own and _cluster_key(path) != _cluster_key(own)]
+    others = [
+        path
+        for path in find_control_sockets()
+        if path != own and _read_cluster_identity(path) != _read_cluster_identity(own)
+    ]
     if not others:
         return ""
     more = f" and {len(others) - MAX_LISTED_SOCKETS} more" if len(others) > MAX_LISTED_SOCKETS else ""
@@ -81,7 +85,7 @@ def other_clusters_notice(socket: str) -> str:
     )
 
 
-def _cluster_key(socket: str) -> bytes:
+def _read_cluster_identity(socket: str) -> bytes:
     """Return a value that identifies a node's cluster: its trusted root certificates, or the socket path if those are
     unreadable.
     """

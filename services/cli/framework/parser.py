@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn
 
-from swarmbus.cli.framework.docker_hints import renamed, unsupported_reason
+from swarmbus.cli.framework.docker_hints import explain_unsupported_flag, find_equivalent_flag
 from swarmbus.spec.suggestions import did_you_mean as did_you_mean
 
 SETTING = "BOOL"
@@ -20,7 +20,7 @@ class UsageError(Exception):
         self.hint = hint
 
 
-class Parser(argparse.ArgumentParser):
+class CommandParser(argparse.ArgumentParser):
     """Parses one command's arguments. Raises UsageError."""
 
     def __init__(self, prog: str, description: str, *, usage: str | None = None) -> None:
@@ -30,7 +30,7 @@ class Parser(argparse.ArgumentParser):
             usage=usage,
             allow_abbrev=False,
             add_help=False,
-            formatter_class=help_formatter,
+            formatter_class=create_help_formatter,
         )
         self.add_argument("-h", "--help", action="help", help="show this help and exit")
 
@@ -48,7 +48,7 @@ class Parser(argparse.ArgumentParser):
         raise UsageError(_simplify_error(message), f"see `{self.prog} --help`")
 
     def read(self, arguments: Sequence[str]) -> argparse.Namespace:
-        values, unknown = self.parse_known_args(self._join_values(arguments))
+        values, unknown = self.parse_known_args(self._join_dashed_flag_values(arguments))
         if unknown:
             self._reject_unknown(unknown[0])
         return values
@@ -89,7 +89,7 @@ class Parser(argparse.ArgumentParser):
             flags.append(f"-{letter}")
         return flags or [argument]
 
-    def _join_values(self, arguments: Sequence[str]) -> list[str]:
+    def _join_dashed_flag_values(self, arguments: Sequence[str]) -> list[str]:
         """Join flags to values that start with a dash, which argparse would otherwise parse as flags.
 
         As in Docker, an optional value must follow an equals sign. The next argument isn't treated as the value, unless
@@ -116,17 +116,17 @@ class Parser(argparse.ArgumentParser):
         if not argument.startswith("-"):
             raise UsageError(f"unexpected argument {argument!r}", f"see `{self.prog} --help`")
         flag = argument.partition("=")[0]
-        reason = unsupported_reason(self.prog.partition(" ")[2], flag)
+        reason = explain_unsupported_flag(self.prog.partition(" ")[2], flag)
         if reason:
             raise UsageError(f"swarmctl does not support the Docker flag {flag}", reason)
-        name = renamed(self.prog.partition(" ")[2], flag)
+        name = find_equivalent_flag(self.prog.partition(" ")[2], flag)
         if name:
             raise UsageError(f"unknown flag {flag}", f"use {name}")
         known = [name for action in self._actions for name in action.option_strings if name.startswith("--")]
         raise UsageError(f"unknown flag {flag}", did_you_mean(flag, known) or f"see `{self.prog} --help`")
 
 
-def help_formatter(prog: str) -> argparse.HelpFormatter:
+def create_help_formatter(prog: str) -> argparse.HelpFormatter:
     """Return the help formatter that all commands use."""
     return argparse.HelpFormatter(prog, max_help_position=34, width=110)
 
@@ -141,32 +141,32 @@ def _simplify_error(message: str) -> str:
     return message
 
 
-def add_alias(parser: argparse.ArgumentParser, alias: str, flag: str) -> None:
+def add_hidden_flag_alias(parser: argparse.ArgumentParser, alias: str, flag: str) -> None:
     """Accept ``alias`` as another name for ``flag``, without showing it in help, suggestions, or shell completion."""
     parser._option_string_actions[alias] = parser._option_string_actions[flag]
 
 
-def add_flag(parser: argparse.ArgumentParser, *names: str, **settings: Any) -> None:
+def add_boolean_flag(parser: argparse.ArgumentParser, *names: str, **settings: Any) -> None:
     """Add a flag that is off unless given."""
     parser.add_argument(*names, action="store_true", **settings)
 
 
-def add_list(parser: argparse.ArgumentParser, *names: str, **settings: Any) -> None:
+def add_repeatable_flag(parser: argparse.ArgumentParser, *names: str, **settings: Any) -> None:
     """Add a repeatable flag."""
     parser.add_argument(*names, action="append", default=[], **settings)
 
 
-def add_json(parser: argparse.ArgumentParser) -> None:
-    add_flag(parser, "--json", help="print JSON")
+def add_json_flag(parser: argparse.ArgumentParser) -> None:
+    add_boolean_flag(parser, "--json", help="print JSON")
 
 
-def add_format(parser: argparse.ArgumentParser, *short: str) -> None:
+def add_format_flags(parser: argparse.ArgumentParser, *short: str) -> None:
     """Add ``--json`` and ``--format``.
 
     Only inspect commands pass the short flag ``-f`` for ``--format``, because list commands use ``-f`` for
     ``--filter``.
     """
-    add_json(parser)
+    add_json_flag(parser)
     parser.add_argument(
         *short,
         "--format",
@@ -177,26 +177,26 @@ def add_format(parser: argparse.ArgumentParser, *short: str) -> None:
 
 def add_inspect_flags(parser: argparse.ArgumentParser) -> None:
     """Add the flags of inspect commands. Docker's ``--pretty`` is accepted, but is already the default."""
-    add_format(parser, "-f")
-    add_flag(parser, "--pretty", help="print human-readable output (default)")
+    add_format_flags(parser, "-f")
+    add_boolean_flag(parser, "--pretty", help="print human-readable output (default)")
 
 
-def add_listing(parser: argparse.ArgumentParser) -> None:
-    add_format(parser)
-    add_flag(parser, "-q", "--quiet", help="print only IDs")
-    add_flag(parser, "--no-trunc", help="don't truncate IDs and commands")
+def add_list_output_flags(parser: argparse.ArgumentParser) -> None:
+    add_format_flags(parser)
+    add_boolean_flag(parser, "-q", "--quiet", help="print only IDs")
+    add_boolean_flag(parser, "--no-trunc", help="don't truncate IDs and commands")
 
 
-def add_resolve(parser: argparse.ArgumentParser) -> None:
-    add_flag(parser, "-n", "--no-resolve", help="show IDs instead of names")
+def add_no_resolve_flag(parser: argparse.ArgumentParser) -> None:
+    add_boolean_flag(parser, "-n", "--no-resolve", help="show IDs instead of names")
 
 
-def add_waiting(parser: Parser) -> None:
+def add_convergence_wait_flags(parser: CommandParser) -> None:
     """Add the flags of commands that wait for convergence."""
-    add_flag(
+    add_boolean_flag(
         parser, "-d", "--detach", help="exit immediately instead of waiting for the tasks to reach their desired state"
     )
-    add_flag(parser, "-q", "--quiet", help="wait without showing progress")
+    add_boolean_flag(parser, "-q", "--quiet", help="wait without showing progress")
     parser.add_argument("--timeout", metavar="DURATION", help="stop waiting after this time (default: no timeout)")
     parser.add_argument(
         "--stable",
@@ -204,4 +204,4 @@ def add_waiting(parser: Parser) -> None:
         default="1s",
         help="how long tasks must keep running before the command reports success (default 1s)",
     )
-    add_json(parser)
+    add_json_flag(parser)

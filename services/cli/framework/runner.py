@@ -8,12 +8,12 @@ import signal
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 
-from swarmbus.cli.formatting.output import Output
-from swarmbus.cli.framework.command_context import Context, report
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.saved_contexts import selected_cluster
+from swarmbus.cli.framework.saved_contexts import find_selected_cluster
 from swarmbus.client.client import Client
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE, SocketUnavailable, WithoutLeader
 from swarmbus.client.quorum import missing_managers
@@ -30,92 +30,94 @@ SUDO = "use sudo: only root and the user that runs a node can control it"
 TRACE_VARIABLE = "SWARMBUS_TRACE_ENDPOINT"
 
 
-def run(name: str, command: Command, values: argparse.Namespace, output: Output) -> int:
+def run(name: str, command: Command, values: argparse.Namespace, output: CommandOutput) -> int:
     """Run a command with its parsed arguments. ``name`` is the full command, as users type it."""
     try:
         # Make Ctrl+C raise KeyboardInterrupt, so that the command can print its status before it exits.
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         with _open_connection(command, values, output) as values.socket:
-            return _traced(name, lambda: lazy_event_loop.run(_with_client(command, values, output)))
+            return _run_with_tracing(name, lambda: lazy_event_loop.run(_run_with_client(command, values, output)))
     except SocketUnavailable as error:
-        from swarmbus.cli.framework.local_nodes import has_nodes, waiting_nodes  # noqa: PLC0415 - loaded only to explain the error
+        from swarmbus.cli.framework.local_nodes import find_starting_or_locked_nodes, has_nodes  # noqa: PLC0415 - loaded only to explain the error
 
         path = control_socket(values.socket)
         is_explicit = values.socket or os.environ.get(SOCKET_VARIABLE)
-        waiting = [] if is_explicit else waiting_nodes()
+        waiting = [] if is_explicit else find_starting_or_locked_nodes()
         if os.geteuid() and not is_explicit and has_nodes():
-            output.error("the node on this host belongs to another user", [SUDO])
-            return Outcome.DENIED
-        output.error(str(error), [unavailable_socket_hint(path, waiting)])
-        return outcome_of(error)
+            output.print_error("the node on this host belongs to another user", [SUDO])
+            return CommandExitCode.DENIED
+        output.print_error(str(error), [unavailable_socket_hint(path, waiting)])
+        return exit_code_for_error(error)
     # The initial connection failed. A command's own errors are reported in _run_and_report.
     except SwarmError as error:
-        output.error(str(error), [SUDO] if isinstance(error, PermissionDenied) else getattr(error, "__notes__", []))
-        return outcome_of(error)
+        output.print_error(
+            str(error), [SUDO] if isinstance(error, PermissionDenied) else getattr(error, "__notes__", [])
+        )
+        return exit_code_for_error(error)
     except KeyboardInterrupt:
-        output.note(output.on_interrupt or "interrupted")
-        return Outcome.INTERRUPTED
+        output.print_to_stderr(output.on_interrupt or "interrupted")
+        return CommandExitCode.INTERRUPTED
 
 
 def _open_connection(
-    command: Command, values: argparse.Namespace, output: Output
+    command: Command, values: argparse.Namespace, output: CommandOutput
 ) -> AbstractContextManager[str | None]:
     """Return a context manager that yields the socket or credential file of the selected cluster."""
-    swarm = selected_cluster(values.socket) if command.needs_node else None
+    swarm = find_selected_cluster(values.socket) if command.needs_node else None
     if swarm is None:
         return nullcontext(values.socket)
-    if swarm.is_credential:
+    if swarm.uses_credential_file:
         return nullcontext(swarm.address)
     from swarmbus.cli.framework.ssh_tunnel import open_tunnel  # noqa: PLC0415 - loaded only for remote clusters
 
-    return open_tunnel(swarm, output.note)
+    return open_tunnel(swarm, output.print_to_stderr)
 
 
-def _traced(name: str, work: Callable[[], int]) -> int:
+def _run_with_tracing(name: str, work: Callable[[], int]) -> int:
     """Run ``work``, as a single trace if a collector is configured."""
     endpoint = os.environ.get(TRACE_VARIABLE, "")
     if not endpoint:
         return work()
     from swarmbus.kit.runtime.telemetry import tracing  # noqa: PLC0415 - loaded only for tracing
 
-    tracing.set_up("swarmctl", endpoint)
-    tracer = tracing.tracer()
+    tracing.configure_tracing("swarmctl", endpoint)
+    tracer = tracing.get_process_tracer()
     assert tracer is not None, "a collector is configured"
     try:
         with tracer.root_span(name):
             return work()
     finally:
-        tracing.shut_down()
+        tracing.shut_down_tracing()
 
 
-async def _with_client(command: Command, values: argparse.Namespace, output: Output) -> int:
+async def _run_with_client(command: Command, values: argparse.Namespace, output: CommandOutput) -> int:
     if user := os.environ.get(IN_NAME_OF_VARIABLE, ""):
-        from swarmbus.cli.framework.sandbox import confine  # noqa: PLC0415 - needed only when the web process runs the command
+        from swarmbus.cli.framework.sandbox import install_sandbox  # noqa: PLC0415 - needed only when the web process runs the command
 
         IN_NAME_OF.set(bytes.fromhex(user))
-        confine()
+        install_sandbox()
     if not command.needs_node:
         return await _run_and_report(command, Context(client=Client(values.socket), output=output), values)
-    without_leader = WithoutLeader(after_s=LEADER_WAIT_S, notify=lambda: output.note(NO_LEADER))
+    without_leader = WithoutLeader(after_s=LEADER_WAIT_S, notify=lambda: output.print_to_stderr(NO_LEADER))
     async with Client(values.socket, without_leader=without_leader) as client:
         await print_cluster_notice(client, output, values.socket)
         code = await _run_and_report(command, Context(client=client, output=output), values)
-        if code in {Outcome.UNAVAILABLE, Outcome.TIMED_OUT}:
+        if code in {CommandExitCode.UNAVAILABLE, CommandExitCode.TIMED_OUT}:
             with suppress(SwarmError):
                 missing = missing_managers(await client.nodes.list(stale=True))
                 if missing:
-                    output.note(f"  hint: {missing}")
+                    output.print_to_stderr(f"  hint: {missing}")
         return code
 
 
-async def print_cluster_notice(client: Client, output: Output, socket: str | None) -> None:
+async def print_cluster_notice(client: Client, output: CommandOutput, socket: str | None) -> None:
     """Print which cluster is used, if it is remote or if several run on this host and none was selected."""
     if client.remote is not None:
-        from swarmbus.cli.framework.credentials import connection_notices  # noqa: PLC0415 - loaded only for remote clusters
+        from swarmbus.cli.framework.credentials import format_connection_notices  # noqa: PLC0415 - loaded only for remote clusters
 
-        for line in connection_notices(client.remote, SystemClock().wall()):
-            output.note(line)
+        for line in format_connection_notices(client.remote, SystemClock().wall()):
+            output.print_to_stderr(line)
         return
     if socket or os.environ.get(SOCKET_VARIABLE):
         return
@@ -123,22 +125,22 @@ async def print_cluster_notice(client: Client, output: Output, socket: str | Non
 
     if through := other_clusters_notice(control_socket()):
         with suppress(SwarmError):  # Ignore errors here, because the command itself reports them.
-            output.note(f"cluster {(await client.clusters.get(stale=True)).id}, {through}")
+            output.print_to_stderr(f"cluster {(await client.clusters.get(stale=True)).id}, {through}")
 
 
 async def _run_and_report(command: Command, context: Context, values: argparse.Namespace) -> int:
     try:
-        return await command.run(context, values) or Outcome.OK
+        return await command.run(context, values) or CommandExitCode.OK
     except SocketUnavailable:
         raise
     except SwarmError as error:
-        report(context.output, error)
-        return outcome_of(error)
+        print_error_with_hints(context.output, error)
+        return exit_code_for_error(error)
     # Python decodes non-UTF-8 arguments to surrogates, which fail when a request is encoded.
     except UnicodeEncodeError as error:
         argument = error.object.encode(errors="surrogateescape")
-        context.output.error(f"{str(argument)[1:]} is not UTF-8; all text in a cluster must be valid UTF-8", [])
-        return Outcome.USAGE
+        context.output.print_error(f"{str(argument)[1:]} is not UTF-8; all text in a cluster must be valid UTF-8", [])
+        return CommandExitCode.USAGE
 
 
 def unavailable_socket_hint(control_socket: str, waiting: Sequence[str] = ()) -> str:

@@ -32,39 +32,41 @@ _LISTING_EVENTS = ("os.listdir", "os.scandir", "glob.glob")
 _FILE_ACCESS_DENIED = "a node does not read its own files for a user of its HTTP API: put the content in the stack file"
 
 
-def confine() -> None:
+def install_sandbox() -> None:
     """Install the sandbox for the rest of this process's life.
 
     It forbids opening files other than Python code, running processes, and connecting to anything but the local node.
     """
     directories = tuple({os.path.realpath(each) for each in (*sys.path, sys.prefix, sys.base_prefix) if each})
-    sys.addaudithook(_hook(directories))
+    sys.addaudithook(_create_audit_hook(directories))
 
 
-def _hook(directories: tuple[str, ...]) -> Callable[[str, tuple[object, ...]], None]:
-    def hook(event: str, details: tuple[object, ...]) -> None:
-        if event == "open" and not isinstance(details[0], int) and not _is_code(details[0], directories):
+def _create_audit_hook(directories: tuple[str, ...]) -> Callable[[str, tuple[object, ...]], None]:
+    def deny_forbidden_access(event: str, details: tuple[object, ...]) -> None:
+        if event == "open" and not isinstance(details[0], int) and not _is_allowed_code_path(details[0], directories):
             raise PermissionError(errno.EACCES, _FILE_ACCESS_DENIED)
         if event in _PROCESS_EVENTS:
             raise PermissionDenied(
                 "a node does not run builds or commands for a user of its HTTP API: specify an image"
             )
-        if event in _LISTING_EVENTS and not _is_below(details[0], directories):
+        if event in _LISTING_EVENTS and not _is_under_directories(details[0], directories):
             raise PermissionError(errno.EACCES, _FILE_ACCESS_DENIED)
         if event == "socket.connect" and isinstance(details[1], tuple):
             raise PermissionDenied("a node does not connect to other hosts for a user of its HTTP API")
 
-    return hook
+    return deny_forbidden_access
 
 
-def _is_code(path: object, directories: tuple[str, ...]) -> bool:
+def _is_allowed_code_path(path: object, directories: tuple[str, ...]) -> bool:
     real = os.path.realpath(os.fsdecode(path))  # type: ignore[arg-type]
     return (
-        real == os.devnull or _is_below(real, (_TIME_ZONES,)) or (real.endswith(_CODE) and _is_below(real, directories))
+        real == os.devnull
+        or _is_under_directories(real, (_TIME_ZONES,))
+        or (real.endswith(_CODE) and _is_under_directories(real, directories))
     )
 
 
-def _is_below(path: object, directories: tuple[str, ...]) -> bool:
+def _is_under_directories(path: object, directories: tuple[str, ...]) -> bool:
     if path is None or isinstance(path, int):
         return False
     real = os.path.realpath(os.fsdecode(path))  # type: ignore[arg-type]

@@ -23,12 +23,12 @@ class RemoteCluster(NamedTuple):
     address: str
 
     @property
-    def is_credential(self) -> bool:
+    def uses_credential_file(self) -> bool:
         """Whether the address is the path of a credential file."""
         return self.address.startswith("/")
 
 
-class Contexts:
+class SavedContexts:
     """The current user's saved contexts."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Contexts:
         if os.path.exists(self._file):
             self.addresses, self.current = _load_contexts(self._file)
 
-    def credential_file(self, name: str) -> str:
+    def get_credential_path(self, name: str) -> str:
         """Return the path of a context's credential file."""
         return f"{self._directory}/{name}.credential"
 
@@ -77,7 +77,7 @@ def _load_contexts(path: str) -> tuple[dict[str, str], str]:
     raise UsageError(f"cannot read the contexts in {path}: {reason}", hint)
 
 
-def selected_cluster(socket: str | None) -> RemoteCluster | None:
+def find_selected_cluster(socket: str | None) -> RemoteCluster | None:
     """Return the remote cluster selected by the argument, the environment, or the current context.
 
     Returns None if the command uses a local socket.
@@ -85,7 +85,7 @@ def selected_cluster(socket: str | None) -> RemoteCluster | None:
     named = socket or os.environ.get(SOCKET_VARIABLE, "")
     if named.startswith("/"):
         return None
-    contexts = Contexts()
+    contexts = SavedContexts()
     name = named or contexts.current
     address = contexts.addresses.get(name, name)
     return RemoteCluster(name, address) if address.startswith((SSH, "/")) else None

@@ -41,7 +41,7 @@ With ``_OPEN``, the ssh user opens it directly. With ``_AS_ROOT``, connections g
 _ADDRESS = re.compile(r"ssh://(?:(?P<user>[^@/\s-][^@/\s]*)@)?(?P<hosts>[^@/\s-][^@/\s]*)(?P<path>/\S*)?")
 
 
-class Managers(NamedTuple):
+class ManagerSshAddresses(NamedTuple):
     """The ssh addresses of a cluster's managers."""
 
     targets: tuple[str, ...]
@@ -49,7 +49,7 @@ class Managers(NamedTuple):
     path: str
 
 
-def managers_of(address: str) -> Managers:
+def parse_ssh_address(address: str) -> ManagerSshAddresses:
     """Parse ``ssh://[USER@]HOST[,HOST…][/PATH/OF/control.sock]``. Raises InvalidArgument."""
     match = _ADDRESS.fullmatch(address)
     hosts = match["hosts"].split(",") if match else []
@@ -63,17 +63,17 @@ def managers_of(address: str) -> Managers:
             )
         )
     user = f"{match['user']}@" if match["user"] else ""
-    return Managers(tuple(user + host for host in hosts), match["path"] or REMOTE_SOCKET)
+    return ManagerSshAddresses(tuple(user + host for host in hosts), match["path"] or REMOTE_SOCKET)
 
 
 @contextmanager
 def open_tunnel(swarm: RemoteCluster, report: Callable[[str], None]) -> Iterator[str]:
     """Yield a local socket for the cluster, and report which manager is used. Raises SwarmError if none responds."""
-    managers = managers_of(swarm.address)
+    managers = parse_ssh_address(swarm.address)
     with TemporaryDirectory(prefix="swarmctl-") as directory:
         tunnels: list[_Tunnel] = []
         try:
-            line = _first_responding(managers, Path(directory), tunnels)
+            line = _find_responding_tunnel(managers, Path(directory), tunnels)
             report(f"{swarm.name}, through {line.target}")
             yield line.socket
         finally:
@@ -100,7 +100,7 @@ class _Tunnel:
                     for mode, remote_path in remote_paths.items()
                     for argument in ("-L", f"{self._sockets[mode]}:{remote_path}")
                 ),
-                *(*ssh_target_args(target), f"sh -c {shlex.quote(_remote_command(path, own))}"),
+                *(*ssh_target_args(target), f"sh -c {shlex.quote(_build_remote_command(path, own))}"),
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -143,7 +143,7 @@ class _Tunnel:
         return f"{self.target}: {self._last_error}"
 
 
-def _remote_command(path: str, own: str) -> str:
+def _build_remote_command(path: str, own: str) -> str:
     """Return the shell command to run on the manager's host. It prints one byte that selects the socket to use.
 
     The command exits when its standard input closes, so the tunnel stops regardless of how this process exits.
@@ -156,7 +156,7 @@ def _remote_command(path: str, own: str) -> str:
     )
 
 
-def _first_responding(managers: Managers, directory: Path, tunnels: list[_Tunnel]) -> _Tunnel:
+def _find_responding_tunnel(managers: ManagerSshAddresses, directory: Path, tunnels: list[_Tunnel]) -> _Tunnel:
     """Return the first tunnel whose node responds. Raises Unavailable with each tunnel's error."""
     clock = SystemClock()
     started = clock.monotonic()

@@ -14,7 +14,7 @@ import sys
 
 
 async def main(control: str, own: str) -> None:
-    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def forward_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while data := await reader.read(65536):
                 writer.write(data)
@@ -24,16 +24,16 @@ async def main(control: str, own: str) -> None:
         finally:
             writer.close()
 
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def relay_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             upstream_reader, upstream_writer = await asyncio.open_unix_connection(control)
         except OSError:
             writer.close()
             return
-        await asyncio.gather(forward(reader, upstream_writer), forward(upstream_reader, writer))
+        await asyncio.gather(forward_stream(reader, upstream_writer), forward_stream(upstream_reader, writer))
 
     os.umask(0o177)
-    await asyncio.start_unix_server(serve, own)
+    await asyncio.start_unix_server(relay_connection, own)
     try:
         os.chown(own, int(os.environ["SUDO_UID"]), -1)
         sys.stdout.write("r")

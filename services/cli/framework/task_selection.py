@@ -27,7 +27,7 @@ async def find_task(context: Context, ref: str) -> TaskReply:
         return await tasks.get(ref)
     if ref not in {service.id, service.name}:
         return await tasks.get(ref)  # The reference is only an ID prefix, so look for a task with that prefix.
-    running = await running_tasks(context.client, service)
+    running = await list_running_tasks(context.client, service)
     # Prefer tasks that should be running. A task on a down node still appears as running after it has been replaced.
     running = [task for task in running if task.desired_state is TaskState.RUNNING] or running
     if len(running) == 1:
@@ -39,6 +39,6 @@ async def find_task(context: Context, ref: str) -> TaskReply:
     raise FailedPrecondition(f"service {ref!r} has {len(running)} running tasks: specify one of {names}{more}")
 
 
-async def running_tasks(client: Client, service: Service) -> list[Task]:
+async def list_running_tasks(client: Client, service: Service) -> list[Task]:
     tasks = await client.tasks.list(Filters(service_ids=(service.id,)))
     return [task for task in tasks if task.status.state is TaskState.RUNNING]

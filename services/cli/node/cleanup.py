@@ -11,14 +11,14 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.cli.node.leftovers import helper_processes
+from swarmbus.cli.node.leftovers import find_helper_processes
 from swarmbus.gateway.shell import cleanup as ports
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.settings import LogLevel
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.host.processes import wait_for_exit
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.overlay.shell import cleanup as networks
 from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.shell.children import child_environment
@@ -36,12 +36,12 @@ async def clean_up_node(settings: NodeSettings, identity: Identity, report: Repo
     """Clean up after the tasks of every driver. Raises FailedPrecondition if a task doesn't stop."""
     _stop_tasks(settings, identity)
     node = NodeId(identity.node_id)
-    await ports.clear(settings.run_dir, node)
+    await ports.clean_up_data_plane(settings.run_dir, node)
     try:
-        await networks.clear(node)
-    except ProgramFailed as error:
+        await networks.remove_node_networking(node)
+    except SystemCommandFailed as error:
         report(f"failed to remove some of the node's overlay networks ({error}); reboot the host to remove them")
-    for pid in helper_processes(settings):
+    for pid in find_helper_processes(settings):
         if not await wait_for_exit(pid, timeout_s=HELPER_EXIT_S):
             report(f"process {pid} of this node is still running: stop it with `kill {pid}`")
 

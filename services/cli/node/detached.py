@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from swarmbus.cli.node.progress import command_bus, node_progress
+from swarmbus.cli.node.progress import open_cli_message_bus, show_node_progress
 from swarmbus.kit.bus import zmq_dialer  # noqa: F401 - imported before the fork, because the parent and the child both need it
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
@@ -59,13 +59,13 @@ def run_detached(read_settings: GetSettings, run_node: Callable[[GetSettings], t
     try:
         settings = read_settings()
         log = _log_path(settings)
-        os.close(_open(log))
+        os.close(_open_log_file(log))
         log_offset = log.stat().st_size
     except BaseException:
         os.close(writer)  # The child exits when the pipe closes without settings.
         os.waitpid(pid, 0)
         raise
-    if settings.has_joined and settings.join_token:
+    if settings.has_joined_cluster and settings.join_token:
         why = "already contains a node, which keeps its role and needs no token"
         print(f"hint: {settings.state_dir} {why}", file=sys.stderr)
     try:
@@ -79,9 +79,9 @@ def run_detached(read_settings: GetSettings, run_node: Callable[[GetSettings], t
         ) from None
     except KeyboardInterrupt:
         os.kill(pid, signal.SIGTERM)
-        return _exit_code(pid), "interrupted: the node was stopped"
+        return _wait_for_exit_code(pid), "interrupted: the node was stopped"
     if status is None:
-        return _exit_code(pid), _reason(log, log_offset)
+        return _wait_for_exit_code(pid), _read_exit_reason_from_log(log, log_offset)
     if status.state == LOCKED:
         unlock = f"supervisor unlock --state-dir {settings.state_dir}"
         raise FailedPrecondition(f"the node is running but locked: run `{unlock}` to enter its key")
@@ -89,7 +89,7 @@ def run_detached(read_settings: GetSettings, run_node: Callable[[GetSettings], t
     return ExitCode.OK, ""
 
 
-def wait_unlocked(path: str, pid: int) -> tuple[int, str]:
+def wait_ready_after_unlock(path: str, pid: int) -> tuple[int, str]:
     """Wait until an unlocked node is ready. On timeout, the message reports what the node is waiting for."""
     try:
         status = asyncio.run(_wait_until_settled(path, pid, UNLOCKED_WITHIN_S))
@@ -101,29 +101,29 @@ def wait_unlocked(path: str, pid: int) -> tuple[int, str]:
 def _run_in_background(pipe: int, run_node: Callable[[GetSettings], tuple[int, str]]) -> tuple[int, str]:
     os.setsid()
     os.dup2(pipe, 0)
-    _redirect(os.open(os.devnull, os.O_WRONLY), 1, 2)
+    _redirect_descriptors(os.open(os.devnull, os.O_WRONLY), 1, 2)
     close_inherited_descriptors()
 
     @cache
-    def receive() -> NodeSettings:
+    def receive_node_settings() -> NodeSettings:
         settings = receive_settings(os.dup(0))
-        _redirect(os.open(os.devnull, os.O_RDONLY), 0)
-        _redirect(_open(_log_path(settings)), 1, 2)
+        _redirect_descriptors(os.open(os.devnull, os.O_RDONLY), 0)
+        _redirect_descriptors(_open_log_file(_log_path(settings)), 1, 2)
         return settings
 
     try:
-        return run_node(receive)
+        return run_node(receive_node_settings)
     finally:
-        receive()  # Redirect output to the log if that hasn't happened yet, so that an early error is logged too.
+        receive_node_settings()  # Redirect output to the log if that hasn't happened yet, so that an early error is logged too.
 
 
-def _redirect(source: int, *targets: int) -> None:
+def _redirect_descriptors(source: int, *targets: int) -> None:
     for target in targets:
         os.dup2(source, target)
     os.close(source)
 
 
-def _exit_code(pid: int) -> int:
+def _wait_for_exit_code(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
@@ -131,7 +131,7 @@ def _log_path(settings: NodeSettings) -> Path:
     return settings.state_dir.with_name(f"{settings.state_dir.name}.log")
 
 
-def _open(log: Path) -> int:
+def _open_log_file(log: Path) -> int:
     try:
         log.parent.mkdir(parents=True, exist_ok=True)
         return os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -145,8 +145,8 @@ async def _wait_until_settled(path: str, pid: int, within_s: float = READY_WITHI
     clock = SystemClock()
     latest = clock.monotonic() + within_s
     connection = status = None
-    async with command_bus() as bus:
-        with node_progress("starting the node") as progress:
+    async with open_cli_message_bus() as bus:
+        with show_node_progress("starting the node") as progress:
             while clock.monotonic() < latest:
                 try:
                     connection = connection or await bus.dial(LocalAddress(path=path))
@@ -154,21 +154,21 @@ async def _wait_until_settled(path: str, pid: int, within_s: float = READY_WITHI
                 except SwarmError:
                     connection = status = None
                 progress.update(status, SERVING)
-                if status is not None and status.pid == pid and _is_settled(status):
+                if status is not None and status.pid == pid and _has_finished_starting(status):
                     return status
                 if await wait_for_exit(pid, timeout_s=CHECK_INTERVAL_S):
                     return None
     raise TimeoutError(f", waiting for {status.waits_for}" if status else "")
 
 
-def _is_settled(status: supervise.StatusReply) -> bool:
+def _has_finished_starting(status: supervise.StatusReply) -> bool:
     """Return whether a node, including its web process, has started as far as it can without user action."""
     return status.state == LOCKED or (
         status.state == READY and all(each.state != STARTING for each in status.processes)
     )
 
 
-def _reason(log: Path, log_offset: int) -> str:
+def _read_exit_reason_from_log(log: Path, log_offset: int) -> str:
     with log.open("rb") as file:
         file.seek(max(log_offset, log.stat().st_size - REASON_BYTES_MAX))
         lines = file.read().decode(errors="replace").splitlines()

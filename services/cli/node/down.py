@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from swarmbus.agent.core.bundle import display_name
+from swarmbus.agent.core.bundle import format_task_name
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.cli.node.cleanup import Reporter, clean_up_node
-from swarmbus.cli.node.leftovers import describe_tasks, leftovers_report
-from swarmbus.cli.node.progress import command_bus, stop_node
+from swarmbus.cli.node.leftovers import describe_leftover_processes, describe_tasks
+from swarmbus.cli.node.progress import open_cli_message_bus, stop_node
 from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import NotFound, Unavailable
 from swarmbus.kit.messages import supervise
@@ -29,14 +29,14 @@ async def down(settings: NodeSettings, *, tasks: bool, back_within_s: float, rep
     """
     request = supervise.StopRequest(ends_tasks=tasks, back_within_s=back_within_s)
     try:
-        async with command_bus() as bus:
+        async with open_cli_message_bus() as bus:
             await stop_node(bus, settings.supervisor_socket, request)
     except Unavailable:
         if not tasks:
             raise
-    running = _running_tasks(settings)
+    running = _read_running_task_names(settings)
     if not tasks:
-        for line in leftovers_report(settings, running):
+        for line in describe_leftover_processes(settings, running):
             report(line)
         return
     try:
@@ -48,11 +48,11 @@ async def down(settings: NodeSettings, *, tasks: bool, back_within_s: float, rep
         report(f"stopped {describe_tasks(running)}")
 
 
-def _running_tasks(settings: NodeSettings) -> list[str]:
+def _read_running_task_names(settings: NodeSettings) -> list[str]:
     """Return the names of the tasks that were running when the node's agent stopped."""
     worker = settings.state_dir / "worker"
     if not (worker / "tasks.db").exists():
         return []
     with closing(TaskDatabase(worker)) as database:
         found = [each for each in database.load() if each.status.state is TaskState.RUNNING]
-    return sorted(display_name(each.task, each.spec).rpartition(".")[0] for each in found)
+    return sorted(format_task_name(each.task, each.spec).rpartition(".")[0] for each in found)

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import asyncio
 
-from swarmbus.cli.formatting.output import counted
+from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.node.cleanup import LOG_LEVEL, Reporter, clean_up_node
-from swarmbus.cli.node.progress import command_bus, query_status, stop_node
+from swarmbus.cli.node.progress import open_cli_message_bus, query_status, stop_node
 from swarmbus.kit.bus.identity import Identity, load_identity
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -32,7 +32,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.messages import control, supervise
 from swarmbus.kit.messages.method import MANAGER
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
-from swarmbus.kit.runtime.ids import system_rng
+from swarmbus.kit.runtime.ids import create_system_rng
 from swarmbus.kit.runtime.log import set_up
 from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.shell.known_managers import load_managers
@@ -43,36 +43,36 @@ CHECK_INTERVAL_S = 0.5
 DEREGISTER_TIMEOUT_S = 10.0
 
 
-async def leave(settings: NodeSettings, *, force: bool, report: Reporter) -> None:
+async def leave_cluster(settings: NodeSettings, *, force: bool, report: Reporter) -> None:
     """Leave the cluster. Raises FailedPrecondition if ``force`` is required, or DeadlineExceeded if tasks don't move."""
     set_up("leave", LOG_LEVEL)
     layout = Layout(settings.state_dir)
-    identity = _identity(layout, settings.unlock_key.get_secret_value())
-    async with command_bus() as bus:
-        pid = await _running_node(bus, settings.supervisor_socket)
+    identity = _load_node_identity(layout, settings.unlock_key.get_secret_value())
+    async with open_cli_message_bus() as bus:
+        pid = await _find_supervisor_pid(bus, settings.supervisor_socket)
         known = load_managers(layout.state_file)
         managers = [peer for peer in known if peer.node_id != identity.node_id]
         if not force:
-            _check(identity, is_last=not managers, is_running=bool(pid))
+            _check_can_leave(identity, is_last=not managers, is_running=bool(pid))
         bus.set_identity(identity)
         # Include this node, because it may be the leader.
-        link = ManagerLink(bus, managers if force else known, rng=system_rng())
+        link = ManagerLink(bus, managers if force else known, rng=create_system_rng())
         try:
             if not force:
-                await _drain(link, report)
+                await _drain_and_demote(link, report)
                 link.set_managers(managers)
             if pid:
                 await stop_node(bus, settings.supervisor_socket, supervise.StopRequest(ends_tasks=True))
             await clean_up_node(settings, identity, report)
             if managers:
-                await _deregister(link, identity, report)
+                await _deregister_node(link, identity, report)
         finally:
             await link.close()
     layout.remove_node_state()
     report(f"node {identity.node_id} has left the cluster")
 
 
-def _identity(layout: Layout, unlock_key: str) -> Identity:
+def _load_node_identity(layout: Layout, unlock_key: str) -> Identity:
     try:
         return load_identity(layout.certificates, unlock_keys=(parse_unlock_key(unlock_key),) if unlock_key else ())
     except FailedPrecondition as error:
@@ -83,7 +83,7 @@ def _identity(layout: Layout, unlock_key: str) -> Identity:
         ) from None
 
 
-def _check(identity: Identity, *, is_last: bool, is_running: bool) -> None:
+def _check_can_leave(identity: Identity, *, is_last: bool, is_running: bool) -> None:
     if identity.role == MANAGER and is_last:
         raise FailedPrecondition(
             "this is the last manager of its cluster: promote another node first with `swarmctl node promote "
@@ -95,7 +95,7 @@ def _check(identity: Identity, *, is_last: bool, is_running: bool) -> None:
         )
 
 
-async def _running_node(bus: ZmqBus, path: str) -> int:
+async def _find_supervisor_pid(bus: ZmqBus, path: str) -> int:
     """Return the PID of the running supervisor, or 0 if there is none."""
     try:
         return (await query_status(bus, path)).pid
@@ -103,44 +103,44 @@ async def _running_node(bus: ZmqBus, path: str) -> int:
         return 0
 
 
-async def _drain(link: ManagerLink, report: Reporter) -> None:
+async def _drain_and_demote(link: ManagerLink, report: Reporter) -> None:
     """Drain the node and demote it if it is a manager, and wait for both to finish."""
     remaining = control.DepartReply()
     last_message = ""
     try:
         async with asyncio.timeout(DRAIN_TIMEOUT_S):
             while (remaining := await _call_leader(link, control.DepartRequest())).tasks or remaining.is_manager:
-                if _describe_remaining(remaining) != last_message:
-                    last_message = _describe_remaining(remaining)
+                if _describe_leave_blockers(remaining) != last_message:
+                    last_message = _describe_leave_blockers(remaining)
                     report(last_message)
                 await asyncio.sleep(CHECK_INTERVAL_S)
     except TimeoutError:
         raise DeadlineExceeded(
-            f"after {DRAIN_TIMEOUT_S:.0f} s {_describe_remaining(remaining)}: list its tasks with `swarmctl node ps`, or stop them "
+            f"after {DRAIN_TIMEOUT_S:.0f} s {_describe_leave_blockers(remaining)}: list its tasks with `swarmctl node ps`, or stop them "
             "with --force"
         ) from None
 
 
-def _describe_remaining(remaining: control.DepartReply) -> str:
+def _describe_leave_blockers(remaining: control.DepartReply) -> str:
     if remaining.is_manager:
         return "this node is still a manager"
-    return f"{counted(remaining.tasks, 'task')} {'is' if remaining.tasks == 1 else 'are'} still on this node"
+    return f"{format_count(remaining.tasks, 'task')} {'is' if remaining.tasks == 1 else 'are'} still on this node"
 
 
 async def _call_leader(link: ManagerLink, request: control.DepartRequest) -> control.DepartReply:
     """Send a request to the leader, following leader changes."""
     while True:
-        connection = await link.connection()
+        connection = await link.wait_for_connection()
         try:
             reply = await connection.call(control.LEAVE, request)
         except (Unavailable, DeadlineExceeded) as error:
             await link.report(connection, error)
         else:
-            link.succeeded()
+            link.record_success()
             return reply
 
 
-async def _deregister(link: ManagerLink, identity: Identity, report: Reporter) -> None:
+async def _deregister_node(link: ManagerLink, identity: Identity, report: Reporter) -> None:
     """Remove this node from the cluster. On failure, print the command that removes it manually."""
     try:
         async with asyncio.timeout(DEREGISTER_TIMEOUT_S):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from swarmbus.cli.formatting.output import counted
+from swarmbus.cli.formatting.output import format_count
 from swarmbus.kit.runtime.host.processes import holders
 from swarmbus.supervisor.config import NodeSettings
 
@@ -20,17 +20,17 @@ The key is a pattern for a file in the node's state directory that only that pro
 """
 
 
-def leftovers_report(settings: NodeSettings, tasks: Sequence[str] = ()) -> list[str]:
+def describe_leftover_processes(settings: NodeSettings, tasks: Sequence[str] = ()) -> list[str]:
     """Return lines that list what still runs, why, and how to stop it. The list is empty if nothing runs."""
     lines = [describe_tasks(tasks)] if tasks else []
-    lines += [f"process {pid}, {purpose}" for pid, purpose in helper_processes(settings).items()]
+    lines += [f"process {pid}, {purpose}" for pid, purpose in find_helper_processes(settings).items()]
     if not lines:
         return []
     command = f"supervisor down --tasks --state-dir {shlex.quote(str(settings.state_dir))}"
     return ["still running on this host:", *(f"  {line}" for line in lines), f"to stop everything, run `{command}`"]
 
 
-def helper_processes(settings: NodeSettings) -> dict[int, str]:
+def find_helper_processes(settings: NodeSettings) -> dict[int, str]:
     """Return the purpose of each helper process of a stopped node, by PID."""
     state_dir = settings.state_dir.resolve()
     return {
@@ -42,4 +42,4 @@ def helper_processes(settings: NodeSettings) -> dict[int, str]:
 
 def describe_tasks(names: Sequence[str]) -> str:
     listed = [*names[:NAMES_MAX], *(["…"] if len(names) > NAMES_MAX else [])]
-    return f"{counted(len(names), 'task')}: {', '.join(listed)}"
+    return f"{format_count(len(names), 'task')}: {', '.join(listed)}"

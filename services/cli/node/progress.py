@@ -25,9 +25,9 @@ _ERASE_REST = "\x1b[K"
 
 
 @contextmanager
-def node_progress(action: str) -> Iterator[NodeProgress]:
+def show_node_progress(action: str) -> Iterator[NodeProgressLine]:
     """Show a progress line for a node operation while the block runs."""
-    progress = NodeProgress(action)
+    progress = NodeProgressLine(action)
     progress.show("")
     try:
         yield progress
@@ -35,7 +35,7 @@ def node_progress(action: str) -> Iterator[NodeProgress]:
         progress.clear()
 
 
-class NodeProgress:
+class NodeProgressLine:
     def __init__(self, action: str) -> None:
         self._action = action
         self._is_terminal = sys.stderr.isatty()
@@ -46,19 +46,19 @@ class NodeProgress:
             self.show(", ".join(each.process for each in status.processes if each.state not in done))
 
     def show(self, waits_for: str) -> None:
-        self._write(f"{self._action}{f': {waits_for}' if waits_for else ''} …"[:_WIDTH])
+        self._rewrite_line(f"{self._action}{f': {waits_for}' if waits_for else ''} …"[:_WIDTH])
 
     def clear(self) -> None:
-        self._write("")
+        self._rewrite_line("")
 
-    def _write(self, text: str) -> None:
+    def _rewrite_line(self, text: str) -> None:
         if self._is_terminal:
             sys.stderr.write(f"\r{text}{_ERASE_REST}")
             sys.stderr.flush()
 
 
 @asynccontextmanager
-async def command_bus() -> AsyncIterator[ZmqBus]:
+async def open_cli_message_bus() -> AsyncIterator[ZmqBus]:
     bus = ZmqBus(process="cli", clock=SystemClock())
     try:
         yield bus
@@ -77,7 +77,7 @@ async def stop_node(bus: ZmqBus, path: str, request: supervise.StopRequest) -> N
     connection = await bus.dial(LocalAddress(path=path))
     pid = (await connection.call(supervise.STATUS, Empty())).pid
     await connection.call(supervise.STOP, request)
-    with node_progress("stopping the node") as progress:
+    with show_node_progress("stopping the node") as progress:
         for _ in range(int(STOP_WITHIN_S / _STOP_INTERVAL_S)):
             if await wait_for_exit(pid, timeout_s=_STOP_INTERVAL_S):
                 return

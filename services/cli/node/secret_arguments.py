@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from swarmbus.kit.lifecycle.settings import ENVIRONMENT_PREFIX
 
 
-def flag_of(name: str) -> str:
+def setting_name_to_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
@@ -27,7 +27,7 @@ def reexec_without_secrets(secrets: dict[str, str]) -> None:
 
 def remove_flags(arguments: Sequence[str], settings: Iterable[str]) -> tuple[str, ...]:
     """Return the arguments without these settings' flags and values."""
-    flags = {flag_of(name) for name in settings}
+    flags = {setting_name_to_flag(name) for name in settings}
     remaining: list[str] = []
     rest = iter(arguments)
     for argument in rest:

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting import waiting
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import Output
-from swarmbus.cli.formatting.progress import Screen
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.formatting.progress import TerminalDisplay
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.convergence import Progress
 from swarmbus.kit.errors import (
     SwarmError,
@@ -22,44 +22,44 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.operations.stack.apply import (
     with_failed_jobs,
 )
-from swarmbus.operations.stack.deployment import Deployment, Observer
+from swarmbus.operations.stack.deployment import Deployment, DeploymentObserver
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.plan import (
-    plan_lines,
+    format_plan,
 )
 from swarmbus.operations.stack.planner import plan_stack
 from swarmbus.operations.stack.startup_watch import StartupFailed
 from swarmbus.spec.stack.file import StackFile
 
 
-class _Terminal(Observer):
-    def __init__(self, output: Output, *, quiet: bool, is_app: bool) -> None:
+class _TerminalDeployObserver(DeploymentObserver):
+    def __init__(self, output: CommandOutput, *, quiet: bool, is_app: bool) -> None:
         self._output = output
         self._quiet = quiet
         self._is_app = is_app
         self.build_log = output.err
 
-    def applied(self, service: Service) -> None:
-        self._output.line(service.id)
+    def on_service_applied(self, service: Service) -> None:
+        self._output.print_line(service.id)
 
-    def watch(self, service: Service, pending: Sequence[str]) -> Callable[[Progress], None]:
-        display = waiting.start(self._output, service, quiet=self._quiet)
+    def make_progress_callback(self, service: Service, pending: Sequence[str]) -> Callable[[Progress], None]:
+        display = waiting.start_progress_display(self._output, service, quiet=self._quiet)
         if pending:
             self._output.on_interrupt += f" Not updated yet: {', '.join(pending)}. Deploy again to continue"
         # Print the service's name, because this display doesn't show it.
-        if self._is_app and isinstance(display, Screen):
-            self._output.note(f"{service.name}:")
+        if self._is_app and isinstance(display, TerminalDisplay):
+            self._output.print_to_stderr(f"{service.name}:")
         return display.show
 
-    def failed(self, service: Service, error: SwarmError) -> None:
+    def on_service_failed(self, service: Service, error: SwarmError) -> None:
         if isinstance(error, StartupFailed):
-            self._output.error(str(error))
-            self._output.note("\n".join(error.__notes__))
+            self._output.print_error(str(error))
+            self._output.print_to_stderr("\n".join(error.__notes__))
         else:
             waiting.report_failure(self._output, service.name, error)
 
 
-def deployment_for(
+def create_deployment(
     context: Context, flags: argparse.Namespace, options: DeployOptions, *, is_app: bool = False
 ) -> Deployment:
     """Return a deployment that waits and prints as the flags specify."""
@@ -71,24 +71,24 @@ def deployment_for(
         stable_s=wait_options.stable_s,
         quiet=flags.quiet,
     )
-    return Deployment(context, options, _Terminal(context.output, quiet=flags.quiet, is_app=is_app))
+    return Deployment(context, options, _TerminalDeployObserver(context.output, quiet=flags.quiet, is_app=is_app))
 
 
-def deploy_outcome(deployment: Deployment) -> Outcome:
+def get_deploy_exit_code(deployment: Deployment) -> CommandExitCode:
     """Return the exit code, which is that of the first failure."""
-    return next(map(outcome_of, deployment.failures.values()), Outcome.OK)
+    return next(map(exit_code_for_error, deployment.failures.values()), CommandExitCode.OK)
 
 
 async def show_plan(
     context: Context, flags: argparse.Namespace, file: StackFile, options: DeployOptions, *, repeats_jobs: bool = False
-) -> Outcome:
+) -> CommandExitCode:
     """Print the plan in the requested format. With ``repeats_jobs``, the plan reruns failed jobs."""
     from swarmbus.cli.stack.dry_run import DryRun, load_visible_objects  # noqa: PLC0415 - slow to import, because it loads the dispatcher's logic
-    from swarmbus.cli.stack.markdown import markdown  # noqa: PLC0415 - needed only to print a deployment plan
+    from swarmbus.cli.stack.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
     file, plan = await plan_stack(context, file, options)
     if plan.effects is None:
-        context.output.note(
+        context.output.print_to_stderr(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"
         )
     else:
@@ -98,8 +98,8 @@ async def show_plan(
     if repeats_jobs:
         plan = await with_failed_jobs(context, plan)
     if flags.format == "markdown" and not flags.json:
-        context.output.line(markdown(plan))
+        context.output.print_line(format_plan_as_markdown(plan))
     else:
-        for line in [to_json(plan)] if flags.json or flags.format else plan_lines(plan):
-            context.output.line(line)
-    return Outcome.CHANGES if flags.exit_code and not plan.empty else Outcome.OK
+        for line in [to_json(plan)] if flags.json or flags.format else format_plan(plan):
+            context.output.print_line(line)
+    return CommandExitCode.CHANGES if flags.exit_code and not plan.has_no_changes else CommandExitCode.OK

@@ -5,22 +5,28 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
-from swarmbus.cli.formatting.inspect_views import page_lines
+from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import Cell, Style, clean
+from swarmbus.cli.formatting.output import TableCell, TextStyle, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError, add_alias, add_json, add_list
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_hidden_flag_alias,
+    add_json_flag,
+    add_repeatable_flag,
+)
 from swarmbus.client import parsing
-from swarmbus.kit.model.languages.time_format import age, ago, format_duration
+from swarmbus.kit.model.languages.time_format import format_age, format_duration, format_time_ago
 from swarmbus.kit.model.status.alerts import WAIT_S, Alert, AlertFormat
 from swarmbus.kit.model.status.issues import NEED_KINDS
 from swarmbus.kit.runtime.text_files import read_input_line
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _create_arguments(parser: Parser) -> None:
+def _add_create_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the alert")
     parser.add_argument(
         "--to",
@@ -36,15 +42,17 @@ def _create_arguments(parser: Parser) -> None:
         help="payload format: slack (also Mattermost), ntfy, json, alertmanager (Alertmanager's webhook format), or "
         "alertmanager-api (default: detected from the address, otherwise json)",
     )
-    add_list(
+    add_repeatable_flag(
         parser,
         "--kind",
         dest="kinds",
         metavar="KIND",
         help=f"alert only on this kind of issue: {', '.join(NEED_KINDS)} (repeatable)",
     )
-    add_alias(parser, "--for", "--kind")
-    add_list(parser, "--stack", dest="stacks", metavar="STACK", help="alert only on issues in this stack (repeatable)")
+    add_hidden_flag_alias(parser, "--for", "--kind")
+    add_repeatable_flag(
+        parser, "--stack", dest="stacks", metavar="STACK", help="alert only on issues in this stack (repeatable)"
+    )
     parser.add_argument(
         "--after",
         default=format_duration(WAIT_S),
@@ -53,10 +61,10 @@ def _create_arguments(parser: Parser) -> None:
     )
 
 
-async def _create(context: Context, flags: argparse.Namespace) -> None:
+async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
-    wait_s = reading.one(parsing.duration_s, flags.after, "--after", WAIT_S)
-    reading.finish()
+    wait_s = reading.parse_or_default(parsing.duration_s, flags.after, "--after", WAIT_S)
+    reading.raise_if_errors()
     try:
         to = read_input_line().strip() if flags.to == "-" else flags.to
     except OSError as error:
@@ -69,17 +77,17 @@ async def _create(context: Context, flags: argparse.Namespace) -> None:
         stacks=flags.stacks,
         wait_s=wait_s,
     )
-    context.output.line(alert.name)
-    context.output.note(
+    context.output.print_line(alert.name)
+    context.output.print_to_stderr(
         f"{alert.to} will be notified of issues that last longer than {format_duration(wait_s)}, in {alert.format} format. "
         f"To test delivery, run: swarmctl alert test {alert.name}"
     )
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
+async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
     alerts = await context.client.alerts.list()
     if flags.json:
-        context.output.line(to_json(alerts))
+        context.output.print_line(to_json(alerts))
         return
     now = context.clock.wall()
     rows = [
@@ -94,30 +102,37 @@ def _describe_filter(alert: Alert) -> str:
     return "; ".join(filter(None, (", ".join(alert.kinds), stacks))) or "everything"
 
 
-def _state(alert: Alert, now: float) -> Cell:
+def _state(alert: Alert, now: float) -> TableCell:
     if not alert.problem:
-        return Cell("ok")
-    return Cell(f"failing for {age(max(0.0, now - alert.failing_since))}: {clean(alert.problem)}", Style.BAD)
+        return TableCell("ok")
+    return TableCell(
+        f"failing for {format_age(max(0.0, now - alert.failing_since))}: {replace_control_chars(alert.problem)}",
+        TextStyle.BAD,
+    )
 
 
-def _name_argument(parser: Parser) -> None:
+def _add_name_argument(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the alert")
 
 
-def _inspect_arguments(parser: Parser) -> None:
-    _name_argument(parser)
-    add_json(parser)
+def _add_inspect_arguments(parser: CommandParser) -> None:
+    _add_name_argument(parser)
+    add_json_flag(parser)
 
 
-async def _inspect(context: Context, flags: argparse.Namespace) -> None:
+async def _inspect_alert(context: Context, flags: argparse.Namespace) -> None:
     alert = await context.client.alerts.get(flags.name)
-    lines = [to_json(alert)] if flags.json else map(clean, _page(alert, context.clock.wall()))
+    lines = (
+        [to_json(alert)]
+        if flags.json
+        else map(replace_control_chars, _format_alert_details(alert, context.clock.wall()))
+    )
     for line in lines:
-        context.output.line(line)
+        context.output.print_line(line)
 
 
-def _page(alert: Alert, now: float) -> Iterator[str]:
-    yield from page_lines(
+def _format_alert_details(alert: Alert, now: float) -> Iterator[str]:
+    yield from format_field_lines(
         [
             ("Name", alert.name),
             ("To", alert.to),
@@ -125,35 +140,51 @@ def _page(alert: Alert, now: float) -> Iterator[str]:
             ("For", _describe_filter(alert)),
             ("After", format_duration(alert.wait_s)),
             ("State", _state(alert, now).text),
-            ("Open", tuple(need.text + (f", {ago(need.since, now)}" if need.since else "") for need in alert.told)),
+            (
+                "Open",
+                tuple(
+                    need.text + (f", {format_time_ago(need.since, now)}" if need.since else "") for need in alert.told
+                ),
+            ),
         ]
     )
 
 
-async def _test(context: Context, flags: argparse.Namespace) -> None:
+async def _send_test_alert(context: Context, flags: argparse.Namespace) -> None:
     response = await context.client.alerts.test(flags.name)
-    context.output.line(clean(f"delivered: {response}"))
+    context.output.print_line(replace_control_chars(f"delivered: {response}"))
 
 
-def _remove_arguments(parser: Parser) -> None:
+def _add_remove_arguments(parser: CommandParser) -> None:
     parser.add_argument("names", nargs="+", metavar="NAME", help="name of an alert")
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    return await context.each(flags.names, context.client.alerts.remove)
+async def _remove_alerts(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    return await context.apply_to_each(flags.names, context.client.alerts.remove)
 
 
 COMMANDS = (
-    Command(name="create", summary="create an alert", arguments=_create_arguments, run=_create),
+    Command(name="create", summary="create an alert", arguments=_add_create_arguments, run=_create_alert),
     Command(
-        name="ls", summary="list alerts and their delivery status", arguments=add_json, run=_list, aliases=("list",)
+        name="ls",
+        summary="list alerts and their delivery status",
+        arguments=add_json_flag,
+        run=_list_alerts,
+        aliases=("list",),
     ),
     Command(
         name="inspect",
         summary="show an alert and its open issues",
-        arguments=_inspect_arguments,
-        run=_inspect,
+        arguments=_add_inspect_arguments,
+        run=_inspect_alert,
     ),
-    Command(name="test", summary="send a test notification and show the response", arguments=_name_argument, run=_test),
-    Command(name="rm", summary="remove alerts", arguments=_remove_arguments, run=_remove, aliases=("remove",)),
+    Command(
+        name="test",
+        summary="send a test notification and show the response",
+        arguments=_add_name_argument,
+        run=_send_test_alert,
+    ),
+    Command(
+        name="rm", summary="remove alerts", arguments=_add_remove_arguments, run=_remove_alerts, aliases=("remove",)
+    ),
 )

@@ -31,7 +31,7 @@ ChunkWriter = Callable[[bytes], Awaitable[None]]
 
 
 @asynccontextmanager
-async def unpacking(destination: Path, name: str) -> AsyncIterator[ChunkWriter]:
+async def open_archive_unpacker(destination: Path, name: str) -> AsyncIterator[ChunkWriter]:
     """Yield a writer that unpacks one file or directory into ``destination``, renamed to ``name`` unless that is empty.
 
     Raises OSError or tarfile.TarError, possibly on exit from the context. Entries that would escape the destination are
@@ -39,11 +39,11 @@ async def unpacking(destination: Path, name: str) -> AsyncIterator[ChunkWriter]:
     """
     reader, writer = os.pipe()
     async with TaskOwner("unpack") as owner:
-        work = owner.spawn("tar", asyncio.to_thread(_unpack, reader, destination, name))
+        work = owner.spawn("tar", asyncio.to_thread(_unpack_archive, reader, destination, name))
 
         async def write_chunk(data: bytes) -> None:
             try:
-                await asyncio.to_thread(_write, writer, data)
+                await asyncio.to_thread(_write_all_bytes, writer, data)
             except BrokenPipeError:
                 await work  # Awaiting the unpacking thread raises the error that stopped it.
 
@@ -57,11 +57,11 @@ async def unpacking(destination: Path, name: str) -> AsyncIterator[ChunkWriter]:
         await work
 
 
-async def packed(source: Path, name: str) -> AsyncGenerator[bytes, None]:
+async def stream_tar_archive(source: Path, name: str) -> AsyncGenerator[bytes, None]:
     """Yield an archive that contains a file or directory under ``name``. Raises OSError."""
     reader, writer = os.pipe()
     async with TaskOwner("pack") as owner:
-        work = owner.spawn("tar", asyncio.to_thread(_pack, writer, source, name))
+        work = owner.spawn("tar", asyncio.to_thread(_write_tar_archive, writer, source, name))
         try:
             while data := await asyncio.to_thread(os.read, reader, CHUNK_BYTES):
                 yield data
@@ -71,7 +71,7 @@ async def packed(source: Path, name: str) -> AsyncGenerator[bytes, None]:
         await work
 
 
-def _unpack(descriptor: int, destination: Path, name: str) -> None:
+def _unpack_archive(descriptor: int, destination: Path, name: str) -> None:
     with os.fdopen(descriptor, "rb") as file, tarfile.open(fileobj=file, mode="r|") as tar:
         root = os.open(destination, _DIRECTORY_FLAGS)
         try:
@@ -83,33 +83,33 @@ def _unpack(descriptor: int, destination: Path, name: str) -> None:
 
 def _unpack_entry(tar: tarfile.TarFile, entry: tarfile.TarInfo, root: int, name: str) -> None:
     """Unpack an entry. Its directory is opened one component at a time, without following symbolic links."""
-    *above, last = _parts(entry.name, name) or (".",)
+    *above, last = _split_entry_path(entry.name, name) or (".",)
     directory = _open_directory(root, above)
     try:
         if entry.isdir():
             os.close(_open_directory(directory, [last]))
         elif entry.issym():
-            _check_link(entry, len(above))
-            _replace(directory, last, partial(os.symlink, entry.linkname, last, dir_fd=directory))
+            _check_symlink_target(entry, len(above))
+            _replace_with_link(directory, last, partial(os.symlink, entry.linkname, last, dir_fd=directory))
         elif entry.islnk():
-            *source_parents, source = _parts(entry.linkname, name)
+            *source_parents, source = _split_entry_path(entry.linkname, name)
             other = _open_directory(root, source_parents)
             try:
                 create_hard_link = partial(
                     os.link, source, last, src_dir_fd=other, dst_dir_fd=directory, follow_symlinks=False
                 )
-                _replace(directory, last, create_hard_link)
+                _replace_with_link(directory, last, create_hard_link)
             finally:
                 os.close(other)
         elif entry.isreg():
             _write_file(tar, entry, directory, last)
         else:
-            _reject_entry(entry)
+            _reject_unsafe_entry(entry)
     finally:
         os.close(directory)
 
 
-def _parts(path: str, name: str) -> tuple[str, ...]:
+def _split_entry_path(path: str, name: str) -> tuple[str, ...]:
     """Return an entry's path components relative to the destination.
 
     If given, ``name`` replaces the first component.
@@ -120,7 +120,7 @@ def _parts(path: str, name: str) -> tuple[str, ...]:
     return (name or parts[0], *parts[1:]) if parts else tuple(filter(None, [name]))
 
 
-def _check_link(entry: tarfile.TarInfo, depth: int) -> None:
+def _check_symlink_target(entry: tarfile.TarInfo, depth: int) -> None:
     """Reject a symbolic link that may point outside the destination.
 
     Leading ``..`` components are allowed up to the link's ``depth``. A ``..`` after a name is always rejected, because
@@ -129,10 +129,10 @@ def _check_link(entry: tarfile.TarInfo, depth: int) -> None:
     parts = PurePosixPath(entry.linkname).parts
     ups = len(list(takewhile("..".__eq__, parts)))
     if entry.linkname.startswith("/") or ups > depth or ".." in parts[ups:]:
-        _reject_entry(entry)
+        _reject_unsafe_entry(entry)
 
 
-def _reject_entry(entry: tarfile.TarInfo) -> NoReturn:
+def _reject_unsafe_entry(entry: tarfile.TarInfo) -> NoReturn:
     raise tarfile.TarError(f"cannot unpack {entry.name!r}: it may point outside the destination")
 
 
@@ -150,7 +150,7 @@ def _open_directory(above: int, parts: Sequence[str]) -> int:
     return current
 
 
-def _replace(directory: int, name: str, create_link: Callable[[], None]) -> None:
+def _replace_with_link(directory: int, name: str, create_link: Callable[[], None]) -> None:
     """Create a link, replacing any existing file or link."""
     try:
         create_link()
@@ -178,12 +178,12 @@ def _write_file(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: int, na
             os.utime(opened, (entry.mtime, entry.mtime))
 
 
-def _pack(descriptor: int, source: Path, name: str) -> None:
+def _write_tar_archive(descriptor: int, source: Path, name: str) -> None:
     with os.fdopen(descriptor, "wb") as file, tarfile.open(fileobj=file, mode="w|") as tar:
         tar.add(source, arcname=name)
 
 
-def _write(descriptor: int, data: bytes) -> None:
+def _write_all_bytes(descriptor: int, data: bytes) -> None:
     view = memoryview(data)
     while view:
         view = view[os.write(descriptor, view) :]

@@ -6,38 +6,38 @@ import argparse
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.kit.messages.exec import Attach
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("task", metavar="TASK", help=TASK_HELP)
-    add_flag(parser, "--no-stdin", help="don't attach standard input, even if the task keeps it open")
+    add_boolean_flag(parser, "--no-stdin", help="don't attach standard input, even if the task keeps it open")
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> int:
+async def _attach_to_task(context: Context, flags: argparse.Namespace) -> int:
     reply = await find_task(context, flags.task)
     container = None if reply.spec is None else reply.spec.task.container
     with_input = container is not None and container.open_stdin and not flags.no_stdin
     terminal = container is not None and container.tty
     if with_input and terminal:
-        context.output.note("attached; press Ctrl-P Ctrl-Q to detach and leave the task running")
+        context.output.print_to_stderr("attached; press Ctrl-P Ctrl-Q to detach and leave the task running")
     context.output.on_interrupt = "detached; the task is still running"
     async with context.client.exec.open(reply.task.id, Attach(input=with_input)) as session:
         if not await relay_session(session, with_input=with_input, terminal=terminal, detachable=True):
-            context.output.note(f"\n{context.output.on_interrupt}")
-            return Outcome.OK
-    return session.exit_code or Outcome.OK
+            context.output.print_to_stderr(f"\n{context.output.on_interrupt}")
+            return CommandExitCode.OK
+    return session.exit_code or CommandExitCode.OK
 
 
 COMMANDS = (
     Command(
         name="attach",
         summary="attach to a task's input and output, and exit with its exit code",
-        arguments=_arguments,
-        run=_run,
+        arguments=_add_arguments,
+        run=_attach_to_task,
     ),
 )

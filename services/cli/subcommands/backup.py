@@ -9,20 +9,20 @@ from contextlib import suppress
 from getpass import getpass
 from pathlib import Path
 
-from swarmbus.cli.backup.content import Content, content_of
+from swarmbus.cli.backup.content import BackupContent, assemble_backup_content
 from swarmbus.cli.backup.file import SALT_BYTES, decrypt_backup, encrypt_backup, read_backup
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import counted
+from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag, add_json
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Config, Extension, Resource, Secret, Service
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.text_files import format_secret_path, read_text
-from swarmbus.kit.state.tables import Table, name_of
+from swarmbus.kit.state.tables import Table, get_unique_name
 
 PASSPHRASE_VARIABLE = "SWARMBUS_BACKUP_PASSPHRASE"
 BYTE_ORDER_MARK = "\ufeff"
@@ -36,7 +36,7 @@ failing.
 """
 
 
-def _file(parser: Parser) -> None:
+def _add_backup_file_arguments(parser: CommandParser) -> None:
     parser.add_argument("file", metavar="FILE", help="backup file")
     parser.add_argument(
         "--passphrase-file",
@@ -45,48 +45,50 @@ def _file(parser: Parser) -> None:
     )
 
 
-def _create_arguments(parser: Parser) -> None:
-    _file(parser)
-    add_flag(parser, "--force", help="overwrite an existing file")
+def _add_create_arguments(parser: CommandParser) -> None:
+    _add_backup_file_arguments(parser)
+    add_boolean_flag(parser, "--force", help="overwrite an existing file")
 
 
-async def _create(context: Context, flags: argparse.Namespace) -> None:
-    _check_free(flags)
-    passphrase, min_length = _passphrase(flags, twice=True)
+async def _create_backup(context: Context, flags: argparse.Namespace) -> None:
+    _check_can_overwrite(flags)
+    passphrase, min_length = _read_passphrase(flags, twice=True)
     if len(passphrase) < min_length:
         raise UsageError(f"the passphrase is too short: use at least {PASSPHRASE_CHARS_MIN} characters")
     parts = await context.client.backups.read()
-    data = encrypt_backup(parts, passphrase, SystemIds().secret("salt", SALT_BYTES))
-    content = content_of(decrypt_backup(data, passphrase))
-    _write(Path(flags.file), data)
-    context.output.line(flags.file)
-    context.output.note(f"{_summary(content)}; the backup cannot be read without the passphrase")
+    data = encrypt_backup(parts, passphrase, SystemIds().generate_secret("salt", SALT_BYTES))
+    content = assemble_backup_content(decrypt_backup(data, passphrase))
+    _write_backup_file(Path(flags.file), data)
+    context.output.print_line(flags.file)
+    context.output.print_to_stderr(
+        f"{_format_backup_summary(content)}; the backup cannot be read without the passphrase"
+    )
     if len(passphrase) < PASSPHRASE_CHARS_MIN:
-        context.output.note(
+        context.output.print_to_stderr(
             f"warning: the passphrase is short, and it protects all secrets: use at least {PASSPHRASE_CHARS_MIN} "
             "characters"
         )
 
 
-def _check_free(flags: argparse.Namespace) -> None:
+def _check_can_overwrite(flags: argparse.Namespace) -> None:
     path = Path(flags.file)
     if path.exists() and not flags.force:
         raise FailedPrecondition(f"{path} already exists: choose another file, or use --force to overwrite it")
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write_backup_file(path: Path, data: bytes) -> None:
     try:
         write_atomic(path, data)
     except OSError as error:
         raise FailedPrecondition(f"cannot write {path}: {error.strerror}") from None
 
 
-def _verify_arguments(parser: Parser) -> None:
-    _file(parser)
-    add_json(parser)
+def _add_verify_arguments(parser: CommandParser) -> None:
+    _add_backup_file_arguments(parser)
+    add_json_flag(parser)
 
 
-async def _verify(context: Context, flags: argparse.Namespace) -> None:
+async def _verify_backup(context: Context, flags: argparse.Namespace) -> None:
     content = _read(flags)
     if flags.json:
         result = {
@@ -95,17 +97,17 @@ async def _verify(context: Context, flags: argparse.Namespace) -> None:
             "at": content.at,
             "objects": content.counts,
         }
-        context.output.line(to_json(result))
+        context.output.print_line(to_json(result))
     else:
-        context.output.line(f"backup is valid: {_summary(content)}")
+        context.output.print_line(f"backup is valid: {_format_backup_summary(content)}")
 
 
-def _restore_arguments(parser: Parser) -> None:
-    _file(parser)
-    add_flag(parser, "--dry-run", help="show what would be restored, without restoring it")
+def _add_restore_arguments(parser: CommandParser) -> None:
+    _add_backup_file_arguments(parser)
+    add_boolean_flag(parser, "--dry-run", help="show what would be restored, without restoring it")
 
 
-async def _restore(context: Context, flags: argparse.Namespace) -> None:
+async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
     content = _read(flags)
     foreign = await _objects_not_in_backup(context, content)
     if foreign:
@@ -115,18 +117,20 @@ async def _restore(context: Context, flags: argparse.Namespace) -> None:
             f"backup: {', '.join(foreign[:5])}{more}"
         )
     if flags.dry_run:
-        context.output.line(f"would restore {_summary(content)}")
+        context.output.print_line(f"would restore {_format_backup_summary(content)}")
         return
     written = await context.client.backups.restore(content.parts)
-    context.output.line(f"restored {written} of {len(content.objects)} objects: {_summary(content)}")
+    context.output.print_line(
+        f"restored {written} of {len(content.objects)} objects: {_format_backup_summary(content)}"
+    )
     if rest := len(content.objects) - written:
-        context.output.note(
-            f"{counted(rest, 'object')} not restored: already present, or tied to nodes that have not joined yet"
+        context.output.print_to_stderr(
+            f"{format_count(rest, 'object')} not restored: already present, or tied to nodes that have not joined yet"
         )
-    context.output.note("services start as capacity allows; run `swarmctl service ls` to see their progress")
+    context.output.print_to_stderr("services start as capacity allows; run `swarmctl service ls` to see their progress")
 
 
-async def _objects_not_in_backup(context: Context, content: Content) -> list[str]:
+async def _objects_not_in_backup(context: Context, content: BackupContent) -> list[str]:
     """Return the names of the cluster's user-created objects that aren't in the backup."""
     client = context.client
     objects: list[Service | Secret | Config | Extension | Resource] = [
@@ -136,35 +140,35 @@ async def _objects_not_in_backup(context: Context, content: Content) -> list[str
         *await client.extensions.list(),
         *await client.resources.list(bare=True),
     ]
-    return [name_of(item) or item.id for item in objects if item.id not in content.ids]
+    return [get_unique_name(item) or item.id for item in objects if item.id not in content.ids]
 
 
-def _read(flags: argparse.Namespace) -> Content:
+def _read(flags: argparse.Namespace) -> BackupContent:
     path = Path(flags.file)
     try:
         with path.open("rb") as file:
             data = read_backup(file)
     except OSError as error:
         raise FailedPrecondition(f"cannot read {path}: {error.strerror}") from None
-    passphrase, _ = _passphrase(flags, twice=False)
+    passphrase, _ = _read_passphrase(flags, twice=False)
     try:
-        return content_of(decrypt_backup(data, passphrase))
+        return assemble_backup_content(decrypt_backup(data, passphrase))
     except FailedPrecondition:
         # Retry with a byte-order mark, because some backups were encrypted with the passphrase file's mark included.
         if flags.passphrase_file:
             with suppress(FailedPrecondition):
-                return content_of(decrypt_backup(data, BYTE_ORDER_MARK + passphrase))
+                return assemble_backup_content(decrypt_backup(data, BYTE_ORDER_MARK + passphrase))
         raise
 
 
-def _passphrase(flags: argparse.Namespace, *, twice: bool) -> tuple[str, int]:
+def _read_passphrase(flags: argparse.Namespace, *, twice: bool) -> tuple[str, int]:
     """Return the passphrase, and the minimum length that applies to its source for a new backup.
 
     With ``twice``, the user must type an interactive passphrase twice.
     """
     min_length = NONINTERACTIVE_CHARS_MIN
     if flags.passphrase_file:
-        text = _first_line(Path(flags.passphrase_file))
+        text = _read_first_line(Path(flags.passphrase_file))
     elif os.environ.get(PASSPHRASE_VARIABLE):
         text = os.environ[PASSPHRASE_VARIABLE]
     elif sys.stdin.isatty():
@@ -180,7 +184,7 @@ def _passphrase(flags: argparse.Namespace, *, twice: bool) -> tuple[str, int]:
     return text, min_length
 
 
-def _first_line(path: Path) -> str:
+def _read_first_line(path: Path) -> str:
     try:
         return read_text(path).replace("\r", "\n").partition("\n")[0]
     except OSError as error:
@@ -189,31 +193,31 @@ def _first_line(path: Path) -> str:
         raise UsageError(f"{path} is not encoded in UTF-8 or UTF-16", "save it as UTF-8") from None
 
 
-def _summary(content: Content) -> str:
+def _format_backup_summary(content: BackupContent) -> str:
     nouns = (Table.SERVICE, Table.SECRET, Table.CONFIG, Table.NETWORK, Table.NODE)
     counts = content.counts
-    summary = ", ".join(counted(counts.get(noun, 0), noun) for noun in nouns)
-    return f"{summary} from cluster {content.cluster_id} at version {content.version}, {timestamp(content.at)}"
+    summary = ", ".join(format_count(counts.get(noun, 0), noun) for noun in nouns)
+    return f"{summary} from cluster {content.cluster_id} at version {content.version}, {format_timestamp(content.at)}"
 
 
 COMMANDS = (
     Command(
         name="create",
         summary="save the cluster state to an encrypted file",
-        arguments=_create_arguments,
-        run=_create,
+        arguments=_add_create_arguments,
+        run=_create_backup,
     ),
     Command(
         name="verify",
         summary="check a backup file's integrity and summarize its contents",
-        arguments=_verify_arguments,
-        run=_verify,
+        arguments=_add_verify_arguments,
+        run=_verify_backup,
         needs_node=False,
     ),
     Command(
         name="restore",
         summary="restore a backup file into a new cluster",
-        arguments=_restore_arguments,
-        run=_restore,
+        arguments=_add_restore_arguments,
+        run=_restore_backup,
     ),
 )

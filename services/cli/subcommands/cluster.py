@@ -6,61 +6,61 @@ import argparse
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.inspect_views import cluster_page
+from swarmbus.cli.formatting.inspect_views import format_cluster_details
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.listing import show_list, show_page
-from swarmbus.cli.formatting.tables import CLUSTER_HEADER, cluster_rows
+from swarmbus.cli.formatting.listing import print_object_details, show_list
+from swarmbus.cli.formatting.tables import CLUSTER_HEADER, build_cluster_rows
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import (
     SETTING,
-    Parser,
+    CommandParser,
     UsageError,
-    add_alias,
-    add_flag,
-    add_format,
-    add_json,
-    add_list,
-    add_listing,
+    add_boolean_flag,
+    add_format_flags,
+    add_hidden_flag_alias,
+    add_json_flag,
+    add_list_output_flags,
+    add_repeatable_flag,
 )
-from swarmbus.cli.subcommands.cluster_flags import add_settings, given, with_settings
+from swarmbus.cli.subcommands.cluster_flags import add_setting_flags, apply_setting_flags, get_setting_flag_values
 from swarmbus.client import parsing
 from swarmbus.client.clusters import DEFAULT
 from swarmbus.client.external_ca import FORM, read_external_ca
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.model.validation.validate import cluster_problems
+from swarmbus.kit.model.validation.validate import validate_cluster_spec
 from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.log_driver import changed_log_driver
 
 
-def _name(parser: Parser) -> None:
+def _add_name_argument(parser: CommandParser) -> None:
     parser.add_argument(
         "name", nargs="?", default=DEFAULT, metavar="NAME", help="name of the cluster (default: the current cluster)"
     )
 
 
-def _inspect_arguments(parser: Parser) -> None:
-    _name(parser)
-    add_format(parser)
+def _add_inspect_arguments(parser: CommandParser) -> None:
+    _add_name_argument(parser)
+    add_format_flags(parser)
 
 
-async def _inspect(context: Context, flags: argparse.Namespace) -> None:
+async def _inspect_cluster(context: Context, flags: argparse.Namespace) -> None:
     cluster = await context.client.clusters.get(flags.name)
-    show_page(context, flags, cluster, lambda: cluster_page(cluster))
+    print_object_details(context, flags, cluster, lambda: format_cluster_details(cluster))
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
+async def _list_clusters(context: Context, flags: argparse.Namespace) -> None:
     clusters = await context.client.clusters.list()
-    rows = cluster_rows(clusters, now=context.clock.wall(), no_trunc=flags.no_trunc)
+    rows = build_cluster_rows(clusters, now=context.clock.wall(), no_trunc=flags.no_trunc)
     show_list(context, flags, clusters, CLUSTER_HEADER, rows)
 
 
-def _update_arguments(parser: Parser) -> None:
-    _name(parser)
+def _add_update_arguments(parser: CommandParser) -> None:
+    _add_name_argument(parser)
     parser.add_argument(
         "--task-history-limit",
         "--taskhistory",
@@ -80,11 +80,11 @@ def _update_arguments(parser: Parser) -> None:
         metavar="DURATION",
         help="permanently remove workers that have been down this long (0 disables)",
     )
-    add_alias(parser, "--forget-nodes-after", "--remove-nodes-after")
+    add_hidden_flag_alias(parser, "--forget-nodes-after", "--remove-nodes-after")
     parser.add_argument(
         "--cert-expiry", "--certexpiry", metavar="DURATION", help="validity period of node certificates"
     )
-    add_list(
+    add_repeatable_flag(
         parser,
         "--rotate-join-token",
         metavar="ROLE",
@@ -93,7 +93,7 @@ def _update_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--token-ttl", metavar="DURATION", help="how long the rotated join tokens are valid (default: no expiry)"
     )
-    add_alias(parser, "--token-lives", "--token-ttl")
+    add_hidden_flag_alias(parser, "--token-lives", "--token-ttl")
     parser.add_argument(
         "--token-uses",
         metavar="NUMBER",
@@ -110,7 +110,7 @@ def _update_arguments(parser: Parser) -> None:
         metavar="NUMBER",
         help="prefix length of subnets from the default address pool (default 24)",
     )
-    add_settings(parser)
+    add_setting_flags(parser)
     parser.add_argument(
         "--log-driver",
         metavar="DRIVER",
@@ -128,19 +128,19 @@ def _update_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--autolock", nargs="?", const="true", metavar=SETTING, help="require the unlock key to start a manager"
     )
-    add_flag(parser, "--rotate-unlock-key", help="rotate the unlock key and print the new one")
-    add_json(parser)
+    add_boolean_flag(parser, "--rotate-unlock-key", help="rotate the unlock key and print the new one")
+    add_json_flag(parser)
 
 
-def _join_token_arguments(parser: Parser) -> None:
+def _add_join_token_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "role", metavar="worker|manager", choices=[role.value for role in Role], help="role of the joining node"
     )
-    add_flag(parser, "--rotate", help="rotate the token first, which invalidates the old one")
-    add_flag(parser, "-q", "--quiet", help="print only the token")
+    add_boolean_flag(parser, "--rotate", help="rotate the token first, which invalidates the old one")
+    add_boolean_flag(parser, "-q", "--quiet", help="print only the token")
 
 
-async def _join_token(context: Context, flags: argparse.Namespace) -> None:
+async def _show_or_rotate_join_token(context: Context, flags: argparse.Namespace) -> None:
     role = Role(flags.role)
     clusters = context.client.clusters
     if flags.rotate:
@@ -152,54 +152,54 @@ async def _join_token(context: Context, flags: argparse.Namespace) -> None:
     if not token:
         raise PermissionDenied("only admins can view join tokens")
     if flags.quiet:
-        context.output.line(token)
+        context.output.print_line(token)
         return
     nodes = await context.client.nodes.list()
     address = next((node.remote_addr for node in nodes if node.manager_status and node.manager_status.leader), "")
-    context.output.line(f"To add a {role.value} to this cluster, run this command on its host:\n")
-    context.output.line(
+    context.output.print_line(f"To add a {role.value} to this cluster, run this command on its host:\n")
+    context.output.print_line(
         "    supervisor up --state-dir DIR --listen-remote-api HOST:PORT"
         f" --join-addr {address or 'HOST:PORT'} --join-token {token}"
     )
 
 
-def _unlock_key_arguments(parser: Parser) -> None:
-    _name(parser)
-    add_flag(parser, "-q", "--quiet", help="print only the key (default)")
-    add_flag(
+def _add_unlock_key_arguments(parser: CommandParser) -> None:
+    _add_name_argument(parser)
+    add_boolean_flag(parser, "-q", "--quiet", help="print only the key (default)")
+    add_boolean_flag(
         parser,
         "--rotate",
         help="rotate the key first; the old key stops working on each manager that receives the new one",
     )
 
 
-async def _unlock_key(context: Context, flags: argparse.Namespace) -> Outcome:
+async def _show_or_rotate_unlock_key(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if flags.rotate:
         await context.client.clusters.rotate_unlock_key(flags.name)
     key = await context.client.clusters.unlock_key()
     if not key:
-        context.output.error("autolock is disabled", ["enable it with `swarmctl cluster update --autolock`"])
-        return Outcome.FAILED
-    context.output.line(key)
-    return Outcome.OK
+        context.output.print_error("autolock is disabled", ["enable it with `swarmctl cluster update --autolock`"])
+        return CommandExitCode.FAILED
+    context.output.print_line(key)
+    return CommandExitCode.OK
 
 
-def _rotate_root_arguments(parser: Parser) -> None:
+def _add_rotate_root_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--ca-cert", metavar="FILE", help="new root CA certificate in PEM format (default: generate one)"
     )
     parser.add_argument("--ca-key", metavar="FILE", help="private key of the new root CA certificate, in PEM format")
-    add_list(
+    add_repeatable_flag(
         parser,
         "--external-ca",
         metavar="SIGNER",
         help=f"external CA that holds the new root CA key (alternative to --ca-key), in the form {FORM} (repeatable)",
     )
-    add_flag(parser, "--abort", help="abort the rotation and keep the current root CA certificate")
-    add_json(parser)
+    add_boolean_flag(parser, "--abort", help="abort the rotation and keep the current root CA certificate")
+    add_json_flag(parser)
 
 
-async def _rotate_root(context: Context, flags: argparse.Namespace) -> None:
+async def _rotate_root_ca(context: Context, flags: argparse.Namespace) -> None:
     if flags.abort and (flags.ca_cert or flags.ca_key):
         raise UsageError("--abort cannot be combined with a new root", "use only one of them")
     if bool(flags.ca_cert) != bool(flags.ca_key or flags.external_ca) or (flags.ca_key and flags.external_ca):
@@ -209,24 +209,24 @@ async def _rotate_root(context: Context, flags: argparse.Namespace) -> None:
     if flags.abort:
         cluster = await clusters.abort_root_rotation()
     else:
-        certificate, key = (_content(path) if path else b"" for path in (flags.ca_cert, flags.ca_key))
+        certificate, key = (_read_pem_file(path) if path else b"" for path in (flags.ca_cert, flags.ca_key))
         signers = tuple(replace(read_external_ca(each), ca_cert=certificate) for each in flags.external_ca)
         cluster = await clusters.rotate_root(certificate=certificate, key=key, signers=signers)
-    context.output.line(to_json(cluster) if flags.json else cluster.id)
+    context.output.print_line(to_json(cluster) if flags.json else cluster.id)
 
 
-def _content(path: str) -> bytes:
+def _read_pem_file(path: str) -> bytes:
     try:
         return read_file(path)
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}", "specify a PEM file") from None
 
 
-async def _update(context: Context, flags: argparse.Namespace) -> None:
+async def _update_cluster(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     for role in flags.rotate_join_token:
         if role not in {"worker", "manager"}:
-            reading.reject("--rotate-join-token", "must be a role", role, "use worker or manager")
+            reading.add_error("--rotate-join-token", "must be a role", role, "use worker or manager")
     settings = (
         flags.task_history_limit,
         flags.dispatcher_heartbeat,
@@ -238,7 +238,7 @@ async def _update(context: Context, flags: argparse.Namespace) -> None:
         flags.log_opt,
         flags.default_addr_pool,
         flags.default_addr_pool_mask_length,
-        *given(flags),
+        *get_setting_flag_values(flags),
         flags.external_ca,
     )
     rotated = flags.rotate_join_token or flags.rotate_unlock_key
@@ -246,14 +246,14 @@ async def _update(context: Context, flags: argparse.Namespace) -> None:
         raise UsageError(
             "there is nothing to change: no update flags were given", "see `swarmctl cluster update --help`"
         )
-    ttl_s, uses = _token_limits(reading, flags)
+    ttl_s, uses = _parse_join_token_limits(reading, flags)
     old = await context.client.clusters.get(flags.name)
-    _with_settings(reading, old.spec, flags)
-    reading.finish()
+    _apply_update_flags(reading, old.spec, flags)
+    reading.raise_if_errors()
     cluster = old
     if any(value is not None for value in settings):
         cluster = await context.client.clusters.update(
-            flags.name, lambda spec: _with_settings(ErrorCollector(), spec, flags)
+            flags.name, lambda spec: _apply_update_flags(ErrorCollector(), spec, flags)
         )
     new_secrets: list[str] = []
     if flags.rotate_join_token:
@@ -270,48 +270,50 @@ async def _update(context: Context, flags: argparse.Namespace) -> None:
         cluster = await context.client.clusters.rotate_unlock_key(flags.name)
         new_secrets.append(await context.client.clusters.unlock_key())
     for line in [to_json(cluster)] if flags.json else new_secrets or [cluster.id]:
-        context.output.line(line)
+        context.output.print_line(line)
 
 
-def _token_limits(reading: ErrorCollector, flags: argparse.Namespace) -> tuple[float, int]:
+def _parse_join_token_limits(reading: ErrorCollector, flags: argparse.Namespace) -> tuple[float, int]:
     for flag, value in (("--token-ttl", flags.token_ttl), ("--token-uses", flags.token_uses)):
         if value is not None and not flags.rotate_join_token:
-            reading.reject(flag, "only applies to a new token", value, "add --rotate-join-token")
-    ttl_s = reading.one(parsing.duration_s, flags.token_ttl, "--token-ttl", 0.0)
-    return ttl_s, reading.one(parsing.parse_int, flags.token_uses, "--token-uses", 0)
+            reading.add_error(flag, "only applies to a new token", value, "add --rotate-join-token")
+    ttl_s = reading.parse_or_default(parsing.duration_s, flags.token_ttl, "--token-ttl", 0.0)
+    return ttl_s, reading.parse_or_default(parsing.parse_int, flags.token_uses, "--token-uses", 0)
 
 
-def _with_settings(reading: ErrorCollector, spec: ClusterSpec, flags: argparse.Namespace) -> ClusterSpec:
-    spec = with_settings(reading, spec, flags)
-    history = reading.one(
+def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argparse.Namespace) -> ClusterSpec:
+    spec = apply_setting_flags(reading, spec, flags)
+    history = reading.parse_or_default(
         parsing.parse_signed_int,
         flags.task_history_limit,
         "--task-history-limit",
         spec.orchestration.task_history_retention_limit,
     )
-    heartbeat_s = reading.one(
+    heartbeat_s = reading.parse_or_default(
         parsing.duration_s, flags.dispatcher_heartbeat, "--dispatcher-heartbeat", spec.dispatcher.heartbeat_period_s
     )
     orchestration = replace(
         spec.orchestration,
         task_history_retention_limit=history,
-        archive_nodes_after_s=reading.one(
+        archive_nodes_after_s=reading.parse_or_default(
             parsing.duration_s,
             flags.archive_nodes_after,
             "--archive-nodes-after",
             spec.orchestration.archive_nodes_after_s,
         ),
-        ghost_nodes_after_s=reading.one(
+        ghost_nodes_after_s=reading.parse_or_default(
             parsing.duration_s, flags.remove_nodes_after, "--remove-nodes-after", spec.orchestration.ghost_nodes_after_s
         ),
     )
-    expiry_s = reading.one(parsing.duration_s, flags.cert_expiry, "--cert-expiry", spec.ca.node_cert_expiry_s)
-    autolock = reading.one(parsing.boolean, flags.autolock, "--autolock", spec.auto_lock_managers)
+    expiry_s = reading.parse_or_default(
+        parsing.duration_s, flags.cert_expiry, "--cert-expiry", spec.ca.node_cert_expiry_s
+    )
+    autolock = reading.parse_or_default(parsing.boolean, flags.autolock, "--autolock", spec.auto_lock_managers)
     size = flags.default_addr_pool_mask_length
     pools = replace(
         spec.networking,
         default_address_pools=tuple(flags.default_addr_pool or spec.networking.default_address_pools),
-        subnet_size=reading.one(
+        subnet_size=reading.parse_or_default(
             parsing.parse_int, size, "--default-addr-pool-mask-length", spec.networking.subnet_size
         ),
     )
@@ -325,30 +327,40 @@ def _with_settings(reading: ErrorCollector, spec: ClusterSpec, flags: argparse.N
         dispatcher=replace(spec.dispatcher, heartbeat_period_s=heartbeat_s),
         ca=replace(spec.ca, node_cert_expiry_s=expiry_s, external_cas=signers),
     )
-    reading.problems += cluster_problems(changed)
+    reading.problems += validate_cluster_spec(changed)
     return changed
 
 
 COMMANDS = (
-    Command(name="inspect", summary="show the cluster and its join tokens", arguments=_inspect_arguments, run=_inspect),
+    Command(
+        name="inspect",
+        summary="show the cluster and its join tokens",
+        arguments=_add_inspect_arguments,
+        run=_inspect_cluster,
+    ),
     Command(
         name="join-token",
         summary="show the join command, or rotate a join token",
-        arguments=_join_token_arguments,
-        run=_join_token,
+        arguments=_add_join_token_arguments,
+        run=_show_or_rotate_join_token,
     ),
-    Command(name="ls", summary="list clusters", arguments=add_listing, run=_list, aliases=("list",)),
+    Command(name="ls", summary="list clusters", arguments=add_list_output_flags, run=_list_clusters, aliases=("list",)),
     Command(
         name="rotate-ca",
         summary="rotate the root CA certificate, one node at a time",
-        arguments=_rotate_root_arguments,
-        run=_rotate_root,
+        arguments=_add_rotate_root_arguments,
+        run=_rotate_root_ca,
     ),
     Command(
         name="unlock-key",
         summary="show or rotate the manager unlock key",
-        arguments=_unlock_key_arguments,
-        run=_unlock_key,
+        arguments=_add_unlock_key_arguments,
+        run=_show_or_rotate_unlock_key,
     ),
-    Command(name="update", summary="update settings or rotate join tokens", arguments=_update_arguments, run=_update),
+    Command(
+        name="update",
+        summary="update settings or rotate join tokens",
+        arguments=_add_update_arguments,
+        run=_update_cluster,
+    ),
 )

@@ -9,35 +9,35 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.parser import Parser, add_alias
+from swarmbus.cli.framework.parser import CommandParser, add_hidden_flag_alias
 from swarmbus.client import parsing as text
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _factor(value: str, path: str) -> float:
+def _parse_factor(value: str, path: str) -> float:
     if not re.fullmatch(r"\d+(\.\d+)?", value.strip()):
         text.reject_value(path, "must be a number", value, "use a value such as 1.5")
     return float(value)
 
 
-def _switch(value: str, path: str) -> bool:
+def _parse_on_off(value: str, path: str) -> bool:
     if value not in {"on", "off"}:
         text.reject_value(path, "must be on or off", value, "use on or off")
     return value == "on"
 
 
-def _always(value: str, path: str) -> bool:
+def _parse_always_never(value: str, path: str) -> bool:
     if value not in {"always", "never"}:
         text.reject_value(path, "must be always or never", value, "use always or never")
     return value == "always"
 
 
-def _unparsed(value: str, path: str) -> str:
+def _parse_as_string(value: str, path: str) -> str:
     return value
 
 
-class Setting(NamedTuple):
+class ClusterSettingFlag(NamedTuple):
     flag: str
     value: str
     section: str
@@ -46,12 +46,12 @@ class Setting(NamedTuple):
     text: str
 
     @property
-    def dest(self) -> str:
+    def argparse_dest(self) -> str:
         return self.flag.removeprefix("--").replace("-", "_")
 
 
 SETTINGS = (
-    Setting(
+    ClusterSettingFlag(
         "--snapshot-interval",
         "NUMBER",
         "raft",
@@ -59,7 +59,7 @@ SETTINGS = (
         text.parse_int,
         "number of Raft log entries between snapshots",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--max-snapshots",
         "NUMBER",
         "raft",
@@ -67,7 +67,7 @@ SETTINGS = (
         text.parse_int,
         "number of old Raft snapshots to retain",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--slow-follower-entries",
         "NUMBER",
         "raft",
@@ -75,7 +75,7 @@ SETTINGS = (
         text.parse_int,
         "number of Raft log entries to retain after a snapshot, for managers that fall behind briefly",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--max-evictions",
         "NUMBER",
         "scheduling",
@@ -84,7 +84,7 @@ SETTINGS = (
         "maximum number of tasks to evict at a time to free capacity for higher-priority tasks "
         "(default 0: never evict)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--rebalance-parallelism",
         "NUMBER",
         "scheduling",
@@ -93,7 +93,7 @@ SETTINGS = (
         "maximum number of tasks to move at a time when rebalancing services that have --rebalance "
         "(default 0: no automatic rebalancing)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--rebalance-interval",
         "DURATION",
         "scheduling",
@@ -101,32 +101,32 @@ SETTINGS = (
         text.duration_s,
         "time between rounds of rebalancing (default 1m)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--pin-volumes",
         "always|never",
         "orchestration",
         "keep_volumes",
-        _always,
+        _parse_always_never,
         "'always' (default) runs a task only on the node that has its volume's data, and waits if that "
         "node is unavailable; 'never' allows any node, as Docker does",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--cpu-overcommit",
         "FACTOR",
         "scheduling",
         "cpu_overcommit",
-        _factor,
+        _parse_factor,
         "CPUs that can be reserved on a node, as a multiple of its actual CPUs (default 1)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--memory-overcommit",
         "FACTOR",
         "scheduling",
         "memory_overcommit",
-        _factor,
+        _parse_factor,
         "memory that can be reserved on a node, as a multiple of its actual memory (default 1)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--ingress-encrypted",
         "BOOL",
         "ingress",
@@ -134,7 +134,7 @@ SETTINGS = (
         text.boolean,
         "encrypt traffic from published ports to tasks on other nodes (default true)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--ingress-transparent",
         "BOOL",
         "ingress",
@@ -142,76 +142,78 @@ SETTINGS = (
         text.boolean,
         "let tasks see the client's real IP address on all published ports (default false)",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--overlay-encryption",
         "on|off",
         "networking",
         "overlay_encrypted",
-        _switch,
+        _parse_on_off,
         "encrypt traffic between tasks on different nodes (default on); if off, anyone on the nodes' network can "
         "read and forge it",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--acme-directory",
         "URL",
         "acme",
         "directory",
-        _unparsed,
+        _parse_as_string,
         "ACME server that issues certificates for ports with tls=auto",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--acme-contact",
         "ADDRESS",
         "acme",
         "contact",
-        _unparsed,
+        _parse_as_string,
         "contact email address for the ACME server; by setting it, you agree to the server's terms of service",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--acme-dns-driver",
         "DRIVER",
         "acme",
         "dns_driver",
-        _unparsed,
+        _parse_as_string,
         "executable on the managers that creates TXT records for ACME DNS challenges, which also work for "
         "wildcard domains; see docs/reference/driver-protocols.md",
     ),
-    Setting(
+    ClusterSettingFlag(
         "--mail-server",
         "URL",
         "mail",
         "server",
-        _unparsed,
+        _parse_as_string,
         "SMTP server for email alerts, such as smtps://USER@smtp.example.org",
     ),
-    Setting("--mail-from", "ADDRESS", "mail", "sender", _unparsed, "sender address of email alerts"),
-    Setting(
+    ClusterSettingFlag("--mail-from", "ADDRESS", "mail", "sender", _parse_as_string, "sender address of email alerts"),
+    ClusterSettingFlag(
         "--mail-password-secret",
         "SECRET",
         "mail",
         "password_secret",
-        _unparsed,
+        _parse_as_string,
         "name of the secret that contains the SMTP password",
     ),
 )
 
 
-def add_settings(parser: Parser) -> None:
+def add_setting_flags(parser: CommandParser) -> None:
     for each in SETTINGS:
         parser.add_argument(each.flag, metavar=each.value, help=each.text)
-    add_alias(parser, "--evictions-max", "--max-evictions")
-    add_alias(parser, "--moves-max", "--rebalance-parallelism")
-    add_alias(parser, "--moves-interval", "--rebalance-interval")
-    add_alias(parser, "--keep-volumes", "--pin-volumes")
+    add_hidden_flag_alias(parser, "--evictions-max", "--max-evictions")
+    add_hidden_flag_alias(parser, "--moves-max", "--rebalance-parallelism")
+    add_hidden_flag_alias(parser, "--moves-interval", "--rebalance-interval")
+    add_hidden_flag_alias(parser, "--keep-volumes", "--pin-volumes")
 
 
-def given(flags: argparse.Namespace) -> tuple[str | None, ...]:
-    return tuple(getattr(flags, each.dest) for each in SETTINGS)
+def get_setting_flag_values(flags: argparse.Namespace) -> tuple[str | None, ...]:
+    return tuple(getattr(flags, each.argparse_dest) for each in SETTINGS)
 
 
-def with_settings(reading: ErrorCollector, spec: ClusterSpec, flags: argparse.Namespace) -> ClusterSpec:
+def apply_setting_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argparse.Namespace) -> ClusterSpec:
     for each in SETTINGS:
         section = getattr(spec, each.section)
-        value = reading.one(each.read, getattr(flags, each.dest), each.flag, getattr(section, each.field))
+        value = reading.parse_or_default(
+            each.read, getattr(flags, each.argparse_dest), each.flag, getattr(section, each.field)
+        )
         spec = replace(spec, **{each.section: replace(section, **{each.field: value})})
     return spec

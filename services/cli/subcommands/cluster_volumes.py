@@ -9,12 +9,12 @@ import argparse
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.filters import suffixes_of
+from swarmbus.cli.formatting.filters import list_name_suffixes
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.parser import Parser, add_list
-from swarmbus.cli.subcommands.common_subcommands import Noun
+from swarmbus.cli.framework.parser import CommandParser, add_repeatable_flag
+from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.client import parsing
-from swarmbus.kit.model.languages.time_format import size, timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp, size
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import Annotations, DriverConfig
 from swarmbus.kit.model.storage.volumes import (
@@ -31,11 +31,11 @@ from swarmbus.kit.model.storage.volumes import (
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def create_arguments(parser: Parser) -> None:
+def add_create_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("-d", "--driver", required=True, metavar="DRIVER", help="volume driver")
-    add_list(parser, "-o", "--opt", metavar="KEY=VALUE", help="driver option (repeatable)")
-    add_list(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
+    add_repeatable_flag(parser, "-o", "--opt", metavar="KEY=VALUE", help="driver option (repeatable)")
+    add_repeatable_flag(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
     parser.add_argument(
         "--group", default="", metavar="GROUP", help="add the volume to a group of interchangeable volumes"
     )
@@ -55,9 +55,9 @@ def create_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--availability", metavar="AVAILABILITY", help="availability of the volume: active (default), pause, or drain"
     )
-    add_list(parser, "--secret", metavar="KEY=SECRET", help="pass a secret to the driver (repeatable)")
+    add_repeatable_flag(parser, "--secret", metavar="KEY=SECRET", help="pass a secret to the driver (repeatable)")
     for level, help_text in (("required", "must"), ("preferred", "should")):
-        add_list(
+        add_repeatable_flag(
             parser,
             f"--topology-{level}",
             metavar="KEY=VALUE,…",
@@ -65,59 +65,59 @@ def create_arguments(parser: Parser) -> None:
         )
 
 
-async def create(context: Context, flags: argparse.Namespace) -> None:
+async def create_cluster_volume(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     mode = AccessMode(
-        scope=reading.one(parsing.one_of(AccessScope), flags.scope, "--scope", AccessScope.SINGLE_NODE),
-        sharing=reading.one(parsing.one_of(AccessSharing), flags.sharing, "--sharing", AccessSharing.NONE),
-        block=reading.one(_is_block, flags.type, "--type", False),
+        scope=reading.parse_or_default(parsing.one_of(AccessScope), flags.scope, "--scope", AccessScope.SINGLE_NODE),
+        sharing=reading.parse_or_default(parsing.one_of(AccessSharing), flags.sharing, "--sharing", AccessSharing.NONE),
+        block=reading.parse_or_default(_parse_is_block_type, flags.type, "--type", False),
     )
-    secrets = reading.all(parsing.pair, flags.secret, "--secret")
-    labels = dict(reading.all(parsing.pair, flags.label, "--label"))
-    options = dict(reading.all(parsing.pair, flags.opt, "--opt"))
+    secrets = reading.parse_each(parsing.pair, flags.secret, "--secret")
+    labels = dict(reading.parse_each(parsing.pair, flags.label, "--label"))
+    options = dict(reading.parse_each(parsing.pair, flags.opt, "--opt"))
     spec = VolumeSpec(
         annotations=Annotations(name=flags.name, labels=labels),
         group=flags.group,
         driver=DriverConfig(name=flags.driver, options=options),
         access_mode=mode,
         capacity=CapacityRange(
-            required_bytes=reading.one(parsing.size_bytes, flags.required_bytes, "--required-bytes", 0),
-            limit_bytes=reading.one(parsing.size_bytes, flags.limit_bytes, "--limit-bytes", 0),
+            required_bytes=reading.parse_or_default(parsing.size_bytes, flags.required_bytes, "--required-bytes", 0),
+            limit_bytes=reading.parse_or_default(parsing.size_bytes, flags.limit_bytes, "--limit-bytes", 0),
         ),
         accessibility=TopologyRequirement(
-            requisite=reading.all(_topology, flags.topology_required, "--topology-required"),
-            preferred=reading.all(_topology, flags.topology_preferred, "--topology-preferred"),
+            requisite=reading.parse_each(_parse_topology, flags.topology_required, "--topology-required"),
+            preferred=reading.parse_each(_parse_topology, flags.topology_preferred, "--topology-preferred"),
         ),
-        availability=reading.one(
+        availability=reading.parse_or_default(
             parsing.one_of(VolumeAvailability), flags.availability, "--availability", VolumeAvailability.ACTIVE
         ),
     )
-    reading.finish()
+    reading.raise_if_errors()
     found = [VolumeSecret(key=key, secret_id=(await context.client.secrets.get(ref)).id) for key, ref in secrets]
     spec = replace(spec, secrets=tuple(found))
-    context.output.line((await context.client.volumes.create(spec)).id)
+    context.output.print_line((await context.client.volumes.create(spec)).id)
 
 
-def update_arguments(parser: Parser) -> None:
-    VOLUME.add_ref(parser)
+def add_update_arguments(parser: CommandParser) -> None:
+    VOLUME.add_object_argument(parser)
     parser.add_argument(
         "--availability", required=True, metavar="AVAILABILITY", help="new availability: active, pause, or drain"
     )
 
 
-async def update(context: Context, flags: argparse.Namespace) -> None:
+async def update_cluster_volume(context: Context, flags: argparse.Namespace) -> None:
     availability = parsing.choice(VolumeAvailability, flags.availability, "--availability")
     volume = await context.client.volumes.update(flags.ref, lambda spec: replace(spec, availability=availability))
-    context.output.line(volume.id)
+    context.output.print_line(volume.id)
 
 
-def _is_block(value: str, path: str) -> bool:
+def _parse_is_block_type(value: str, path: str) -> bool:
     if value not in {"mount", "block"}:
         parsing.reject_value(path, "must be a volume type", value, "use mount or block")
     return value == "block"
 
 
-def _topology(value: str, path: str) -> Topology:
+def _parse_topology(value: str, path: str) -> Topology:
     return Topology(segments=parsing.pairs(value.split(","), path))
 
 
@@ -127,7 +127,7 @@ def _state(volume: Volume) -> str:
     return volume.message or ("creating" if volume.info is None else "ready")
 
 
-def _page(volume: Volume) -> list[str]:
+def _format_volume_details(volume: Volume) -> list[str]:
     spec, info = volume.spec, volume.info
     lines = [
         f"ID:            {volume.id}",
@@ -136,7 +136,7 @@ def _page(volume: Volume) -> list[str]:
         f"Access:        {spec.access_mode.scope.value}, {spec.access_mode.sharing.value}",
         f"Availability:  {spec.availability.value}",
         f"State:         {_state(volume)}",
-        f"Created:       {timestamp(volume.meta.created_at)}",
+        f"Created:       {format_timestamp(volume.meta.created_at)}",
     ]
     lines += [f"Group:         {spec.group}"] if spec.group else []
     lines += [f"Capacity:      {size(info.capacity_bytes)}"] if info is not None and info.capacity_bytes else []
@@ -147,7 +147,7 @@ def _page(volume: Volume) -> list[str]:
     return lines
 
 
-VOLUME = Noun[Volume](
+VOLUME = ObjectTypeCommands[Volume](
     name="volume",
     objects=lambda client: client.volumes,
     columns={
@@ -158,9 +158,9 @@ VOLUME = Noun[Volume](
         "STATE": _state,
     },
     times=(),
-    page=_page,
+    page=_format_volume_details,
     keys={
-        "name": lambda volume: suffixes_of(volume.name),
+        "name": lambda volume: list_name_suffixes(volume.name),
         "driver": lambda volume: (volume.spec.driver.name,),
         "group": lambda volume: (volume.spec.group,),
         "node": lambda volume: (each.node_id for each in volume.publications),

@@ -1,7 +1,7 @@
 """Shared ``ls``, ``inspect``, and ``rm`` subcommands for networks, volumes, secrets, configs, extensions, and
 resources.
 
-Each object type is described by a ``Noun``, which generates its subcommands.
+Each object type is described by a ``ObjectTypeCommands``, which generates its subcommands.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
-from swarmbus.cli.formatting.filters import Keys, apply_filters, filtered_listing, labels_of
-from swarmbus.cli.formatting.listing import show_list, show_page
+from swarmbus.cli.formatting.filters import Keys, apply_filters, build_label_filter_values, make_list_flags_adder
+from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.output import Row
-from swarmbus.cli.formatting.tables import short
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.formatting.tables import truncate_id
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_inspect_flags
+from swarmbus.cli.framework.parser import CommandParser, add_inspect_flags
 from swarmbus.client import parsing
-from swarmbus.kit.model.languages.time_format import ago
+from swarmbus.kit.model.languages.time_format import format_time_ago
 from swarmbus.kit.model.objects import Config, Extension, Network, Resource, Secret, Volume
 from swarmbus.spec.error_collector import ErrorCollector
 
@@ -37,15 +37,15 @@ _TIMES: Mapping[str, Callable[[ObjectT], float]] = {
 }
 
 
-def read_labels(pairs: Iterable[str], flag: str) -> dict[str, str]:
+def parse_labels(pairs: Iterable[str], flag: str) -> dict[str, str]:
     """Parse the ``KEY=VALUE`` arguments of a flag. Raises InvalidArgument with every invalid one."""
     reading = ErrorCollector()
-    labels = dict(reading.all(parsing.pair, pairs, flag))
-    reading.finish()
+    labels = dict(reading.parse_each(parsing.pair, pairs, flag))
+    reading.raise_if_errors()
     return labels
 
 
-class Objects(Protocol[FoundT_co]):
+class ObjectTypeApi(Protocol[FoundT_co]):
     """The client API for one object type."""
 
     async def get(self, ref: str) -> FoundT_co: ...
@@ -55,9 +55,9 @@ class Objects(Protocol[FoundT_co]):
     async def remove(self, ref: str) -> FoundT_co: ...
 
 
-class Noun(Struct, Generic[ObjectT], frozen=True, kw_only=True):
+class ObjectTypeCommands(Struct, Generic[ObjectT], frozen=True, kw_only=True):
     name: str
-    objects: Callable[[Client], Objects[ObjectT]]
+    objects: Callable[[Client], ObjectTypeApi[ObjectT]]
     columns: Mapping[str, Callable[[ObjectT], str]]
     """The list's columns between the name and the timestamps."""
     times: tuple[str, ...] = ("CREATED",)
@@ -68,59 +68,61 @@ class Noun(Struct, Generic[ObjectT], frozen=True, kw_only=True):
     """Lists the objects without their data, which can be large and isn't shown in tables."""
 
     @property
-    def header(self) -> tuple[str, ...]:
+    def table_header(self) -> tuple[str, ...]:
         return ("ID", "NAME", *self.columns, *self.times)
 
-    def row(self, item: ObjectT, now: float, *, no_trunc: bool) -> Row:
+    def build_table_row(self, item: ObjectT, now: float, *, no_trunc: bool) -> Row:
         """Return a table row. With ``no_trunc``, IDs aren't truncated."""
         cells = (cell(item) for cell in self.columns.values())
-        times = (ago(_TIMES[each](item), now) for each in self.times)
-        return (short(item.id, no_trunc=no_trunc), item.name, *cells, *times)
+        times = (format_time_ago(_TIMES[each](item), now) for each in self.times)
+        return (truncate_id(item.id, no_trunc=no_trunc), item.name, *cells, *times)
 
     @property
-    def all_keys(self) -> Keys[ObjectT]:
+    def filter_keys(self) -> Keys[ObjectT]:
         return {
             "id": lambda item: (item.id,),
             "name": lambda item: (item.name,),
-            "label": lambda item: labels_of(item.spec.annotations.labels),
+            "label": lambda item: build_label_filter_values(item.spec.annotations.labels),
             **self.keys,
         }
 
-    def listing(self) -> Command:
+    def build_list_command(self) -> Command:
 
         async def run(context: Context, flags: argparse.Namespace) -> None:
             client, is_table = context.client, not flags.json and not flags.format
             found = await (self.bare(client) if self.bare and is_table else self.objects(client).list())
-            self.show_all(context, flags, found)
+            self.print_object_list(context, flags, found)
 
         return Command(
             name="ls",
             summary=f"list {self.name}s",
-            arguments=filtered_listing(*self.all_keys),
+            arguments=make_list_flags_adder(*self.filter_keys),
             run=run,
             aliases=("list",),
         )
 
-    def show_all(self, context: Context, flags: argparse.Namespace, found: Iterable[ObjectT]) -> None:
+    def print_object_list(self, context: Context, flags: argparse.Namespace, found: Iterable[ObjectT]) -> None:
         """Print the objects that match the filters."""
-        items = apply_filters(found, flags.filter, self.all_keys)
+        items = apply_filters(found, flags.filter, self.filter_keys)
         now = context.clock.wall()
-        rows = [self.row(each, now, no_trunc=flags.no_trunc) for each in items]
-        show_list(context, flags, items, self.header, rows)
+        rows = [self.build_table_row(each, now, no_trunc=flags.no_trunc) for each in items]
+        show_list(context, flags, items, self.table_header, rows)
 
-    def inspection(self, summary: str) -> Command:
+    def build_inspect_command(self, summary: str) -> Command:
 
         async def run(context: Context, flags: argparse.Namespace) -> None:
             await self.show(context, flags)
 
-        return Command(name="inspect", summary=summary, arguments=self.inspect_arguments, run=run)
+        return Command(name="inspect", summary=summary, arguments=self.add_inspect_arguments, run=run)
 
-    def removal(self, summary: str) -> Command:
+    def build_remove_command(self, summary: str) -> Command:
 
-        async def run(context: Context, flags: argparse.Namespace) -> Outcome:
-            return await context.each(flags.refs, self.objects(context.client).remove)
+        async def run(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+            return await context.apply_to_each(flags.refs, self.objects(context.client).remove)
 
-        return Command(name="rm", summary=summary, arguments=self.add_refs, run=run, aliases=("remove",))
+        return Command(
+            name="rm", summary=summary, arguments=self.add_object_list_argument, run=run, aliases=("remove",)
+        )
 
     async def show(self, context: Context, flags: argparse.Namespace) -> ObjectT | None:
         """Print one object in the requested format.
@@ -129,14 +131,14 @@ class Noun(Struct, Generic[ObjectT], frozen=True, kw_only=True):
         Otherwise, return None.
         """
         item = await self.objects(context.client).get(flags.ref)
-        return item if show_page(context, flags, item, lambda: self.page(item)) else None
+        return item if print_object_details(context, flags, item, lambda: self.page(item)) else None
 
-    def add_ref(self, parser: Parser) -> None:
+    def add_object_argument(self, parser: CommandParser) -> None:
         parser.add_argument("ref", metavar=self.name.upper(), help=_REF)
 
-    def add_refs(self, parser: Parser) -> None:
+    def add_object_list_argument(self, parser: CommandParser) -> None:
         parser.add_argument("refs", nargs="+", metavar=self.name.upper(), help=_REF)
 
-    def inspect_arguments(self, parser: Parser) -> None:
-        self.add_ref(parser)
+    def add_inspect_arguments(self, parser: CommandParser) -> None:
+        self.add_object_argument(parser)
         add_inspect_flags(parser)

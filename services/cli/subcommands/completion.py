@@ -7,16 +7,16 @@ import argparse
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.completion import SCRIPTS
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser
+from swarmbus.cli.framework.parser import CommandParser
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "shell", choices=sorted(SCRIPTS), metavar="SHELL", help="shell to generate the script for: bash, zsh, or fish"
     )
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _print_completion_script(context: Context, flags: argparse.Namespace) -> None:
     context.output.out.write(SCRIPTS[flags.shell])
 
 
@@ -24,8 +24,8 @@ COMMANDS = (
     Command(
         name="completion",
         summary="print the completion script for bash, zsh, or fish",
-        arguments=_arguments,
-        run=_run,
+        arguments=_add_arguments,
+        run=_print_completion_script,
         needs_node=False,
     ),
 )

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.subcommands.secrets_configs import PayloadCommands
+from swarmbus.cli.subcommands.secrets_configs import SecretOrConfigCommands
 
-COMMANDS = PayloadCommands("config").commands()
+COMMANDS = SecretOrConfigCommands("config").build_commands()

@@ -8,14 +8,14 @@ from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError
-from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, Contexts
-from swarmbus.cli.framework.ssh_tunnel import managers_of
-from swarmbus.cli.subcommands.secrets_configs import read_data
+from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
+from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
+from swarmbus.cli.subcommands.secrets_configs import read_file_or_stdin
 from swarmbus.kit.runtime.text_files import read_file
 
 
-def _add_arguments(parser: Parser) -> None:
+def _add_new_context_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the context")
     parser.add_argument(
         "address",
@@ -30,62 +30,64 @@ def _add_arguments(parser: Parser) -> None:
     )
 
 
-async def _add(context: Context, flags: argparse.Namespace) -> None:
+async def _add_context(context: Context, flags: argparse.Namespace) -> None:
     if flags.name in {LOCAL_CONTEXT, "", ".", ".."} or "/" in flags.name:
         raise UsageError(f"invalid context name {flags.name!r}", "choose another name")
     if (flags.address is None) == (flags.credential is None):
         raise UsageError(
             "exactly one way to reach the cluster is required", "specify either an ssh address or --credential FILE"
         )
-    contexts = Contexts()
+    contexts = SavedContexts()
     if flags.credential is None:
-        managers_of(flags.address)
+        parse_ssh_address(flags.address)
         _delete_credential(contexts, flags.name)
         contexts.addresses[flags.name] = flags.address
     else:
         contexts.addresses[flags.name] = _save_credential(contexts, flags.name, flags.credential)
     contexts.current = contexts.current or flags.name
     contexts.save()
-    context.output.note(f"the current context is {contexts.current}")
+    context.output.print_to_stderr(f"the current context is {contexts.current}")
 
 
-def _save_credential(contexts: Contexts, name: str, source: str) -> str:
+def _save_credential(contexts: SavedContexts, name: str, source: str) -> str:
     """Copy a credential to a file that only this user can read, and return its path."""
     from swarmbus.client.credential import read_credential, save_credential  # noqa: PLC0415 - only needed for credentials
 
-    credential = read_credential(read_data(source, is_secret=True), "standard input" if source == "-" else source)
-    file = Path(contexts.credential_file(name))
+    credential = read_credential(
+        read_file_or_stdin(source, is_secret=True), "standard input" if source == "-" else source
+    )
+    file = Path(contexts.get_credential_path(name))
     file.parent.mkdir(parents=True, exist_ok=True)
     save_credential(credential, file)
     return str(file)
 
 
-def _delete_credential(contexts: Contexts, name: str) -> None:
-    if contexts.addresses.get(name) == contexts.credential_file(name):
-        Path(contexts.credential_file(name)).unlink(missing_ok=True)
+def _delete_credential(contexts: SavedContexts, name: str) -> None:
+    if contexts.addresses.get(name) == contexts.get_credential_path(name):
+        Path(contexts.get_credential_path(name)).unlink(missing_ok=True)
 
 
-def _name(parser: Parser) -> None:
+def _add_name_argument(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="CONTEXT", help=f"name of a context, or '{LOCAL_CONTEXT}' for the local node")
 
 
-async def _use(context: Context, flags: argparse.Namespace) -> None:
-    contexts = _contexts_containing(flags.name)
+async def _use_context(context: Context, flags: argparse.Namespace) -> None:
+    contexts = _load_contexts_requiring_name(flags.name)
     contexts.current = "" if flags.name == LOCAL_CONTEXT else flags.name
     contexts.save()
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> None:
-    contexts = _contexts_containing(flags.name)
+async def _remove_context(context: Context, flags: argparse.Namespace) -> None:
+    contexts = _load_contexts_requiring_name(flags.name)
     _delete_credential(contexts, flags.name)
     contexts.addresses.pop(flags.name, None)
     contexts.current = "" if contexts.current == flags.name else contexts.current
     contexts.save()
 
 
-def _contexts_containing(name: str) -> Contexts:
+def _load_contexts_requiring_name(name: str) -> SavedContexts:
     """Return the saved contexts. Raises UsageError if ``name`` isn't one of them."""
-    contexts = Contexts()
+    contexts = SavedContexts()
     if name != LOCAL_CONTEXT and name not in contexts.addresses:
         raise UsageError(
             f"there is no context {name!r}", f"available contexts: {', '.join((LOCAL_CONTEXT, *contexts.addresses))}"
@@ -93,8 +95,8 @@ def _contexts_containing(name: str) -> Contexts:
     return contexts
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
-    contexts = Contexts()
+async def _list_contexts(context: Context, flags: argparse.Namespace) -> None:
+    contexts = SavedContexts()
     rows = [
         (LOCAL_CONTEXT, "the local node"),
         *sorted((name, _describe_address(to)) for name, to in contexts.addresses.items()),
@@ -116,15 +118,35 @@ def _describe_address(address: str) -> str:
     return f"{address} (unreadable)"
 
 
-def _none(parser: Parser) -> None:
+def _add_no_arguments(parser: CommandParser) -> None:
     """Add no arguments to the parser."""
 
 
 COMMANDS = (
     Command(
-        name="add", summary="add a context for a remote cluster", arguments=_add_arguments, run=_add, needs_node=False
+        name="add",
+        summary="add a context for a remote cluster",
+        arguments=_add_new_context_arguments,
+        run=_add_context,
+        needs_node=False,
     ),
-    Command(name="use", summary="set the current context", arguments=_name, run=_use, needs_node=False),
-    Command(name="ls", summary="list contexts", arguments=_none, run=_list, aliases=("list",), needs_node=False),
-    Command(name="rm", summary="remove a context", arguments=_name, run=_remove, aliases=("remove",), needs_node=False),
+    Command(
+        name="use", summary="set the current context", arguments=_add_name_argument, run=_use_context, needs_node=False
+    ),
+    Command(
+        name="ls",
+        summary="list contexts",
+        arguments=_add_no_arguments,
+        run=_list_contexts,
+        aliases=("list",),
+        needs_node=False,
+    ),
+    Command(
+        name="rm",
+        summary="remove a context",
+        arguments=_add_name_argument,
+        run=_remove_context,
+        aliases=("remove",),
+        needs_node=False,
+    ),
 )

@@ -13,11 +13,11 @@ from pathlib import Path, PurePosixPath
 
 from swarmbus.cli.formatting.terminal import read_input_chunks
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError
+from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
-from swarmbus.cli.subcommands.archives import packed, unpacking
+from swarmbus.cli.subcommands.archives import open_archive_unpacker, stream_tar_archive
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import ReadFiles, WriteFiles
@@ -29,12 +29,12 @@ STREAM = "-"
 """The path argument that stands for a tar archive on standard input or output."""
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("source", metavar="SOURCE", help="PATH, TASK:PATH, or - for a tar archive on standard input")
     parser.add_argument("target", metavar="TARGET", help=f"PATH, TASK:PATH, or - for a tar archive; TASK: {TASK_HELP}")
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
+async def _copy_files(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     source, target = _parse_location(flags.source), _parse_location(flags.target)
     if (source[0] == "") == (target[0] == ""):
         raise UsageError(
@@ -57,35 +57,35 @@ def _parse_location(text: str) -> tuple[str, str]:
     return task, path
 
 
-async def _copy_from_task(context: Context, task: TaskId, path: str, target: str) -> Outcome:
+async def _copy_from_task(context: Context, task: TaskId, path: str, target: str) -> CommandExitCode:
     async with context.client.exec.open(task, ReadFiles(path=path)) as session:
         tar_output = _TarOutput()
         if target == STREAM:
             async for data in tar_output.of(session):
-                await asyncio.to_thread(_write, data)
+                await asyncio.to_thread(_write_to_stdout, data)
         else:
             try:
-                async with unpacking(*_unpack_target(target)) as write_chunk:
+                async with open_archive_unpacker(*_resolve_unpack_destination(target)) as write_chunk:
                     async for data in tar_output.of(session):
                         await write_chunk(data)
             except (OSError, tarfile.TarError) as error:
                 if not tar_output.errors:
-                    context.output.error(f"cannot unpack: {error}")
-                    return Outcome.FAILED
-        return tar_output.outcome(context, session)
+                    context.output.print_error(f"cannot unpack: {error}")
+                    return CommandExitCode.FAILED
+        return tar_output.report_exit_status(context, session)
 
 
-async def _copy_to_task(context: Context, source: str, task: TaskId, path: str) -> Outcome:
+async def _copy_to_task(context: Context, source: str, task: TaskId, path: str) -> CommandExitCode:
     """Copy into a task: into ``path`` if it is an existing directory, otherwise to that new name."""
     into, chunks = path, read_input_chunks()
     if source != STREAM:
         file, name = _resolve_source(source)
         if not path.endswith("/") and (await context.client.exec.run(task, ("test", "-d", path)))[0] != 0:
             into, name = str(PurePosixPath(path).parent), PurePosixPath(path).name
-        chunks = packed(file, name)
+        chunks = stream_tar_archive(file, name)
     async with context.client.exec.open(task, WriteFiles(path=into)) as session, TaskOwner("cp") as owner:
         tar_output = _TarOutput()
-        draining = owner.spawn("hear", tar_output.drain(session))
+        draining = owner.spawn("hear", tar_output.collect_stderr(session))
         async with aclosing(chunks):
             try:
                 async for data in chunks:
@@ -94,13 +94,13 @@ async def _copy_to_task(context: Context, source: str, task: TaskId, path: str) 
             except SwarmError:
                 await draining  # tar stopped reading. Collect its error output, which has the reason.
             except OSError as error:
-                context.output.error(f"cannot read {error.filename or source}: {error.strerror or error}")
-                return Outcome.FAILED
+                context.output.print_error(f"cannot read {error.filename or source}: {error.strerror or error}")
+                return CommandExitCode.FAILED
         await draining
-        return tar_output.outcome(context, session)
+        return tar_output.report_exit_status(context, session)
 
 
-def _unpack_target(target: str) -> tuple[Path, str]:
+def _resolve_unpack_destination(target: str) -> tuple[Path, str]:
     """Return the directory to unpack into, and the new name. An empty name keeps the original."""
     path = Path(target)
     if path.is_dir():
@@ -132,22 +132,22 @@ class _TarOutput:
             else:
                 yield chunk.data
 
-    async def drain(self, session: ExecSession) -> None:
+    async def collect_stderr(self, session: ExecSession) -> None:
         """Collect standard error, and discard standard output."""
         async for _ in self.of(session):
             continue
 
-    def outcome(self, context: Context, session: ExecSession) -> Outcome:
+    def report_exit_status(self, context: Context, session: ExecSession) -> CommandExitCode:
         if session.exit_code == 0:
-            return Outcome.OK
+            return CommandExitCode.OK
         text = bytes(self.errors).decode(errors="replace").strip()
-        context.output.error(text or f"tar in the task exited with code {session.exit_code}")
-        return Outcome.FAILED
+        context.output.print_error(text or f"tar in the task exited with code {session.exit_code}")
+        return CommandExitCode.FAILED
 
 
-def _write(data: bytes) -> None:
+def _write_to_stdout(data: bytes) -> None:
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()
 
 
-COMMANDS = (Command(name="cp", summary="copy files to or from a task", arguments=_arguments, run=_run),)
+COMMANDS = (Command(name="cp", summary="copy files to or from a task", arguments=_add_arguments, run=_copy_files),)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from contextlib import suppress
 
-from swarmbus.cli.formatting.output import counted
+from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.client.client import watcher
 from swarmbus.client.watch import ObjectChange, changes_of
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters, ObjectEvents, TaskList
-from swarmbus.kit.model.ids import TaskId, spec_version_id
+from swarmbus.kit.model.ids import TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
@@ -20,7 +20,7 @@ from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime import lazy_event_loop
 
 
-class DrainedNode:
+class NodeDrainTracker:
     def __init__(self, node: Node, tasks: Iterable[Task], staying: Container[TaskId] = ()) -> None:
         """``staying`` contains the tasks of standalone containers.
 
@@ -54,15 +54,15 @@ class DrainedNode:
             state = format_node_state(self.node).lower()
             return f"{self.name} is {state}: its tasks restart on other nodes, unless their data is on this node"
         return (
-            f"{self.name}: {counted(len(self._remaining), 'task')} remaining"
+            f"{self.name}: {format_count(len(self._remaining), 'task')} remaining"
             if self._remaining
             else f"{self.name} is empty"
         )
 
 
-async def wait_drained(context: Context, node: Node, *, timeout_s: float | None, quiet: bool) -> Outcome:
+async def wait_until_drained(context: Context, node: Node, *, timeout_s: float | None, quiet: bool) -> CommandExitCode:
     await lazy_event_loop.ensure_started()
-    clock, last_message, drained = context.clock, "", DrainedNode(node, ())
+    clock, last_message, drained = context.clock, "", NodeDrainTracker(node, ())
     end = None if timeout_s is None else clock.monotonic() + timeout_s
     context.output.on_interrupt = (
         f"stopped waiting; the drain continues. Run `swarmctl node ps {node.id}` to list the remaining tasks"
@@ -73,17 +73,19 @@ async def wait_drained(context: Context, node: Node, *, timeout_s: float | None,
                 drained.apply_changes(changes_of(item))
             else:  # The watch stream was opened or reopened, so read the current state.
                 found = await context.client.tasks.list_with_specs(Filters(node_ids=(node.id,)))
-                drained = DrainedNode(await context.client.nodes.get(node.id), found.tasks, _staying(found))
+                drained = NodeDrainTracker(
+                    await context.client.nodes.get(node.id), found.tasks, _find_standalone_task_ids(found)
+                )
             if str(drained) != last_message and not quiet:
-                context.output.note(str(drained))
+                context.output.print_to_stderr(str(drained))
             last_message = str(drained)
             if drained.is_done:
                 context.output.on_interrupt = ""
                 if not quiet:
-                    await _note_waiting(context, drained.node)
-                return Outcome.OK
-    context.output.error(f"timed out. {drained}", ["the drain continues in the background"])
-    return Outcome.TIMED_OUT
+                    await _report_volume_pinned_tasks(context, drained.node)
+                return CommandExitCode.OK
+    context.output.print_error(f"timed out. {drained}", ["the drain continues in the background"])
+    return CommandExitCode.TIMED_OUT
 
 
 async def warn_of_backups(context: Context, node: Node) -> None:
@@ -91,23 +93,23 @@ async def warn_of_backups(context: Context, node: Node) -> None:
     with suppress(SwarmError):
         for finding in (await context.client.why(node.id)).findings:
             if finding.backups_of:
-                context.output.note(
+                context.output.print_to_stderr(
                     f"warning: {node.name or node.id} stores the backups of {finding.backups_of}, so backups and"
                     f" restores fail while it is drained: {finding.mend}"
                 )
 
 
-def _staying(found: TaskList) -> frozenset[TaskId]:
+def _find_standalone_task_ids(found: TaskList) -> frozenset[TaskId]:
     standalone_specs = {spec.id for spec in found.specs if is_standalone(spec.task)}
     return frozenset(
-        task.id for task in found.tasks if spec_version_id(task.service_id, task.spec_version) in standalone_specs
+        task.id for task in found.tasks if build_spec_version_id(task.service_id, task.spec_version) in standalone_specs
     )
 
 
-async def _note_waiting(context: Context, node: Node) -> None:
+async def _report_volume_pinned_tasks(context: Context, node: Node) -> None:
     """Report the tasks that can't move to another node because their data is on this one."""
     with suppress(SwarmError):
         for finding in (await context.client.why(node.id)).findings:
             if finding.volume:
                 task = finding.about.removeprefix("task ").rpartition(".")[0]
-                context.output.note(f"{task} is waiting for {finding.waits_for}; to fix: {finding.mend}")
+                context.output.print_to_stderr(f"{task} is waiting for {finding.waits_for}; to fix: {finding.mend}")

@@ -6,64 +6,68 @@ import argparse
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from swarmbus.cli.formatting.json_view import dumped, plain
-from swarmbus.cli.formatting.output import clean
-from swarmbus.cli.formatting.tables import task_name
+from swarmbus.cli.formatting.json_view import plain, serialize_json_for_stdout
+from swarmbus.cli.formatting.output import replace_control_chars
+from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag, add_json, add_list
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_repeatable_flag
 from swarmbus.client import parsing
 from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.model.ids import NodeId, ServiceId, format_actor
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Node, Object, Service, Task
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.state.tables import Table, name_of
+from swarmbus.kit.state.tables import Table, get_unique_name
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _arguments(parser: Parser) -> None:
-    add_list(parser, "--type", metavar="TYPE", help="show only events for this object type: node, service, task, …")
-    add_list(parser, "--service", metavar="SERVICE", help="show only events for this service and its tasks")
+def _add_arguments(parser: CommandParser) -> None:
+    add_repeatable_flag(
+        parser, "--type", metavar="TYPE", help="show only events for this object type: node, service, task, …"
+    )
+    add_repeatable_flag(parser, "--service", metavar="SERVICE", help="show only events for this service and its tasks")
     parser.add_argument(
         "--since",
         default="0",
         metavar="WHEN",
         help="also show past events, since a duration ago (such as 10m) or after a version number of the cluster state",
     )
-    add_flag(parser, "--no-follow", help="exit after showing past events")
-    add_flag(parser, "--once", help="exit after the first event")
-    add_json(parser)
+    add_boolean_flag(parser, "--no-follow", help="exit after showing past events")
+    add_boolean_flag(parser, "--once", help="exit after the first event")
+    add_json_flag(parser)
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
-    tables = reading.all(parsing.one_of(Table), flags.type, "--type")
+    tables = reading.parse_each(parsing.one_of(Table), flags.type, "--type")
     version = int(flags.since) if flags.since.isdecimal() else 0
     since = 0.0
     if not flags.since.isdecimal():
-        since = context.clock.wall() - reading.one(parsing.duration_s, flags.since, "--since", 0.0)
-    reading.finish()
+        since = context.clock.wall() - reading.parse_or_default(parsing.duration_s, flags.since, "--since", 0.0)
+    reading.raise_if_errors()
     context.output.on_interrupt = "stopped following events"
     changes = context.client.watch(
         tables=tables, services=flags.service, version=version, since=since, follow=not flags.no_follow
     )
-    nodes, services = ({}, {}) if flags.json else await _names(context)
+    nodes, services = ({}, {}) if flags.json else await _fetch_node_and_service_names(context)
     async with context.until_output_closed(), aclosing(changes):
         async for change in changes:
-            _record_name(change.object, nodes, services)
-            context.output.line(dumped(plain(change)) if flags.json else event_line(change, nodes, services))
+            _update_name_lookups(change.object, nodes, services)
+            context.output.print_line(
+                serialize_json_for_stdout(plain(change)) if flags.json else format_event_line(change, nodes, services)
+            )
             context.output.out.flush()
             if flags.once:
                 break
 
 
-async def _names(context: Context) -> tuple[dict[NodeId, str], dict[ServiceId, str]]:
+async def _fetch_node_and_service_names(context: Context) -> tuple[dict[NodeId, str], dict[ServiceId, str]]:
     services = await context.client.services.list(stale=True)
-    return await context.node_names(), {service.id: service.name for service in services}
+    return await context.fetch_node_names(), {service.id: service.name for service in services}
 
 
-def _record_name(changed: Object, nodes: dict[NodeId, str], services: dict[ServiceId, str]) -> None:
+def _update_name_lookups(changed: Object, nodes: dict[NodeId, str], services: dict[ServiceId, str]) -> None:
     """Update the name lookup tables from a changed object.
 
     The object may be missing from them, because it is new or was removed before this command started.
@@ -74,28 +78,28 @@ def _record_name(changed: Object, nodes: dict[NodeId, str], services: dict[Servi
         nodes[changed.id] = changed.name
 
 
-def event_line(change: ObjectChange, nodes: Mapping[NodeId, str], services: Mapping[ServiceId, str]) -> str:
+def format_event_line(change: ObjectChange, nodes: Mapping[NodeId, str], services: Mapping[ServiceId, str]) -> str:
     """Format an event: version, time, object, action, and resulting state."""
     changed = change.object
     parts = (
         str(change.version),
         # Prefer the change's time, because a removed object's update time predates its removal.
-        timestamp(change.at or changed.meta.updated_at),
+        format_timestamp(change.at or changed.meta.updated_at),
         change.table.value,
         change.action,
         changed.id,
-        task_name(changed, services[changed.service_id], nodes)
+        format_task_name(changed, services[changed.service_id], nodes)
         if isinstance(changed, Task) and changed.service_id in services
         else "",
-        _details(changed),
+        _format_object_state(changed),
         f"by {format_actor(change.actor, nodes)}" + (f" ({change.cause})" if change.cause else "")
         if change.actor
         else "",
     )
-    return clean("  ".join(part for part in parts if part))
+    return replace_control_chars("  ".join(part for part in parts if part))
 
 
-def _details(changed: Object) -> str:
+def _format_object_state(changed: Object) -> str:
     match changed:
         case Task():
             error = f": {changed.status.error}" if changed.status.error else ""
@@ -104,14 +108,14 @@ def _details(changed: Object) -> str:
             name, state = changed.description.hostname, format_node_state(changed).lower()
             return f"{name} {state}, {changed.spec.availability.value}"
         case _:
-            return name_of(changed)
+            return get_unique_name(changed)
 
 
 COMMANDS = (
     Command(
         name="events",
         summary="stream changes to nodes, services, tasks, and other objects",
-        arguments=_arguments,
-        run=_run,
+        arguments=_add_arguments,
+        run=_stream_events,
     ),
 )

@@ -8,20 +8,20 @@ from collections.abc import Iterator
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
-from swarmbus.cli.framework.groups import Command, Tail
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag, add_list
+from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client import parsing
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _arguments(parser: Parser) -> None:
-    add_flag(parser, "-i", "--interactive", help="forward standard input to the command")
-    add_flag(parser, "-t", "--tty", help="allocate a pseudo-terminal")
-    add_flag(parser, "-it", "-ti", dest="both", help="same as -i -t")
-    add_list(
+def _add_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "-i", "--interactive", help="forward standard input to the command")
+    add_boolean_flag(parser, "-t", "--tty", help="allocate a pseudo-terminal")
+    add_boolean_flag(parser, "-it", "-ti", dest="both", help="same as -i -t")
+    add_repeatable_flag(
         parser,
         "-e",
         "--env",
@@ -32,13 +32,16 @@ def _arguments(parser: Parser) -> None:
     parser.add_argument("-u", "--user", default="", metavar="USER", help="run as this user (default: the task's user)")
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> int:
-    argv = _command(flags.words, flags.dashed)
+async def _exec_in_task(context: Context, flags: argparse.Namespace) -> int:
+    argv = _parse_exec_command(flags.words, flags.dashed)
     if not argv:
         raise UsageError("a task and a command are required", f"use `swarmctl exec TASK COMMAND`; TASK: {TASK_HELP}")
     reading = ErrorCollector()
-    env = tuple(f"{name}={value}" for name, value in reading.all(parsing.pair, _variables(flags.env), "--env"))
-    reading.finish()
+    env = tuple(
+        f"{name}={value}"
+        for name, value in reading.parse_each(parsing.pair, _resolve_env_variables(flags.env), "--env")
+    )
+    reading.raise_if_errors()
     terminal, with_input = flags.tty or flags.both, flags.interactive or flags.both
     if terminal and not any(entry.startswith("TERM=") for entry in env):
         env = (f"TERM={os.environ.get('TERM', 'xterm')}", *env)
@@ -47,12 +50,12 @@ async def _run(context: Context, flags: argparse.Namespace) -> int:
     async with context.client.exec.open(task.id, act) as session:
         await relay_session(session, with_input=with_input, terminal=terminal)
         if session.exit_code is None:
-            context.output.error("the command's exit code is unknown")
-            return Outcome.FAILED
+            context.output.print_error("the command's exit code is unknown")
+            return CommandExitCode.FAILED
         return session.exit_code
 
 
-def _variables(lines: list[str]) -> Iterator[str]:
+def _resolve_env_variables(lines: list[str]) -> Iterator[str]:
     """Yield ``NAME=VALUE`` entries. A bare name takes its value from the local environment, if it is set there."""
     for line in lines:
         if "=" in line or not line:
@@ -61,7 +64,7 @@ def _variables(lines: list[str]) -> Iterator[str]:
             yield f"{line}={os.environ[line]}"
 
 
-def _command(arguments: list[str], dashed: list[str] | None) -> tuple[str, ...]:
+def _parse_exec_command(arguments: list[str], dashed: list[str] | None) -> tuple[str, ...]:
     """Return the command. A ``--`` directly after the task is a separator; a later one belongs to the command."""
     command = arguments[1:]
     if dashed is not None:
@@ -73,9 +76,9 @@ COMMANDS = (
     Command(
         name="exec",
         summary="run a command inside a task, and exit with its exit code",
-        arguments=_arguments,
-        run=_run,
-        tail=Tail.ARGUMENTS,
+        arguments=_add_arguments,
+        run=_exec_in_task,
+        tail=TrailingArgumentsMode.ARGUMENTS,
         usage="TASK COMMAND [ARGUMENT…]",
     ),
 )

@@ -6,19 +6,19 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from swarmbus.cli.formatting.json_view import dumped, plain, to_json
-from swarmbus.cli.formatting.output import clean
+from swarmbus.cli.formatting.json_view import plain, serialize_json_for_stdout, to_json
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag, add_json
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
 from swarmbus.client import parsing
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.ids import NodeId, format_actor
-from swarmbus.kit.model.languages.flatten import leaves
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.flatten import flatten_json
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Object
-from swarmbus.kit.model.status.display_text import display_text
-from swarmbus.kit.state.tables import Table, decode_object, name_of
+from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
 
 CHANGES_MAX = 12
 """The maximum number of changed fields to show per event."""
@@ -29,50 +29,50 @@ _BOOKKEEPING = ("meta", "previous_spec", "previous_spec_version")
 """The fields to omit from the output, because they change only together with another field that is shown."""
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("ref", metavar="OBJECT", help="ID, name, or ID prefix of any object, including a removed one")
-    add_flag(parser, "-r", "--related", help="include the tasks of a service or node")
+    add_boolean_flag(parser, "-r", "--related", help="include the tasks of a service or node")
     parser.add_argument(
         "--last",
         default="50",
         metavar="NUMBER",
         help="number of most recent changes (transactions) to show (default 50)",
     )
-    add_json(parser)
+    add_json_flag(parser)
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _show_history(context: Context, flags: argparse.Namespace) -> None:
     limit = parsing.parse_int(flags.last, "--last", least=1)
     reply = await context.client.history(flags.ref, related=flags.related, limit=limit)
     if flags.json:
-        context.output.line(to_json([step_plain(step) for step in reply.steps]))
+        context.output.print_line(to_json([transaction_to_json(step) for step in reply.steps]))
         return
-    nodes = await context.node_names()
+    nodes = await context.fetch_node_names()
     for step in reply.steps:
-        for line in step_lines(step, nodes):
-            context.output.line(clean(line))
+        for line in format_transaction_lines(step, nodes):
+            context.output.print_line(replace_control_chars(line))
     if not reply.steps:
-        context.output.note(f"no changes since version {reply.since}, where the audit log starts")
+        context.output.print_to_stderr(f"no changes since version {reply.since}, where the audit log starts")
 
 
-def step_lines(step: ObjectEvents, nodes: Mapping[NodeId, str]) -> Iterator[str]:
+def format_transaction_lines(step: ObjectEvents, nodes: Mapping[NodeId, str]) -> Iterator[str]:
     """Yield the lines of one transaction: the time and actor, then each object's changes."""
     actor = format_actor(step.actor, nodes) or "unknown"
-    yield f"{step.version}  {timestamp(step.at)}  {actor}: {step.cause or 'unknown'}"
+    yield f"{step.version}  {format_timestamp(step.at)}  {actor}: {step.cause or 'unknown'}"
     for event in step.events:
-        changed_object = _decoded(event, event.object)
+        changed_object = _decode_event_object(event, event.object)
         assert changed_object is not None
-        yield f"    {event.action} {event.table} {name_of(changed_object) or changed_object.id}"
-        for change in changes_of(event)[:CHANGES_MAX]:
+        yield f"    {event.action} {event.table} {get_unique_name(changed_object) or changed_object.id}"
+        for change in format_field_changes(event)[:CHANGES_MAX]:
             yield f"        {change}"
 
 
-def changes_of(event: ObjectEvent) -> list[str]:
+def format_field_changes(event: ObjectEvent) -> list[str]:
     """Return one line for each field that an update changed, in the form ``path: before → after``."""
-    old, new = _decoded(event, event.old), _decoded(event, event.object)
+    old, new = _decode_event_object(event, event.old), _decode_event_object(event, event.object)
     if old is None or new is None or event.action != "update":
         return []
-    before, after = dict(leaves(plain(old))), dict(leaves(plain(new)))
+    before, after = dict(flatten_json(plain(old))), dict(flatten_json(plain(new)))
     paths = [path for path in dict.fromkeys((*before, *after)) if path.partition(".")[0] not in _BOOKKEEPING]
     changed = [
         (path, *_list_difference(before.get(path), after.get(path)))
@@ -80,27 +80,32 @@ def changes_of(event: ObjectEvent) -> list[str]:
         if before.get(path) != after.get(path)
     ]
     return [
-        f"{path}: {_short(_displayed(path, old_value))} → {_short(_displayed(path, new_value))}"
+        f"{path}: {_format_short_value(_to_display_value(path, old_value))} → {_format_short_value(_to_display_value(path, new_value))}"
         for path, old_value, new_value in changed
         if not (_is_empty(old_value) and _is_empty(new_value))
     ]
 
 
-def _displayed(path: str, value: object) -> object:
+def _to_display_value(path: str, value: object) -> object:
     is_status_text = path in {"reason", "status.message", "update_status.message"}
-    return display_text(value) if is_status_text and isinstance(value, str) else value
+    return format_status_message(value) if is_status_text and isinstance(value, str) else value
 
 
-def step_plain(step: ObjectEvents) -> dict[str, Any]:
+def transaction_to_json(step: ObjectEvents) -> dict[str, Any]:
     """Return a transaction for JSON, with its objects decoded."""
     events = [
-        {"action": e.action, "table": e.table, "old": plain(_decoded(e, e.old)), "new": plain(_decoded(e, e.object))}
+        {
+            "action": e.action,
+            "table": e.table,
+            "old": plain(_decode_event_object(e, e.old)),
+            "new": plain(_decode_event_object(e, e.object)),
+        }
         for e in step.events
     ]
     return {"version": step.version, "at": step.at, "actor": step.actor, "cause": step.cause, "events": events}
 
 
-def _decoded(event: ObjectEvent, data: bytes) -> Object | None:
+def _decode_event_object(event: ObjectEvent, data: bytes) -> Object | None:
     return decode_object(Table(event.table), data) if data else None
 
 
@@ -119,17 +124,20 @@ def _is_empty(value: Any) -> bool:
     return value is None or value in ("", [], {})
 
 
-def _short(value: Any) -> str:
+def _format_short_value(value: Any) -> str:
     if _is_empty(value):
         return "nothing"
     if isinstance(value, float) and value > EPOCH_MIN_S:
-        return timestamp(value)
+        return format_timestamp(value)
     if isinstance(value, list) and all(isinstance(each, dict) for each in value):
         value = ", ".join(
-            " ".join(f"{name}={field_value}" for name, field_value in leaves(each) if field_value) for each in value
+            " ".join(f"{name}={field_value}" for name, field_value in flatten_json(each) if field_value)
+            for each in value
         )
-    text = value if isinstance(value, str) else dumped(value)
+    text = value if isinstance(value, str) else serialize_json_for_stdout(value)
     return text if len(text) <= VALUE_MAX else text[: VALUE_MAX - 1] + "…"
 
 
-COMMANDS = (Command(name="history", summary="show an object's change history", arguments=_arguments, run=_run),)
+COMMANDS = (
+    Command(name="history", summary="show an object's change history", arguments=_add_arguments, run=_show_history),
+)

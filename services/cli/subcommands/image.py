@@ -10,22 +10,22 @@ from random import Random
 from swarmbus.addons.images.store import store_for_task
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser
+from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.kit.model.languages.image_names import with_digest
 
 
-def _push_arguments(parser: Parser) -> None:
+def _add_push_arguments(parser: CommandParser) -> None:
     parser.add_argument("image", metavar="IMAGE", help="name of an image in the local Docker engine")
 
 
-async def _push(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.images.push import push  # noqa: PLC0415 - image store tasks don't need it
+async def _push_image(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.operations.images.push import push_image  # noqa: PLC0415 - image store tasks don't need it
 
-    (name,), found = await push(context, flags.image)
-    context.output.line(with_digest(name, found.digest))
+    (name,), found = await push_image(context, flags.image)
+    context.output.print_line(with_digest(name, found.digest))
 
 
-def _serve_arguments(parser: Parser) -> None:
+def _add_serve_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "engines", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from the node's engine"
     )
@@ -33,23 +33,23 @@ def _serve_arguments(parser: Parser) -> None:
     parser.add_argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes")
 
 
-async def _serve(context: Context, flags: argparse.Namespace) -> None:
+async def _serve_image_store(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images.server import serve  # noqa: PLC0415 - loaded only for this subcommand
 
     serve(store_for_task(Path.cwd()), context.clock, engines=flags.engines, nodes=flags.nodes, others=flags.others)
 
 
-def _nothing(_: Parser) -> None:
+def _add_no_arguments(_: CommandParser) -> None:
     """Add no arguments to the parser."""
 
 
-async def _load(context: Context, _: argparse.Namespace) -> None:
+async def _load_image_archive(context: Context, _: argparse.Namespace) -> None:
     from swarmbus.addons.images.archive import load_archive  # noqa: PLC0415 - loaded only for this subcommand
 
-    context.output.line(load_archive(store_for_task(Path.cwd()), sys.stdin.buffer, context.clock.wall()))
+    context.output.print_line(load_archive(store_for_task(Path.cwd()), sys.stdin.buffer, context.clock.wall()))
 
 
-def _held_arguments(parser: Parser) -> None:
+def _add_image_id_argument(parser: CommandParser) -> None:
     parser.add_argument("image", metavar="ID", help="image ID in the container engine")
 
 
@@ -58,57 +58,57 @@ async def _held(context: Context, flags: argparse.Namespace) -> None:
 
     store = store_for_task(Path.cwd())
     store.open()
-    context.output.line(find_image(store, flags.image))
+    context.output.print_line(find_image(store, flags.image))
     for digest in store.list_digests():
-        context.output.line(digest)
+        context.output.print_line(digest)
 
 
-def _fetch_arguments(parser: Parser) -> None:
+def _add_fetch_arguments(parser: CommandParser) -> None:
     parser.add_argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes")
     parser.add_argument("digest", metavar="DIGEST", help="digest of an image's manifest")
 
 
-async def _fetch(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.addons.images.peer_downloads import Downloads  # noqa: PLC0415 - loaded only for this subcommand
+async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.addons.images.peer_downloads import PeerBlobDownloader  # noqa: PLC0415 - loaded only for this subcommand
 
     store = store_for_task(Path.cwd())
     store.open()
-    Downloads(store, flags.others, context.clock, Random()).download_image(flags.digest)
+    PeerBlobDownloader(store, flags.others, context.clock, Random()).download_image(flags.digest)
 
 
 COMMANDS = (
     Command(
         name="push",
         summary="upload a locally built image to the nodes that need it, and print its name in the cluster",
-        arguments=_push_arguments,
-        run=_push,
+        arguments=_add_push_arguments,
+        run=_push_image,
     ),
     Command(
         name="serve",
         summary="run a node's image store (internal, used by push)",
-        arguments=_serve_arguments,
-        run=_serve,
+        arguments=_add_serve_arguments,
+        run=_serve_image_store,
         needs_node=False,
     ),
     Command(
         name="held",
         summary="print an image's digest if this node has the whole image, then all stored blob digests",
-        arguments=_held_arguments,
+        arguments=_add_image_id_argument,
         run=_held,
         needs_node=False,
     ),
     Command(
         name="fetch",
         summary="download an image from other nodes (internal, used by push to store a second copy)",
-        arguments=_fetch_arguments,
-        run=_fetch,
+        arguments=_add_fetch_arguments,
+        run=_fetch_image_from_peers,
         needs_node=False,
     ),
     Command(
         name="take",
         summary="store an image that docker save writes to standard input (internal, used by push)",
-        arguments=_nothing,
-        run=_load,
+        arguments=_add_no_arguments,
+        run=_load_image_archive,
         needs_node=False,
     ),
 )

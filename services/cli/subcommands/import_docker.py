@@ -14,16 +14,22 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.output import clean
-from swarmbus.cli.framework.command_context import Context, report
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.formatting.output import replace_control_chars
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag
-from swarmbus.cli.subcommands.import_plan import DockerSwarm, Step, plan_import, plan_lines, service_spec
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
+from swarmbus.cli.subcommands.import_plan import (
+    DockerSwarmState,
+    ImportStep,
+    format_import_plan,
+    plan_import,
+    service_spec,
+)
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec
-from swarmbus.operations.stack.apply import all_payloads, current
+from swarmbus.operations.stack.apply import list_secrets_and_configs, select_current_versions
 
 UNIX = "unix://"
 DOCKER_SOCKET = "unix:///var/run/docker.sock"
@@ -31,7 +37,7 @@ RESPONSE_TIMEOUT_S = 30.0
 SWARM_SCOPE_FILTER = quote(json.dumps({"scope": ["swarm"]}))
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "services",
         nargs="*",
@@ -44,35 +50,37 @@ def _arguments(parser: Parser) -> None:
         metavar="SOCKET",
         help=f"socket of a Docker Swarm manager (default $DOCKER_HOST, then {DOCKER_SOCKET})",
     )
-    add_flag(parser, "--apply", help="perform the import, instead of only showing the plan")
+    add_boolean_flag(parser, "--apply", help="perform the import, instead of only showing the plan")
 
 
-async def _docker(context: Context, flags: argparse.Namespace) -> Outcome:
-    docker = read_swarm(flags.host or os.environ.get("DOCKER_HOST") or DOCKER_SOCKET)
+async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    docker = read_docker_swarm_state(flags.host or os.environ.get("DOCKER_HOST") or DOCKER_SOCKET)
     unknown = set(flags.services) - {each["Spec"]["Name"] for each in docker.services}
     if unknown:
         raise NotFound(f"the Docker Swarm cluster has no service {', '.join(sorted(unknown))}")
-    steps = plan_import(docker, await _existing_ids(context), await context.client.nodes.list(), flags.services)
-    for connection in plan_lines(steps):
-        context.output.line(clean(connection))
+    steps = plan_import(
+        docker, await _fetch_existing_object_ids(context), await context.client.nodes.list(), flags.services
+    )
+    for connection in format_import_plan(steps):
+        context.output.print_line(replace_control_chars(connection))
     to_do = [step for step in steps if step.verb in {"create", "label"}]
     if not to_do:
-        context.output.line("nothing to do")
+        context.output.print_line("nothing to do")
     elif not flags.apply:
-        context.output.line("nothing was changed: use --apply to import")
-    outcome = Outcome.OK
+        context.output.print_line("nothing was changed: use --apply to import")
+    outcome = CommandExitCode.OK
     networks = {each["Id"]: each["Name"] for each in docker.networks}
     for step in to_do if flags.apply else ():
         try:
-            await _apply_step(context, step, networks)
+            await _apply_import_step(context, step, networks)
         except SwarmError as error:
-            context.output.note(f"{step.noun} {step.name} was skipped:")
-            report(context.output, error)
-            outcome = outcome or outcome_of(error)
+            context.output.print_to_stderr(f"{step.noun} {step.name} was skipped:")
+            print_error_with_hints(context.output, error)
+            outcome = outcome or exit_code_for_error(error)
     return outcome
 
 
-async def _apply_step(context: Context, step: Step, networks: dict[str, str]) -> None:
+async def _apply_import_step(context: Context, step: ImportStep, networks: dict[str, str]) -> None:
     client = context.client
     match step.spec:
         case NetworkSpec() as network:
@@ -87,34 +95,36 @@ async def _apply_step(context: Context, step: Step, networks: dict[str, str]) ->
 
             await client.nodes.update(step.name, add_labels)
         case None:
-            await client.services.create(service_spec(step.service, await _existing_ids(context), networks))
+            await client.services.create(
+                service_spec(step.service, await _fetch_existing_object_ids(context), networks)
+            )
 
 
-async def _existing_ids(context: Context) -> dict[tuple[str, str], str]:
+async def _fetch_existing_object_ids(context: Context) -> dict[tuple[str, str], str]:
     """Return the IDs of this cluster's objects, by type and name."""
     client = context.client
     return {
         **{("network", each.name): each.id for each in await client.networks.list()},
         **{("service", each.name): each.id for each in await client.services.list()},
-        **{key: each.id for key, each in current(await all_payloads(client)).items()},
+        **{key: each.id for key, each in select_current_versions(await list_secrets_and_configs(client)).items()},
     }
 
 
-def read_swarm(address: str) -> DockerSwarm:
+def read_docker_swarm_state(address: str) -> DockerSwarmState:
     """Read a Docker Swarm manager's state.
 
     Raises FailedPrecondition if the engine isn't a manager or doesn't respond.
     """
     if not address.startswith(UNIX):
         raise UsageError(f"{address!r} is not a Unix socket address", f"use an address such as {DOCKER_SOCKET}")
-    connection = _UnixConnection(address.removeprefix(UNIX))
+    connection = _UnixHttpConnection(address.removeprefix(UNIX))
     try:
-        return DockerSwarm(
-            nodes=connection.get_list("/nodes"),
-            networks=connection.get_list(f"/networks?filters={SWARM_SCOPE_FILTER}"),
-            configs=connection.get_list("/configs"),
-            secrets=connection.get_list("/secrets"),
-            services=connection.get_list("/services"),
+        return DockerSwarmState(
+            nodes=connection.fetch_object_list("/nodes"),
+            networks=connection.fetch_object_list(f"/networks?filters={SWARM_SCOPE_FILTER}"),
+            configs=connection.fetch_object_list("/configs"),
+            secrets=connection.fetch_object_list("/secrets"),
+            services=connection.fetch_object_list("/services"),
         )
     except (OSError, HTTPException, ValueError) as error:
         raise FailedPrecondition(f"the Docker engine at {address} is not responding: {error}") from None
@@ -122,7 +132,7 @@ def read_swarm(address: str) -> DockerSwarm:
         connection.close()
 
 
-class _UnixConnection(HTTPConnection):
+class _UnixHttpConnection(HTTPConnection):
     """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: str) -> None:
@@ -134,7 +144,7 @@ class _UnixConnection(HTTPConnection):
         self.sock.settimeout(RESPONSE_TIMEOUT_S)
         self.sock.connect(self._path)
 
-    def get_list(self, path: str) -> list[dict[str, object]]:
+    def fetch_object_list(self, path: str) -> list[dict[str, object]]:
         """Return a list of objects. Raises FailedPrecondition with the engine's error message."""
         self.request("GET", path)
         response = self.getresponse()
@@ -145,5 +155,10 @@ class _UnixConnection(HTTPConnection):
 
 
 COMMANDS = (
-    Command(name="docker", summary="import services from a Docker Swarm cluster", arguments=_arguments, run=_docker),
+    Command(
+        name="docker",
+        summary="import services from a Docker Swarm cluster",
+        arguments=_add_arguments,
+        run=_import_docker_swarm,
+    ),
 )

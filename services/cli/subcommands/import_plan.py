@@ -17,9 +17,9 @@ from msgspec import Struct, field
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, ServiceSpec
-from swarmbus.spec.docker.from_docker import read_service
-from swarmbus.spec.json import Json, reading
-from swarmbus.web.core.networks import read_network
+from swarmbus.spec.docker.from_docker import parse_service_spec
+from swarmbus.spec.json import Json, read_object_strictly
+from swarmbus.web.core.networks import parse_network_spec
 
 VXLAN_IDS = "com.docker.network.driver.overlay.vxlanid_list"
 """A network option that Docker uses internally."""
@@ -32,7 +32,7 @@ Ids = Mapping[tuple[str, str], str]
 """The IDs of this cluster's objects, by type and name."""
 
 
-class DockerSwarm(Struct, frozen=True, kw_only=True):
+class DockerSwarmState(Struct, frozen=True, kw_only=True):
     """The objects that the Docker API returns."""
 
     nodes: list[Json]
@@ -42,7 +42,7 @@ class DockerSwarm(Struct, frozen=True, kw_only=True):
     services: list[Json]
 
 
-class Step(Struct, frozen=True, kw_only=True):
+class ImportStep(Struct, frozen=True, kw_only=True):
     verb: str
     """The action: "create" the object, "label" a node, "leave" the object as it is, or "miss" if it can't be imported."""
     noun: str
@@ -58,18 +58,22 @@ class Step(Struct, frozen=True, kw_only=True):
 
 
 def plan_import(
-    docker: DockerSwarm, existing: Ids, nodes: Collection[Node], names: Collection[str]
-) -> tuple[Step, ...]:
+    docker: DockerSwarmState, existing: Ids, nodes: Collection[Node], names: Collection[str]
+) -> tuple[ImportStep, ...]:
     """Return the import steps in order. ``names`` are the services to import; empty means all."""
     services = [each["Spec"] for each in docker.services if not names or each["Spec"]["Name"] in names]
     networks = {each["Id"]: each["Name"] for each in docker.networks}
-    used = {dependency for service in services for dependency in _dependencies(service, networks)}
+    used = {dependency for service in services for dependency in _find_service_dependencies(service, networks)}
     steps = [
-        *_nodes(docker.nodes, nodes),
-        *(_network(each, existing, nodes) for each in docker.networks if ("network", each["Name"]) in used),
-        *(_config(each["Spec"], existing) for each in docker.configs if ("config", each["Spec"]["Name"]) in used),
+        *_plan_node_label_imports(docker.nodes, nodes),
+        *(_plan_network_import(each, existing, nodes) for each in docker.networks if ("network", each["Name"]) in used),
         *(
-            _secret(each["Spec"]["Name"], existing)
+            _plan_config_import(each["Spec"], existing)
+            for each in docker.configs
+            if ("config", each["Spec"]["Name"]) in used
+        ),
+        *(
+            _plan_secret_import(each["Spec"]["Name"], existing)
             for each in docker.secrets
             if ("secret", each["Spec"]["Name"]) in used
         ),
@@ -79,7 +83,7 @@ def plan_import(
     return (
         *steps,
         *(_service(each, existing, networks, missing) for each in services if each["Name"] not in jobs),
-        *(Step(verb="leave", noun="service", name=name, why=_SKIPPED_JOB_REASON) for name in jobs),
+        *(ImportStep(verb="leave", noun="service", name=name, why=_SKIPPED_JOB_REASON) for name in jobs),
     )
 
 
@@ -95,34 +99,34 @@ def service_spec(service: Json, existing: Ids, networks: Mapping[str, str]) -> S
     template["ContainerSpec"] = container
     template["Networks"] = [
         {**each, "Target": existing.get(("network", networks.get(each["Target"], "")), each["Target"])}
-        for each in _uses(service)
+        for each in _get_network_attachments(service)
     ]
-    return read_service({**service, "TaskTemplate": template, "Networks": None}, None)
+    return parse_service_spec({**service, "TaskTemplate": template, "Networks": None}, None)
 
 
-def plan_lines(steps: Iterable[Step]) -> Iterator[str]:
+def format_import_plan(steps: Iterable[ImportStep]) -> Iterator[str]:
     for step in steps:
         yield f"{SIGNS[step.verb]} {step.verb} {step.noun} {step.name}" + (f": {step.why}" if step.why else "")
 
 
-def _uses(service: Json) -> list[dict[str, Any]]:
+def _get_network_attachments(service: Json) -> list[dict[str, Any]]:
     return service["TaskTemplate"].get("Networks") or service.get("Networks") or []
 
 
-def _dependencies(service: Json, networks: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _find_service_dependencies(service: Json, networks: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     container = service["TaskTemplate"].get("ContainerSpec") or {}
-    yield from (("network", networks.get(each["Target"], each["Target"])) for each in _uses(service))
+    yield from (("network", networks.get(each["Target"], each["Target"])) for each in _get_network_attachments(service))
     yield from (("secret", each["SecretName"]) for each in container.get("Secrets") or ())
     yield from (("config", each["ConfigName"]) for each in container.get("Configs") or ())
 
 
-def _nodes(docker_nodes: Iterable[Json], cluster_nodes: Iterable[Node]) -> Iterator[Step]:
+def _plan_node_label_imports(docker_nodes: Iterable[Json], cluster_nodes: Iterable[Node]) -> Iterator[ImportStep]:
     by_name = {node.description.hostname: node for node in cluster_nodes}
     for each in docker_nodes:
         name, labels = each["Description"]["Hostname"], each["Spec"].get("Labels") or {}
         node = by_name.get(name)
         if node is None and labels:
-            yield Step(
+            yield ImportStep(
                 verb="miss",
                 noun="node",
                 name=name,
@@ -131,43 +135,43 @@ def _nodes(docker_nodes: Iterable[Json], cluster_nodes: Iterable[Node]) -> Itera
         elif node is not None:
             lacking = {key: text for key, text in labels.items() if key not in node.spec.annotations.labels}
             if lacking:
-                yield Step(verb="label", noun="node", name=name, why=_format_labels(lacking), labels=lacking)
+                yield ImportStep(verb="label", noun="node", name=name, why=_format_labels(lacking), labels=lacking)
 
 
-def _network(found: Json, existing: Ids, nodes: Collection[Node]) -> Step:
+def _plan_network_import(found: Json, existing: Ids, nodes: Collection[Node]) -> ImportStep:
     """Return the step that imports a network.
 
     Its subnets aren't imported, because both clusters may run on the same hosts for a while.
     """
     name = found["Name"]
     if ("network", name) in existing:
-        return Step(verb="leave", noun="network", name=name)
+        return ImportStep(verb="leave", noun="network", name=name)
     keys = ("Name", "Driver", "Labels", "Internal", "Attachable", "EnableIPv6")
     options = {key: text for key, text in (found.get("Options") or {}).items() if key != VXLAN_IDS}
     try:
-        spec = read_network({**{key: found.get(key) for key in keys}, "Options": options}, nodes)
+        spec = parse_network_spec({**{key: found.get(key) for key in keys}, "Options": options}, nodes)
     except SwarmError as error:
-        return Step(verb="miss", noun="network", name=name, why=str(error))
-    return Step(verb="create", noun="network", name=name, spec=spec)
+        return ImportStep(verb="miss", noun="network", name=name, why=str(error))
+    return ImportStep(verb="create", noun="network", name=name, spec=spec)
 
 
-def _config(found: Json, existing: Ids) -> Step:
+def _plan_config_import(found: Json, existing: Ids) -> ImportStep:
     name = found["Name"]
     if ("config", name) in existing:
-        return Step(verb="leave", noun="config", name=name)
-    with reading(found) as body:
+        return ImportStep(verb="leave", noun="config", name=name)
+    with read_object_strictly(found) as body:
         spec = ConfigSpec(
-            annotations=Annotations(name=body.text("Name"), labels=body.mapping("Labels")),
+            annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
             data=body.data("Data"),
-            templating=body.child("Templating").text("Name"),
+            templating=body.get_object("Templating").get_str("Name"),
         )
-    return Step(verb="create", noun="config", name=name, spec=spec)
+    return ImportStep(verb="create", noun="config", name=name, spec=spec)
 
 
-def _secret(name: str, existing: Ids) -> Step:
+def _plan_secret_import(name: str, existing: Ids) -> ImportStep:
     if ("secret", name) in existing:
-        return Step(verb="leave", noun="secret", name=name)
-    return Step(
+        return ImportStep(verb="leave", noun="secret", name=name)
+    return ImportStep(
         verb="miss",
         noun="secret",
         name=name,
@@ -175,18 +179,22 @@ def _secret(name: str, existing: Ids) -> Step:
     )
 
 
-def _service(found: Json, existing: Ids, networks: Mapping[str, str], missing: Collection[tuple[str, str]]) -> Step:
+def _service(
+    found: Json, existing: Ids, networks: Mapping[str, str], missing: Collection[tuple[str, str]]
+) -> ImportStep:
     name = found["Name"]
     if ("service", name) in existing:
-        return Step(verb="leave", noun="service", name=name)
-    lacking = sorted({" ".join(dependency) for dependency in _dependencies(found, networks) if dependency in missing})
+        return ImportStep(verb="leave", noun="service", name=name)
+    lacking = sorted(
+        {" ".join(dependency) for dependency in _find_service_dependencies(found, networks) if dependency in missing}
+    )
     if lacking:
-        return Step(verb="miss", noun="service", name=name, why=f"it requires {', '.join(lacking)}")
+        return ImportStep(verb="miss", noun="service", name=name, why=f"it requires {', '.join(lacking)}")
     try:
         service_spec(found, existing, networks)
     except SwarmError as error:
-        return Step(verb="miss", noun="service", name=name, why=str(error))
-    return Step(verb="create", noun="service", name=name, service=found)
+        return ImportStep(verb="miss", noun="service", name=name, why=str(error))
+    return ImportStep(verb="create", noun="service", name=name, service=found)
 
 
 def _format_labels(labels: Mapping[str, str]) -> str:

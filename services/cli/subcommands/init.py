@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command, Tail
-from swarmbus.cli.framework.parser import Parser, UsageError
-from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, Contexts
-from swarmbus.cli.framework.ssh_tunnel import managers_of
-from swarmbus.cli.subcommands.node_add import add_engine_flag, settings_of
+from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
+from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
+from swarmbus.cli.subcommands.node_add import add_engine_flag, parse_supervisor_options
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime import lazy_event_loop
@@ -22,7 +22,7 @@ _HTTPS = (
 )
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("machine", metavar="[USER@]HOST", help="host that accepts ssh logins without a prompt")
     parser.add_argument(
         "--name", metavar="CONTEXT", help="name under which to save the connection to the new cluster (default: HOST)"
@@ -30,34 +30,34 @@ def _arguments(parser: Parser) -> None:
     add_engine_flag(parser)
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _init_remote_cluster(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.provision.add import create_cluster  # noqa: PLC0415 - only this code path needs the provisioning module
 
-    settings = settings_of(flags.dashed or [])
+    settings = parse_supervisor_options(flags.dashed or [])
     machine = flags.machine.removeprefix(SSH)
     host = machine.rpartition("@")[2]
     name, address = flags.name or host, f"{SSH}{machine}"
-    _check_free(name, address)
+    _check_context_name_available(name, address)
     await lazy_event_loop.ensure_started()
     started = await create_cluster(context, machine, settings, engine=flags.engine)
     if started.role == Role.WORKER:
         raise FailedPrecondition(f"{host} is a worker in an existing cluster: connect to one of its managers")
-    contexts = Contexts()
+    contexts = SavedContexts()
     contexts.addresses[name] = address + started.control
     contexts.current = name
     contexts.save()
-    context.output.note(f"{host} is running a cluster, and the current context is now {name}")
-    context.output.note("to add a node, run `swarmctl node add [USER@]HOST`")
-    context.output.note(_HTTPS.format(host=host))
-    context.output.line(started.node_id)
+    context.output.print_to_stderr(f"{host} is running a cluster, and the current context is now {name}")
+    context.output.print_to_stderr("to add a node, run `swarmctl node add [USER@]HOST`")
+    context.output.print_to_stderr(_HTTPS.format(host=host))
+    context.output.print_line(started.node_id)
 
 
-def _check_free(name: str, address: str) -> None:
+def _check_context_name_available(name: str, address: str) -> None:
     """Reject a context name that is invalid or belongs to another cluster."""
-    managers_of(address)
+    parse_ssh_address(address)
     if name in {LOCAL_CONTEXT, "", ".", ".."} or "/" in name:
         raise UsageError(f"invalid context name {name!r}", "choose another name with --name")
-    known = Contexts().addresses.get(name, address)
+    known = SavedContexts().addresses.get(name, address)
     if known != address and not known.startswith(f"{address}/"):
         raise UsageError(
             f"context {name} already refers to another cluster, at {known}", "choose another name with --name"
@@ -68,9 +68,9 @@ COMMANDS = (
     Command(
         name="init",
         summary="create a cluster on a remote host over ssh",
-        arguments=_arguments,
-        run=_run,
-        tail=Tail.DASHED,
+        arguments=_add_arguments,
+        run=_init_remote_cluster,
+        tail=TrailingArgumentsMode.DASHED,
         usage="[USER@]HOST [-- OPTIONS OF supervisor up]",
         needs_node=False,
     ),

@@ -8,29 +8,29 @@ from ipaddress import ip_address, ip_network
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.filters import suffixes_of
-from swarmbus.cli.formatting.inspect_views import Field, page_lines
-from swarmbus.cli.formatting.tables import task_name
+from swarmbus.cli.formatting.filters import list_name_suffixes
+from swarmbus.cli.formatting.inspect_views import Field, format_field_lines
+from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag, add_list
-from swarmbus.cli.subcommands.common_subcommands import Noun
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_repeatable_flag
+from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.client import parsing
 from swarmbus.client.network_attachments import Attached, attached
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.time_format import timestamp
-from swarmbus.kit.model.networking.network_drivers import warnings
+from swarmbus.kit.model.languages.time_format import format_timestamp
+from swarmbus.kit.model.networking.network_drivers import get_network_warnings
 from swarmbus.kit.model.networking.network_rules import BRIDGE, INGRESS
 from swarmbus.kit.model.networking.subnets import contains_address, subnets_overlap
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import Annotations, DriverConfig, IpamConfig, NetworkSpec
-from swarmbus.kit.model.validation.validate import network_problems
+from swarmbus.kit.model.validation.validate import validate_network_spec
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _create_arguments(parser: Parser) -> None:
+def _add_create_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", nargs="?", default="", metavar="NAME", help="name of the network")
     parser.add_argument(
         "--name", dest="name_flag", metavar="NAME", help="name of the network (alternative to the NAME argument)"
@@ -43,10 +43,12 @@ def _create_arguments(parser: Parser) -> None:
         help="network driver: 'overlay' connects tasks on all nodes, and 'bridge' (default) connects only "
         "tasks on the same node",
     )
-    add_list(parser, "--subnet", metavar="RANGE", help="subnet, such as 10.1.0.0/24")
-    add_list(parser, "--gateway", metavar="ADDRESS", help="gateway IP address for a subnet")
-    add_list(parser, "--ip-range", metavar="RANGE", help="allocate task addresses from this part of a subnet")
-    add_list(
+    add_repeatable_flag(parser, "--subnet", metavar="RANGE", help="subnet, such as 10.1.0.0/24")
+    add_repeatable_flag(parser, "--gateway", metavar="ADDRESS", help="gateway IP address for a subnet")
+    add_repeatable_flag(
+        parser, "--ip-range", metavar="RANGE", help="allocate task addresses from this part of a subnet"
+    )
+    add_repeatable_flag(
         parser,
         "--aux-address",
         metavar="NAME=ADDRESS",
@@ -58,7 +60,7 @@ def _create_arguments(parser: Parser) -> None:
         metavar="DRIVER",
         help="IP address management (IPAM) driver; only 'default' is supported",
     )
-    add_list(
+    add_repeatable_flag(
         parser, "--ipam-opt", metavar="KEY=VALUE", help="IP address management (IPAM) driver option (not supported)"
     )
     parser.add_argument(
@@ -67,50 +69,52 @@ def _create_arguments(parser: Parser) -> None:
         metavar="NETWORK",
         help="copy the driver, options, and settings of another network, except its subnets; flags take precedence",
     )
-    add_list(parser, "-o", "--opt", "--opts", metavar="KEY=VALUE", help="network driver option")
-    add_list(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
-    add_flag(parser, "--internal", help="block access to external networks")
-    add_flag(parser, "--attachable", help="allow standalone containers to attach with docker run --network")
-    add_flag(parser, "--ipv6", help="enable IPv6 (requires an IPv6 --subnet)")
-    add_flag(
+    add_repeatable_flag(parser, "-o", "--opt", "--opts", metavar="KEY=VALUE", help="network driver option")
+    add_repeatable_flag(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
+    add_boolean_flag(parser, "--internal", help="block access to external networks")
+    add_boolean_flag(parser, "--attachable", help="allow standalone containers to attach with docker run --network")
+    add_boolean_flag(parser, "--ipv6", help="enable IPv6 (requires an IPv6 --subnet)")
+    add_boolean_flag(
         parser,
         "--ingress",
         help="create the ingress network, which carries traffic for published ports (one per cluster)",
     )
 
 
-async def _create(context: Context, flags: argparse.Namespace) -> None:
-    spec = created_network(flags)
+async def _create_network(context: Context, flags: argparse.Namespace) -> None:
+    spec = build_network_spec(flags)
     if flags.config_from:
         spec = with_defaults_from(spec, (await context.client.networks.get(flags.config_from)).spec)
     nodes = await context.client.nodes.list()
     created = await context.client.networks.create(spec)
-    context.output.line(created.id)
-    for warning in warnings(spec, nodes):
-        context.output.note(f"warning: {warning}")
+    context.output.print_line(created.id)
+    for warning in get_network_warnings(spec, nodes):
+        context.output.print_to_stderr(f"warning: {warning}")
 
 
-def created_network(flags: argparse.Namespace) -> NetworkSpec:
+def build_network_spec(flags: argparse.Namespace) -> NetworkSpec:
     """Return the spec for the flags of ``network create``. Raises InvalidArgument with all errors."""
     reading = ErrorCollector()
     name = flags.name_flag or flags.name
     if not name:
-        reading.reject("NAME", "is missing", hint="every network needs a name")
+        reading.add_error("NAME", "is missing", hint="every network needs a name")
     elif flags.name and flags.name_flag and flags.name != flags.name_flag:
-        reading.reject("--name", "conflicts with NAME", flags.name_flag)
+        reading.add_error("--name", "conflicts with NAME", flags.name_flag)
     spec = NetworkSpec(
-        annotations=Annotations(name=name or "unnamed", labels=dict(reading.all(parsing.pair, flags.label, "--label"))),
-        driver=DriverConfig(name=flags.driver, options=dict(reading.all(parsing.pair, flags.opt, "--opt"))),
+        annotations=Annotations(
+            name=name or "unnamed", labels=dict(reading.parse_each(parsing.pair, flags.label, "--label"))
+        ),
+        driver=DriverConfig(name=flags.driver, options=dict(reading.parse_each(parsing.pair, flags.opt, "--opt"))),
         ipv6=flags.ipv6,
         internal=flags.internal,
         attachable=flags.attachable,
         ingress=flags.ingress,
         ipam_driver=DriverConfig(
-            name=flags.ipam_driver, options=dict(reading.all(parsing.pair, flags.ipam_opt, "--ipam-opt"))
+            name=flags.ipam_driver, options=dict(reading.parse_each(parsing.pair, flags.ipam_opt, "--ipam-opt"))
         ),
-        ipam=_ranges(reading, flags),
+        ipam=_build_ipam_configs(reading, flags),
     )
-    reading.finish(network_problems(spec))
+    reading.raise_if_errors(validate_network_spec(spec))
     return spec
 
 
@@ -127,7 +131,7 @@ def with_defaults_from(spec: NetworkSpec, other: NetworkSpec) -> NetworkSpec:
     )
 
 
-def _ranges(reading: ErrorCollector, flags: argparse.Namespace) -> tuple[IpamConfig, ...]:
+def _build_ipam_configs(reading: ErrorCollector, flags: argparse.Namespace) -> tuple[IpamConfig, ...]:
     """Match gateways, IP ranges, and reserved addresses to the subnets that contain them."""
     try:
         subnets = [ip_network(each) for each in flags.subnet]
@@ -135,17 +139,17 @@ def _ranges(reading: ErrorCollector, flags: argparse.Namespace) -> tuple[IpamCon
         parts = [ip_network(each) for each in flags.ip_range]
         reserved = {name: ip_address(each) for name, each in parsing.pairs(flags.aux_address, "--aux-address").items()}
     except ValueError as error:
-        reading.reject("--subnet", f"is invalid: {error}", hint="use a subnet such as 10.1.0.0/24")
+        reading.add_error("--subnet", f"is invalid: {error}", hint="use a subnet such as 10.1.0.0/24")
         return ()
     for flag, given in (("--gateway", gateways), ("--ip-range", parts), ("--aux-address", [*reserved.values()])):
         if given and not subnets:
-            reading.reject(flag, "requires --subnet", given[0])
+            reading.add_error(flag, "requires --subnet", given[0])
     found = []
     for subnet in subnets:
         inside = [each for each in gateways if contains_address(subnet, each)]
         covered = [each for each in parts if subnets_overlap(subnet, each)]
         if len(inside) > 1 or len(covered) > 1:
-            reading.reject("--subnet", "has several gateways or ranges", subnet)
+            reading.add_error("--subnet", "has several gateways or ranges", subnet)
         gateways = [each for each in gateways if each not in inside]
         parts = [each for each in parts if each not in covered]
         subnet_reserved = {name: each for name, each in reserved.items() if contains_address(subnet, each)}
@@ -160,35 +164,35 @@ def _ranges(reading: ErrorCollector, flags: argparse.Namespace) -> tuple[IpamCon
         )
     for flag, left in (("--gateway", gateways), ("--ip-range", parts), ("--aux-address", [*reserved.values()])):
         if left and subnets:
-            reading.reject(flag, "is not in any subnet", left[0])
+            reading.add_error(flag, "is not in any subnet", left[0])
     return tuple(found)
 
 
-def driver_of(network: Network) -> str:
+def get_network_driver_name(network: Network) -> str:
     return "ingress" if network.spec.ingress else network.spec.driver.name or BRIDGE
 
 
-async def _inspect(context: Context, flags: argparse.Namespace) -> None:
+async def _inspect_network(context: Context, flags: argparse.Namespace) -> None:
     network = await NETWORK.show(context, flags)
     if network is not None:
-        nodes = await context.node_names()
-        for line in attached_lines(await attached(context.client, network), nodes):
-            context.output.line(line)
+        nodes = await context.fetch_node_names()
+        for line in format_network_attachments(await attached(context.client, network), nodes):
+            context.output.print_line(line)
 
 
-def network_page(network: Network) -> list[str]:
+def format_network_details(network: Network) -> list[str]:
     spec = network.spec
     ranges: list[Field] = []
     for each in network.ipam:
         ranges += [("Subnet", each.subnet), ("Gateway", each.gateway), ("Range", each.range)]
         ranges += [("Reserved", [*sorted(each.reserved.items())])] if each.reserved else []
-    return page_lines(
+    return format_field_lines(
         [
             ("ID", network.id),
             ("Name", spec.annotations.name),
             ("Labels", [(key, value) for key, value in sorted(spec.annotations.labels.items())]),
-            ("Created", timestamp(network.meta.created_at)),
-            ("Driver", driver_of(network)),
+            ("Created", format_timestamp(network.meta.created_at)),
+            ("Driver", get_network_driver_name(network)),
             ("Options", [(key, value) for key, value in sorted(spec.driver.options.items())]),
             ("Addresses", ranges),
             ("Internal", "yes" if spec.internal else ""),
@@ -198,17 +202,17 @@ def network_page(network: Network) -> list[str]:
     )
 
 
-def attached_lines(users: Attached, nodes: Mapping[NodeId, str]) -> list[str]:
+def format_network_attachments(users: Attached, nodes: Mapping[NodeId, str]) -> list[str]:
     """Return the inspect lines that list the network's services and tasks with their addresses."""
     names = {service.id: service.name for service in users.services}
-    return page_lines(
+    return format_field_lines(
         [
             ("Services", [(names[each.id], ", ".join(users.addresses(each)) or "-") for each in users.services]),
             (
                 "Tasks",
                 [
                     (
-                        task_name(task, names[task.service_id], nodes),
+                        format_task_name(task, names[task.service_id], nodes),
                         f"{', '.join(users.addresses(task))} on {nodes.get(task.node_id, task.node_id)}",
                     )
                     for task in users.tasks
@@ -219,26 +223,26 @@ def attached_lines(users: Attached, nodes: Mapping[NodeId, str]) -> list[str]:
     )
 
 
-def _remove_arguments(parser: Parser) -> None:
-    NETWORK.add_refs(parser)
-    add_flag(parser, "-f", "--force", help="ignore networks that don't exist")
+def _add_remove_arguments(parser: CommandParser) -> None:
+    NETWORK.add_object_list_argument(parser)
+    add_boolean_flag(parser, "-f", "--force", help="ignore networks that don't exist")
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    refs = [ref for ref in flags.refs if not flags.force or await _exists(context, ref)]
+async def _remove_networks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    refs = [ref for ref in flags.refs if not flags.force or await _network_exists(context, ref)]
 
-    async def remove(ref: str) -> Network:
+    async def remove_network(ref: str) -> Network:
         removed = await context.client.networks.remove(ref)
         if removed.spec.ingress:
-            context.output.note(
+            context.output.print_to_stderr(
                 f"a cluster always has an ingress network: {INGRESS} is used until you create one with --ingress"
             )
         return removed
 
-    return await context.each(refs, remove)
+    return await context.apply_to_each(refs, remove_network)
 
 
-async def _exists(context: Context, ref: str) -> bool:
+async def _network_exists(context: Context, ref: str) -> bool:
     try:
         await context.client.networks.get(ref)
     except NotFound:
@@ -246,19 +250,28 @@ async def _exists(context: Context, ref: str) -> bool:
     return True
 
 
-NETWORK = Noun[Network](
+NETWORK = ObjectTypeCommands[Network](
     name="network",
     objects=lambda client: client.networks,
-    columns={"DRIVER": driver_of, "SUBNETS": lambda network: ", ".join(each.subnet for each in network.ipam)},
-    page=network_page,
+    columns={
+        "DRIVER": get_network_driver_name,
+        "SUBNETS": lambda network: ", ".join(each.subnet for each in network.ipam),
+    },
+    page=format_network_details,
     keys={
-        "name": lambda network: suffixes_of(network.name),
-        "driver": lambda network: (driver_of(network),),
+        "name": lambda network: list_name_suffixes(network.name),
+        "driver": lambda network: (get_network_driver_name(network),),
     },
 )
 COMMANDS = (
-    Command(name="create", summary="create a network", arguments=_create_arguments, run=_create, usage="NAME"),
-    NETWORK.listing(),
-    replace(NETWORK.inspection("show a network and its addresses"), run=_inspect),
-    replace(NETWORK.removal("remove networks that no service uses"), arguments=_remove_arguments, run=_remove),
+    Command(
+        name="create", summary="create a network", arguments=_add_create_arguments, run=_create_network, usage="NAME"
+    ),
+    NETWORK.build_list_command(),
+    replace(NETWORK.build_inspect_command("show a network and its addresses"), run=_inspect_network),
+    replace(
+        NETWORK.build_remove_command("remove networks that no service uses"),
+        arguments=_add_remove_arguments,
+        run=_remove_networks,
+    ),
 )

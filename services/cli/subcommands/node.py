@@ -7,16 +7,28 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.certificates import warnings
-from swarmbus.cli.formatting.filters import NODE_KEYS, apply_filters, filtered_listing, task_listing
-from swarmbus.cli.formatting.inspect_views import node_page
-from swarmbus.cli.formatting.listing import show_list, show_page
-from swarmbus.cli.formatting.output import counted
-from swarmbus.cli.formatting.tables import NODE_HEADER, TASK_HEADER, node_rows, task_rows, unreachable_nodes
+from swarmbus.cli.formatting.certificates import format_renewal_warnings
+from swarmbus.cli.formatting.filters import NODE_KEYS, add_task_list_flags, apply_filters, make_list_flags_adder
+from swarmbus.cli.formatting.inspect_views import format_node_details
+from swarmbus.cli.formatting.listing import print_object_details, show_list
+from swarmbus.cli.formatting.output import format_count
+from swarmbus.cli.formatting.tables import (
+    NODE_HEADER,
+    TASK_HEADER,
+    build_node_rows,
+    build_task_rows,
+    get_unready_node_states,
+)
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command, Run
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag, add_inspect_flags, add_list
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_boolean_flag,
+    add_inspect_flags,
+    add_repeatable_flag,
+)
 from swarmbus.cli.subcommands.node_add import ADD
 from swarmbus.client import parsing
 from swarmbus.kit.messages.control import Filters
@@ -29,16 +41,16 @@ from swarmbus.spec.error_collector import ErrorCollector
 SELF = "self"
 
 
-def _nodes(parser: Parser) -> None:
+def _add_nodes_argument(parser: CommandParser) -> None:
     parser.add_argument("nodes", nargs="+", metavar="NODE", help="node ID, hostname, or ID prefix")
 
 
-def _list_arguments(parser: Parser) -> None:
-    filtered_listing(*NODE_KEYS)(parser)
-    add_flag(parser, "-a", "--all", help="include nodes that were archived after being down for a long time")
+def _add_list_arguments(parser: CommandParser) -> None:
+    make_list_flags_adder(*NODE_KEYS)(parser)
+    add_boolean_flag(parser, "-a", "--all", help="include nodes that were archived after being down for a long time")
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
+async def _list_nodes(context: Context, flags: argparse.Namespace) -> None:
     all_nodes = await context.client.nodes.list(Filters(archived=True))
     show_archived = flags.all or any(written.startswith("archived=") for written in flags.filter)
     nodes = apply_filters(
@@ -51,36 +63,36 @@ async def _list(context: Context, flags: argparse.Namespace) -> None:
         flags,
         nodes,
         NODE_HEADER,
-        node_rows(nodes, local_node_id=local_node_id, now=now, no_trunc=flags.no_trunc),
+        build_node_rows(nodes, local_node_id=local_node_id, now=now, no_trunc=flags.no_trunc),
     )
     if local_node_id:
-        for line in warnings(nodes, now):
-            context.output.note(line)
+        for line in format_renewal_warnings(nodes, now):
+            context.output.print_to_stderr(line)
         archived = 0 if show_archived else sum(node.status.archived for node in all_nodes)
         if archived:
-            context.output.note(
+            context.output.print_to_stderr(
                 f"{archived} archived {'node is' if archived == 1 else 'nodes are'} hidden: use --all to show all nodes"
             )
 
 
-def _inspect_arguments(parser: Parser) -> None:
+def _add_inspect_arguments(parser: CommandParser) -> None:
     parser.add_argument("node", metavar="NODE", help="node ID, hostname, or ID prefix")
-    add_flag(parser, "-a", "--all", help="include stopped tasks")
+    add_boolean_flag(parser, "-a", "--all", help="include stopped tasks")
     add_inspect_flags(parser)
 
 
-async def _inspect(context: Context, flags: argparse.Namespace) -> None:
+async def _inspect_node(context: Context, flags: argparse.Namespace) -> None:
     node = await _find_node(context, flags.node)
-    if not show_page(context, flags, node, lambda: node_page(node)):
+    if not print_object_details(context, flags, node, lambda: format_node_details(node)):
         return
     tasks = await context.client.tasks.list(Filters(node_ids=(node.id,)))
     listed = [task for task in tasks if flags.all or task.status.state <= TaskState.RUNNING]
     if listed:
         services = await context.client.services.list(stale=True)
-        context.output.line()
+        context.output.print_line()
         names = {service.id: service.name for service in services}
-        now, node_states = context.clock.wall(), unreachable_nodes((node,))
-        rows = task_rows(
+        now, node_states = context.clock.wall(), get_unready_node_states((node,))
+        rows = build_task_rows(
             listed, names=names, nodes={node.id: node.name}, now=now, no_trunc=False, node_states=node_states
         )
         context.output.table(TASK_HEADER, rows)
@@ -92,14 +104,14 @@ async def _find_node(context: Context, ref: str) -> Node:
     return await context.client.nodes.get(own)
 
 
-def _ps_arguments(parser: Parser) -> None:
+def _add_ps_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "nodes", nargs="*", default=[SELF], metavar="NODE", help="node ID, hostname, or ID prefix (default self)"
     )
-    task_listing(parser)
+    add_task_list_flags(parser)
 
 
-async def _ps(context: Context, flags: argparse.Namespace) -> None:
+async def _list_node_tasks(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.cli.subcommands.service import print_tasks  # noqa: PLC0415 - no other node subcommand needs services
 
     nodes = tuple([(await _find_node(context, ref)).id for ref in flags.nodes])
@@ -107,24 +119,24 @@ async def _ps(context: Context, flags: argparse.Namespace) -> None:
     await print_tasks(context, await context.client.services.list(stale=True), tasks, flags)
 
 
-def _update_arguments(parser: Parser) -> None:
+def _add_update_arguments(parser: CommandParser) -> None:
     parser.add_argument("node", metavar="NODE", help="node ID, hostname, or ID prefix")
     parser.add_argument("--availability", metavar="AVAILABILITY", help="new availability: active, pause, or drain")
     parser.add_argument("--role", metavar="ROLE", help="new role: worker or manager")
-    add_list(parser, "--label-add", "--label", metavar="KEY=VALUE", help="add or replace a label")
-    add_list(parser, "--label-rm", metavar="KEY", help="remove a label")
+    add_repeatable_flag(parser, "--label-add", "--label", metavar="KEY=VALUE", help="add or replace a label")
+    add_repeatable_flag(parser, "--label-rm", metavar="KEY", help="remove a label")
 
 
-async def _update(context: Context, flags: argparse.Namespace) -> None:
+async def _update_node(context: Context, flags: argparse.Namespace) -> None:
     if flags.availability is None and flags.role is None and not flags.label_add and not flags.label_rm:
         raise UsageError("there is nothing to change: no update flags were given", "see `swarmctl node update --help`")
     reading = ErrorCollector()
-    added = dict(reading.all(parsing.pair, flags.label_add, "--label-add"))
-    availability = reading.one(parsing.one_of(Availability), flags.availability, "--availability", None)
-    role = reading.one(parsing.one_of(Role), flags.role, "--role", None)
-    reading.finish()
+    added = dict(reading.parse_each(parsing.pair, flags.label_add, "--label-add"))
+    availability = reading.parse_or_default(parsing.one_of(Availability), flags.availability, "--availability", None)
+    role = reading.parse_or_default(parsing.one_of(Role), flags.role, "--role", None)
+    reading.raise_if_errors()
 
-    def change(spec: NodeSpec) -> NodeSpec:
+    def apply_flags_to_spec(spec: NodeSpec) -> NodeSpec:
         labels = {**spec.annotations.labels, **added}
         for key in flags.label_rm:
             labels.pop(key, None)
@@ -135,80 +147,84 @@ async def _update(context: Context, flags: argparse.Namespace) -> None:
             desired_role=role or spec.desired_role,
         )
 
-    node = await context.client.nodes.update(flags.node, change)
-    context.output.line(node.id)
+    node = await context.client.nodes.update(flags.node, apply_flags_to_spec)
+    context.output.print_line(node.id)
     if availability is Availability.DRAIN:
         from swarmbus.cli.subcommands.drain_wait import warn_of_backups  # noqa: PLC0415 - loaded only for a drain
 
         await warn_of_backups(context, node)
 
 
-def _availability_setter(availability: Availability) -> Run:
+def _make_availability_command(availability: Availability) -> Run:
 
-    async def run(context: Context, flags: argparse.Namespace) -> Outcome:
-        return await context.each(flags.nodes, lambda ref: context.client.nodes.set_availability(ref, availability))
+    async def run(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+        return await context.apply_to_each(
+            flags.nodes, lambda ref: context.client.nodes.set_availability(ref, availability)
+        )
 
     return run
 
 
-def _drain_arguments(parser: Parser) -> None:
-    _nodes(parser)
-    add_flag(parser, "-d", "--detach", help="exit immediately instead of waiting for the tasks to move")
-    add_flag(parser, "-f", "--force", help="drain even if a database with several replicas would lose its quorum")
-    add_flag(
+def _add_drain_arguments(parser: CommandParser) -> None:
+    _add_nodes_argument(parser)
+    add_boolean_flag(parser, "-d", "--detach", help="exit immediately instead of waiting for the tasks to move")
+    add_boolean_flag(
+        parser, "-f", "--force", help="drain even if a database with several replicas would lose its quorum"
+    )
+    add_boolean_flag(
         parser, "--move-volumes", help="first move the tasks' volumes to other nodes, so that the tasks can run there"
     )
-    add_flag(parser, "-q", "--quiet", help="wait without showing progress")
+    add_boolean_flag(parser, "-q", "--quiet", help="wait without showing progress")
     parser.add_argument("--timeout", metavar="DURATION", help="stop waiting after this time (default: no timeout)")
 
 
-async def _drain(context: Context, flags: argparse.Namespace) -> Outcome:
-    from swarmbus.cli.subcommands.drain_wait import wait_drained, warn_of_backups  # noqa: PLC0415 - loaded only for a drain
+async def _drain_nodes(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    from swarmbus.cli.subcommands.drain_wait import wait_until_drained, warn_of_backups  # noqa: PLC0415 - loaded only for a drain
 
     timeout_s = None if flags.timeout is None else parsing.duration_s(flags.timeout, "--timeout")
     if flags.move_volumes:
-        from swarmbus.cli.subcommands.volume import show_move  # noqa: PLC0415 - loaded only to move volumes
+        from swarmbus.cli.subcommands.volume import print_move_result  # noqa: PLC0415 - loaded only to move volumes
         from swarmbus.operations.volume_migration.migrate import move_volumes_off  # noqa: PLC0415 - loaded only to move volumes
 
-        await move_volumes_off(context, flags.nodes, lambda result: show_move(context, result))
+        await move_volumes_off(context, flags.nodes, lambda result: print_move_result(context, result))
     drained: list[Node] = []
 
-    async def act(ref: str) -> Node:
+    async def drain_node(ref: str) -> Node:
         drained.append(await context.client.nodes.set_availability(ref, Availability.DRAIN, force=flags.force))
         return drained[-1]
 
-    outcome = await context.each(flags.nodes, act)
+    outcome = await context.apply_to_each(flags.nodes, drain_node)
     context.output.flush()
     for node in drained:
         await warn_of_backups(context, node)
     if not flags.detach:
         for node in drained:
-            result = await wait_drained(context, node, timeout_s=timeout_s, quiet=flags.quiet)
+            result = await wait_until_drained(context, node, timeout_s=timeout_s, quiet=flags.quiet)
             outcome = outcome or result
     return outcome
 
 
-def _role_setter(role: Role) -> Run:
+def _make_set_role_command(role: Role) -> Run:
 
-    def change(spec: NodeSpec) -> NodeSpec:
+    def set_desired_role(spec: NodeSpec) -> NodeSpec:
         return replace(spec, desired_role=role)
 
-    async def run(context: Context, flags: argparse.Namespace) -> Outcome:
-        return await context.each(flags.nodes, lambda ref: context.client.nodes.update(ref, change))
+    async def run(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+        return await context.apply_to_each(flags.nodes, lambda ref: context.client.nodes.update(ref, set_desired_role))
 
     return run
 
 
-def _remove_arguments(parser: Parser) -> None:
-    _nodes(parser)
-    add_flag(parser, "-f", "--force", help="remove a node even if its status is still Ready")
+def _add_remove_arguments(parser: CommandParser) -> None:
+    _add_nodes_argument(parser)
+    add_boolean_flag(parser, "-f", "--force", help="remove a node even if its status is still Ready")
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    return await context.each(flags.nodes, partial(context.client.nodes.remove, force=flags.force))
+async def _remove_nodes(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    return await context.apply_to_each(flags.nodes, partial(context.client.nodes.remove, force=flags.force))
 
 
-def _upgrade_arguments(parser: Parser) -> None:
+def _add_upgrade_arguments(parser: CommandParser) -> None:
     parser.add_argument("nodes", nargs="*", metavar="NODE", help="node ID, hostname, or ID prefix (default: all)")
     parser.add_argument("--user", metavar="NAME", help="ssh user on the hosts (default: from the ssh configuration)")
     parser.add_argument(
@@ -216,73 +232,76 @@ def _upgrade_arguments(parser: Parser) -> None:
         metavar="FILE",
         help=".deb package of the new release, for nodes that were installed from a .deb package",
     )
-    add_flag(parser, "--dry-run", help="check the hosts and show what would be done")
+    add_boolean_flag(parser, "--dry-run", help="check the hosts and show what would be done")
 
 
-async def _upgrade(context: Context, flags: argparse.Namespace) -> None:
+async def _upgrade_nodes(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.upgrade import hosts, plan  # noqa: PLC0415 - only node upgrades need these modules
 
     await lazy_event_loop.ensure_started()
-    fleet = await hosts.find_fleet(context, flags.nodes, user=flags.user or "", package=flags.package or "")
+    fleet = await hosts.discover_node_hosts(context, flags.nodes, user=flags.user or "", package=flags.package or "")
     if flags.dry_run:
-        for node in sorted(fleet.nodes, key=plan.upgrade_order):
-            context.output.line(fleet.describe_plan(node))
+        for node in sorted(fleet.nodes, key=plan.upgrade_sort_key):
+            context.output.print_line(fleet.describe_plan(node))
         return
-    await hosts.upgrade_fleet(context, fleet)
+    await hosts.upgrade_nodes(context, fleet)
     count = len(fleet.nodes)
-    context.output.note(f"{counted(count, 'node')} {'runs' if count == 1 else 'run'} this release")
+    context.output.print_to_stderr(f"{format_count(count, 'node')} {'runs' if count == 1 else 'run'} this release")
 
 
 COMMANDS = (
-    Command(name="ls", summary="list nodes", arguments=_list_arguments, run=_list, aliases=("list",)),
-    Command(name="inspect", summary="show a node and its tasks", arguments=_inspect_arguments, run=_inspect),
+    Command(name="ls", summary="list nodes", arguments=_add_list_arguments, run=_list_nodes, aliases=("list",)),
+    Command(name="inspect", summary="show a node and its tasks", arguments=_add_inspect_arguments, run=_inspect_node),
     ADD,
     Command(
         name="upgrade",
         summary="upgrade nodes to this host's swarmbus release, one at a time",
-        arguments=_upgrade_arguments,
-        run=_upgrade,
+        arguments=_add_upgrade_arguments,
+        run=_upgrade_nodes,
         usage="[NODE…]",
     ),
-    Command(name="ps", summary="list the tasks of nodes", arguments=_ps_arguments, run=_ps),
+    Command(name="ps", summary="list the tasks of nodes", arguments=_add_ps_arguments, run=_list_node_tasks),
     Command(
-        name="update", summary="update a node's labels, availability, or role", arguments=_update_arguments, run=_update
+        name="update",
+        summary="update a node's labels, availability, or role",
+        arguments=_add_update_arguments,
+        run=_update_node,
     ),
     Command(
         name="drain",
         summary="move all tasks off nodes, stop assigning new ones, and wait until the nodes are empty",
-        arguments=_drain_arguments,
-        run=_drain,
+        arguments=_add_drain_arguments,
+        run=_drain_nodes,
     ),
     Command(
         name="pause",
         summary="stop assigning new tasks to nodes, and keep their current tasks",
-        arguments=_nodes,
-        run=_availability_setter(Availability.PAUSE),
+        arguments=_add_nodes_argument,
+        run=_make_availability_command(Availability.PAUSE),
     ),
     Command(
         name="activate",
         summary="allow nodes to receive tasks again",
-        arguments=_nodes,
-        run=_availability_setter(Availability.ACTIVE),
+        arguments=_add_nodes_argument,
+        run=_make_availability_command(Availability.ACTIVE),
     ),
     Command(
         name="promote",
         summary="promote workers to managers",
-        arguments=_nodes,
-        run=_role_setter(Role.MANAGER),
+        arguments=_add_nodes_argument,
+        run=_make_set_role_command(Role.MANAGER),
     ),
     Command(
         name="demote",
         summary="demote managers to workers, unless that would lose the quorum",
-        arguments=_nodes,
-        run=_role_setter(Role.WORKER),
+        arguments=_add_nodes_argument,
+        run=_make_set_role_command(Role.WORKER),
     ),
     Command(
         name="rm",
         summary="remove nodes from the cluster immediately",
-        arguments=_remove_arguments,
-        run=_remove,
+        arguments=_add_remove_arguments,
+        run=_remove_nodes,
         aliases=("remove",),
     ),
 )

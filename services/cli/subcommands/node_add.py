@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command, Tail
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag
+from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime import lazy_event_loop
 
@@ -21,7 +21,7 @@ _UNSUPPORTED_OPTIONS = (
 """Node options that can't be used with ``node add``."""
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("machine", metavar="[USER@]HOST", help="host that accepts ssh logins without a prompt")
     parser.add_argument(
         "--role", choices=[role.value for role in Role], default=Role.WORKER.value, help="role of the new node"
@@ -29,27 +29,29 @@ def _arguments(parser: Parser) -> None:
     add_engine_flag(parser)
 
 
-def add_engine_flag(parser: Parser) -> None:
-    add_flag(parser, "--engine", help="also install a container engine from the host's package repositories")
+def add_engine_flag(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--engine", help="also install a container engine from the host's package repositories")
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _add_node_over_ssh(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.provision.add import add_node  # noqa: PLC0415 - only `node add` needs the provisioning module
 
-    settings = settings_of(flags.dashed or [])
+    settings = parse_supervisor_options(flags.dashed or [])
     await lazy_event_loop.ensure_started()
     node = await add_node(context, flags.machine, Role(flags.role), settings, engine=flags.engine)
-    context.output.note(f"{node.description.hostname} joined the cluster as a {node.role.value} and is ready")
-    context.output.line(node.id)
+    context.output.print_to_stderr(
+        f"{node.description.hostname} joined the cluster as a {node.role.value} and is ready"
+    )
+    context.output.print_line(node.id)
 
 
-def settings_of(arguments: list[str]) -> dict[str, str]:
+def parse_supervisor_options(arguments: list[str]) -> dict[str, str]:
     """Parse ``supervisor up`` options and return them as environment variables for the node."""
-    from swarmbus.cli.supervisor import command_line  # noqa: PLC0415 - loaded only to parse node options
+    from swarmbus.cli.supervisor import build_argument_parser  # noqa: PLC0415 - loaded only to parse node options
     from swarmbus.supervisor.config import SECRETS  # noqa: PLC0415 - loaded only to parse node options
 
     try:
-        parsed = command_line().parse_args(["up", *arguments])
+        parsed = build_argument_parser().parse_args(["up", *arguments])
     except SystemExit:  # argparse has already printed the error.
         raise UsageError("invalid node options", "see `supervisor up --help`") from None
     given = {name.removeprefix("set_"): value for name, value in vars(parsed).items() if name.startswith("set_")}
@@ -70,8 +72,8 @@ def settings_of(arguments: list[str]) -> dict[str, str]:
 ADD = Command(
     name="add",
     summary="add a host to the cluster over ssh",
-    arguments=_arguments,
-    run=_run,
-    tail=Tail.DASHED,
+    arguments=_add_arguments,
+    run=_add_node_over_ssh,
+    tail=TrailingArgumentsMode.DASHED,
     usage="[USER@]HOST [-- OPTIONS OF supervisor up]",
 )

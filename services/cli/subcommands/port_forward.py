@@ -8,10 +8,10 @@ import contextlib
 import os
 from contextlib import AsyncExitStack
 
-from swarmbus.cli.framework.command_context import Context, report
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError
+from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import SwarmError
@@ -23,7 +23,7 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 PORT_MAX = 65535
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("task", metavar="TASK", help=TASK_HELP)
     parser.add_argument(
         "ports",
@@ -37,14 +37,14 @@ def _arguments(parser: Parser) -> None:
     )
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
+async def _forward_ports(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     wanted = [_port(text) for text in flags.ports]
     task = (await find_task(context, flags.task)).task.id
     context.output.on_interrupt = "stopped forwarding"
     await lazy_event_loop.ensure_started()
     async with TaskOwner("port-forward") as owner, AsyncExitStack() as stack:
         for local, port in wanted:
-            forward = _Forward(context, task, port, owner)
+            forward = _PortForwarder(context, task, port, owner)
             try:
                 server = await asyncio.start_server(forward.accept, flags.address, local)
             except OSError as error:
@@ -54,7 +54,7 @@ async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
                 raise UsageError(f"cannot listen on {flags.address}:{local}: {reason}") from error
             stack.callback(server.close)
             host, number = server.sockets[0].getsockname()[:2]
-            context.output.line(f"{host}:{number} -> {flags.task} port {port}")
+            context.output.print_line(f"{host}:{number} -> {flags.task} port {port}")
         context.output.out.flush()
         raise await owner.failed()
 
@@ -68,7 +68,7 @@ def _port(text: str) -> tuple[int, str]:
     return int(local), port
 
 
-class _Forward:
+class _PortForwarder:
     def __init__(self, context: Context, task: TaskId, port: str, owner: TaskOwner) -> None:
         self._context = context
         self._task = task
@@ -76,33 +76,35 @@ class _Forward:
         self._owner = owner
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._owner.spawn("client", self._serve(reader, writer))
+        self._owner.spawn("client", self._relay_connection(reader, writer))
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _relay_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             act = ForwardPort(port=self._port)
             async with self._context.client.exec.open(self._task, act) as session, TaskOwner("connection") as owner:
-                owner.spawn("input", _feed(reader, session))
+                owner.spawn("input", _forward_client_input(reader, session))
                 async for chunk in session.output():
                     writer.write(chunk.data)
                     await writer.drain()
         except OSError:
             return  # The local client disconnected.
         except SwarmError as error:
-            report(self._context.output, error)
+            print_error_with_hints(self._context.output, error)
         finally:
             writer.close()
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
 
 
-async def _feed(reader: asyncio.StreamReader, session: ExecSession) -> None:
+async def _forward_client_input(reader: asyncio.StreamReader, session: ExecSession) -> None:
     try:
         while data := await reader.read(CHUNK_BYTES_MAX):
             await session.write(data)
         await session.close_input()
     except (OSError, SwarmError):
-        return  # One side closed the connection. ``_serve``, which copies the other direction, reports any error.
+        return  # One side closed the connection. ``_relay_connection``, which copies the other direction, reports any error.
 
 
-COMMANDS = (Command(name="port-forward", summary="forward local ports to a task", arguments=_arguments, run=_run),)
+COMMANDS = (
+    Command(name="port-forward", summary="forward local ports to a task", arguments=_add_arguments, run=_forward_ports),
+)

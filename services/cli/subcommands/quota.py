@@ -9,12 +9,12 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import Cell, Style
-from swarmbus.cli.framework.command_context import Context, report
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.formatting.output import TableCell, TextStyle
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_json
+from swarmbus.cli.framework.parser import CommandParser, add_json_flag
 from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.model.quotas import RESOURCES, QuotaLimits, QuotaStatus, format_amount
@@ -38,7 +38,7 @@ _FLAGS: Final[dict[str, tuple[str, Callable[[str, str], int], str]]] = {
 }
 
 
-def _set_arguments(parser: Parser) -> None:
+def _add_set_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "stack",
         metavar="STACK",
@@ -50,14 +50,14 @@ def _set_arguments(parser: Parser) -> None:
         )
 
 
-async def _set(context: Context, flags: argparse.Namespace) -> None:
+async def _set_quota(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     changes = {
-        resource: None if value == UNLIMITED else reading.one(parse, value, f"--{RESOURCES[resource]}", 0)
+        resource: None if value == UNLIMITED else reading.parse_or_default(parse, value, f"--{RESOURCES[resource]}", 0)
         for resource, (_, parse, _) in _FLAGS.items()
         if (value := getattr(flags, resource)) is not None
     }
-    reading.finish()
+    reading.raise_if_errors()
     if not changes:
         raise InvalidArgument.at(
             "quota set", "needs at least one limit", hint="add a flag such as --cpu 4 or --tasks 20"
@@ -68,60 +68,68 @@ async def _set(context: Context, flags: argparse.Namespace) -> None:
     except NotFound:
         limits = QuotaLimits()
     await quotas.set(flags.stack, replace(limits, **changes))
-    context.output.line(flags.stack)
-    for resource, used, limit in _limited(await quotas.get(flags.stack)):
+    context.output.print_line(flags.stack)
+    for resource, used, limit in _iter_limited_resources(await quotas.get(flags.stack)):
         if used > limit:
-            context.output.note(
+            context.output.print_to_stderr(
                 f"warning: {RESOURCES[resource]} usage is {format_amount(resource, used)}, over the limit of"
                 f" {format_amount(resource, limit)}: nothing is stopped, but usage can't increase"
             )
 
 
-def _limited(quota: QuotaStatus) -> Iterator[tuple[str, int, int]]:
+def _iter_limited_resources(quota: QuotaStatus) -> Iterator[tuple[str, int, int]]:
     """Yield each resource that a quota limits, with its usage and its limit."""
     for resource, limit in asdict(quota.limits).items():
         if limit is not None:
             yield resource, getattr(quota.usage, resource), limit
 
 
-def _list_arguments(parser: Parser) -> None:
+def _add_list_arguments(parser: CommandParser) -> None:
     parser.add_argument("stack", nargs="?", metavar="STACK", help="list only the quotas that apply to this stack")
-    add_json(parser)
+    add_json_flag(parser)
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
+async def _list_quotas(context: Context, flags: argparse.Namespace) -> None:
     found = await context.client.quotas.list()
     quotas = tuple(each for each in found if flags.stack is None or matches_any_stack(flags.stack, (each.stack,)))
     if flags.json:
-        context.output.line(to_json(quotas))
+        context.output.print_line(to_json(quotas))
         return
     rows = []
     for quota in quotas:
-        for resource, used, limit in _limited(quota):
+        for resource, used, limit in _iter_limited_resources(quota):
             amount = format_amount(resource, used)
-            cell = Cell(f"{amount} (over)", Style.BAD) if used > limit else Cell(amount)
+            cell = TableCell(f"{amount} (over)", TextStyle.BAD) if used > limit else TableCell(amount)
             rows.append((quota.stack, RESOURCES[resource], cell, format_amount(resource, limit)))
     context.output.table(("STACK", "RESOURCE", "USED", "LIMIT"), rows)
 
 
-def _remove_arguments(parser: Parser) -> None:
+def _add_remove_arguments(parser: CommandParser) -> None:
     parser.add_argument("stacks", nargs="+", metavar="STACK", help="the stack name or pattern of a quota")
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    outcome = Outcome.OK
+async def _remove_quotas(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    outcome = CommandExitCode.OK
     for stack in flags.stacks:
         try:
             await context.client.quotas.remove(stack)
-            context.output.line(stack)
+            context.output.print_line(stack)
         except SwarmError as error:
-            report(context.output, error)
-            outcome = outcome or outcome_of(error)
+            print_error_with_hints(context.output, error)
+            outcome = outcome or exit_code_for_error(error)
     return outcome
 
 
 COMMANDS = (
-    Command(name="set", summary="create a quota or change its limits", arguments=_set_arguments, run=_set),
-    Command(name="ls", summary="list quotas and their usage", arguments=_list_arguments, run=_list, aliases=("list",)),
-    Command(name="rm", summary="remove quotas", arguments=_remove_arguments, run=_remove, aliases=("remove",)),
+    Command(name="set", summary="create a quota or change its limits", arguments=_add_set_arguments, run=_set_quota),
+    Command(
+        name="ls",
+        summary="list quotas and their usage",
+        arguments=_add_list_arguments,
+        run=_list_quotas,
+        aliases=("list",),
+    ),
+    Command(
+        name="rm", summary="remove quotas", arguments=_add_remove_arguments, run=_remove_quotas, aliases=("remove",)
+    ),
 )

@@ -7,10 +7,16 @@ import asyncio
 from contextlib import aclosing
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import clean
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError, add_alias, add_flag, add_json
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_boolean_flag,
+    add_hidden_flag_alias,
+    add_json_flag,
+)
 from swarmbus.client import parsing
 from swarmbus.kit.messages.rebalance import Move, RebalanceReply
 from swarmbus.kit.model.ids import TaskId
@@ -22,50 +28,52 @@ HEADER = ("SERVICE", "SLOT", "FROM", "TO")
 BALANCED_MESSAGE = "nothing to move: the nodes are as balanced as possible"
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "services", nargs="*", metavar="SERVICE", help="services to rebalance (default: all replicated services)"
     )
-    add_flag(parser, "--plan", help="show which tasks would move, without moving them")
+    add_boolean_flag(parser, "--plan", help="show which tasks would move, without moving them")
     parser.add_argument(
         "--parallelism",
         metavar="NUMBER",
         help="number of tasks to move at a time (default: the cluster's --rebalance-parallelism, or 1)",
     )
-    add_alias(parser, "--at-once", "--parallelism")
+    add_hidden_flag_alias(parser, "--at-once", "--parallelism")
     parser.add_argument("--delay", metavar="DURATION", help="delay between batches of task moves (default 0s)")
-    add_alias(parser, "--rest", "--delay")
-    add_json(parser)
+    add_hidden_flag_alias(parser, "--rest", "--delay")
+    add_json_flag(parser)
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _rebalance_tasks(context: Context, flags: argparse.Namespace) -> None:
     if flags.json and not flags.plan:
         raise UsageError("--json is supported only for a rebalance plan", "add --plan")
     reading = ErrorCollector()
-    parallelism = reading.one(parsing.parse_int, flags.parallelism, "--parallelism", 0)
-    delay_s = reading.one(parsing.duration_s, flags.delay, "--delay", 0.0)
-    reading.finish()
+    parallelism = reading.parse_or_default(parsing.parse_int, flags.parallelism, "--parallelism", 0)
+    delay_s = reading.parse_or_default(parsing.duration_s, flags.delay, "--delay", 0.0)
+    reading.raise_if_errors()
     reply = await context.client.rebalance(*flags.services, plan=flags.plan, parallelism=parallelism)
     if flags.json:
-        context.output.line(to_json(reply))
+        context.output.print_line(to_json(reply))
         return
     if flags.plan or not (reply.moves or reply.under_way):
         if reply.moves:
-            context.output.table(HEADER, [_row(move) for move in reply.moves])
+            context.output.table(HEADER, [_build_move_row(move) for move in reply.moves])
         else:
-            context.output.line(BALANCED_MESSAGE)
+            context.output.print_line(BALANCED_MESSAGE)
         return
     moved = 0
     while reply.moves or reply.under_way:
         for move in reply.moves:
-            context.output.line(
-                clean(f"{move.service_name}.{move.slot} moves from {move.source_name} to {move.target_name}")
+            context.output.print_line(
+                replace_control_chars(
+                    f"{move.service_name}.{move.slot} moves from {move.source_name} to {move.target_name}"
+                )
             )
         await _wait_for_round(context, reply)
         moved += len(reply.moves)
         await asyncio.sleep(delay_s)
         reply = await context.client.rebalance(*flags.services, plan=False, parallelism=parallelism)
-    context.output.line(f"{moved} moved; the nodes are as balanced as possible")
+    context.output.print_line(f"{moved} moved; the nodes are as balanced as possible")
 
 
 async def _wait_for_round(context: Context, reply: RebalanceReply) -> None:
@@ -76,21 +84,26 @@ async def _wait_for_round(context: Context, reply: RebalanceReply) -> None:
         async for change in changes:
             task = change.object
             assert isinstance(task, Task)
-            if change.action == "remove" or _is_settled(task, successors):
+            if change.action == "remove" or _is_task_move_finished(task, successors):
                 successors -= {TaskId(task.id), slot_of.get(task.id)}
             if not successors:
                 return
 
 
-def _is_settled(task: Task, successors: set[TaskId | None]) -> bool:
+def _is_task_move_finished(task: Task, successors: set[TaskId | None]) -> bool:
     is_stopped = task.desired_state > TaskState.COMPLETE or task.status.state.terminal
     return is_stopped or (task.id in successors and task.status.state is TaskState.RUNNING)
 
 
-def _row(move: Move) -> tuple[str, ...]:
+def _build_move_row(move: Move) -> tuple[str, ...]:
     return move.service_name, str(move.slot), move.source_name, move.target_name
 
 
 COMMANDS = (
-    Command(name="rebalance", summary="move running tasks to balance the nodes", arguments=_arguments, run=_run),
+    Command(
+        name="rebalance",
+        summary="move running tasks to balance the nodes",
+        arguments=_add_arguments,
+        run=_rebalance_tasks,
+    ),
 )

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.subcommands.secrets_configs import PayloadCommands
+from swarmbus.cli.subcommands.secrets_configs import SecretOrConfigCommands
 
-COMMANDS = PayloadCommands("secret").commands()
+COMMANDS = SecretOrConfigCommands("secret").build_commands()

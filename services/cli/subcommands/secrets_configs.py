@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError, add_list
-from swarmbus.cli.subcommands.common_subcommands import Noun, read_labels
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_repeatable_flag
+from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.client.secrets_configs import Configs, Secrets
 from swarmbus.kit.errors import reject
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, DriverConfig, SecretSpec
 from swarmbus.kit.runtime.text_files import format_secret_path, read_file, read_stream
@@ -31,66 +31,68 @@ INTERNAL_LABEL_PREFIX = "swarmbus."
 """The prefix of internal labels, which ``inspect`` shows and ``ls`` hides."""
 
 
-class PayloadCommands:
+class SecretOrConfigCommands:
     def __init__(self, noun: str) -> None:
         self.noun = noun
-        self._objects = Noun[Secret | Config](
+        self._objects = ObjectTypeCommands[Secret | Config](
             name=noun,
             objects=lambda client: client.secrets if noun == "secret" else client.configs,
-            columns={"VERSION": _version, "LABELS": _labels},
+            columns={"VERSION": _format_version, "LABELS": _format_labels},
             times=("CREATED", "UPDATED"),
-            page=payload_page,
+            page=format_secret_or_config,
             bare=(lambda client: client.configs.list(bare=True)) if noun == "config" else None,
         )
 
-    def commands(self) -> tuple[Command, ...]:
+    def build_commands(self) -> tuple[Command, ...]:
         noun = self.noun
         return (
             Command(
                 name="create",
                 summary=f"create a {noun} from a file or from standard input",
-                arguments=self._create_arguments,
+                arguments=self._add_create_arguments,
                 run=self._create,
             ),
-            self._objects.listing(),
+            self._objects.build_list_command(),
             Command(
                 name="inspect",
                 summary=f"show a {noun} and the services that use each version"
                 + ("" if noun == "config" else " (without its data)"),
-                arguments=self._objects.inspect_arguments,
+                arguments=self._objects.add_inspect_arguments,
                 run=self._inspect,
             ),
             Command(
                 name="update",
                 summary=f"change a {noun}'s labels",
-                arguments=self._update_arguments,
+                arguments=self._add_update_arguments,
                 run=self._update,
             ),
             Command(
                 name="rotate",
                 summary="create a new version and update the services that use it; failed updates roll back",
-                arguments=self._rotate_arguments,
+                arguments=self._add_rotate_arguments,
                 run=self._rotate,
             ),
-            self._objects.removal(f"remove {noun}s with all of their versions"),
+            self._objects.build_remove_command(f"remove {noun}s with all of their versions"),
         )
 
     async def _inspect(self, context: Context, flags: argparse.Namespace) -> None:
         payload = await self._objects.show(context, flags)
         if payload is None:
             return
-        from swarmbus.dispatcher.core.specs import payloads_of  # noqa: PLC0415 - only needed for inspect
+        from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids  # noqa: PLC0415 - only needed for inspect
 
-        all_versions = [each for each in await self._client_api(context).list() if each.name == payload.name]
+        all_versions = [each for each in await self._get_client_api(context).list() if each.name == payload.name]
         versions: dict[str, int] = {each.id: each.number for each in all_versions}
         for service in await context.client.services.list():
-            used = sorted({versions[each] for each in payloads_of(service.spec.task.container) if each in versions})
+            used = sorted(
+                {versions[each] for each in iter_secret_and_config_ids(service.spec.task.container) if each in versions}
+            )
             if used:
-                context.output.line(f"Used by:  {service.name}, version {', '.join(map(str, used))}")
+                context.output.print_line(f"Used by:  {service.name}, version {', '.join(map(str, used))}")
 
     # -- create and rotate
 
-    def _create_arguments(self, parser: Parser) -> None:
+    def _add_create_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", metavar="NAME", help=f"name of the {self.noun}")
         parser.add_argument(
             "file",
@@ -109,7 +111,7 @@ class PayloadCommands:
         if self.noun == "secret":
             driver = "executable on the nodes that provides the secret; see docs/reference/driver-protocols.md"
             parser.add_argument("-d", "--driver", default="", metavar="DRIVER", help=driver)
-        add_list(parser, "--label", "-l", metavar="KEY=VALUE", help="set a label (repeatable)")
+        add_repeatable_flag(parser, "--label", "-l", metavar="KEY=VALUE", help="set a label (repeatable)")
         parser.add_argument(
             "--template-driver",
             default="",
@@ -118,24 +120,24 @@ class PayloadCommands:
         )
 
     async def _create(self, context: Context, flags: argparse.Namespace) -> None:
-        labels = read_labels(flags.label, "--label")
+        labels = parse_labels(flags.label, "--label")
         annotations, templating = Annotations(name=flags.name, labels=labels), flags.template_driver
         file = flags.from_file or flags.file
-        api = self._client_api(context)
+        api = self._get_client_api(context)
         if isinstance(api, Secrets):
             driver = DriverConfig(name=flags.driver)
-            data = b"" if flags.driver and file == STANDARD_INPUT else read_data(file, is_secret=True)
+            data = b"" if flags.driver and file == STANDARD_INPUT else read_file_or_stdin(file, is_secret=True)
             secret = SecretSpec(annotations=annotations, data=data, templating=templating, driver=driver)
-            _check(secret)
+            _validate_spec(secret)
             result: Secret | Config = await api.create(secret)
         else:
-            config = ConfigSpec(annotations=annotations, data=read_data(file), templating=templating)
-            _check(config)
+            config = ConfigSpec(annotations=annotations, data=read_file_or_stdin(file), templating=templating)
+            _validate_spec(config)
             result = await api.create(config)
-        context.output.line(result.id)
+        context.output.print_line(result.id)
 
-    def _rotate_arguments(self, parser: Parser) -> None:
-        self._objects.add_ref(parser)
+    def _add_rotate_arguments(self, parser: CommandParser) -> None:
+        self._objects.add_object_argument(parser)
         parser.add_argument(
             "file",
             nargs="?",
@@ -145,62 +147,62 @@ class PayloadCommands:
         )
 
     async def _rotate(self, context: Context, flags: argparse.Namespace) -> None:
-        api = self._client_api(context)
+        api = self._get_client_api(context)
         old: Secret | Config = await api.get(flags.ref)
         uses_driver = isinstance(old, Secret) and old.spec.driver.name and flags.file == STANDARD_INPUT
-        data = b"" if uses_driver else read_data(flags.file, is_secret=isinstance(old, Secret))
-        _check(replace(old.spec, data=data))
+        data = b"" if uses_driver else read_file_or_stdin(flags.file, is_secret=isinstance(old, Secret))
+        _validate_spec(replace(old.spec, data=data))
         rotation = await api.rotate(flags.ref, data)
         result = rotation.secret or rotation.config
         assert result is not None, "a rotation creates a secret or a config"
-        context.output.line(result.id)
+        context.output.print_line(result.id)
         users = ", ".join(rotation.services) or "none"
-        context.output.note(f"version {result.number}; services being updated: {users}")
+        context.output.print_to_stderr(f"version {result.number}; services being updated: {users}")
 
     # -- update
 
-    def _update_arguments(self, parser: Parser) -> None:
-        self._objects.add_ref(parser)
-        add_label_changes(parser)
+    def _add_update_arguments(self, parser: CommandParser) -> None:
+        self._objects.add_object_argument(parser)
+        add_label_update_flags(parser)
 
     async def _update(self, context: Context, flags: argparse.Namespace) -> None:
         if not flags.label_add and not flags.label_rm:
             raise UsageError(
                 "there is nothing to change: no update flags were given", f"see `swarmctl {self.noun} update --help`"
             )
-        relabel = label_updater(flags)
-        api = self._client_api(context)
+        relabel = build_label_updater(flags)
+        api = self._get_client_api(context)
         if isinstance(api, Secrets):
             result: Secret | Config = await api.update(
                 flags.ref, lambda spec: replace(spec, annotations=relabel(spec.annotations))
             )
         else:
             result = await api.update(flags.ref, lambda spec: replace(spec, annotations=relabel(spec.annotations)))
-        context.output.line(result.id)
+        context.output.print_line(result.id)
 
     # -- helpers
 
-    def _client_api(self, context: Context) -> Secrets | Configs:
+    def _get_client_api(self, context: Context) -> Secrets | Configs:
         return context.client.secrets if self.noun == "secret" else context.client.configs
 
 
-def add_label_changes(parser: Parser) -> None:
-    add_list(parser, "--label-add", metavar="KEY=VALUE", help="add or replace a label")
-    add_list(parser, "--label-rm", metavar="KEY", help="remove a label")
+def add_label_update_flags(parser: CommandParser) -> None:
+    add_repeatable_flag(parser, "--label-add", metavar="KEY=VALUE", help="add or replace a label")
+    add_repeatable_flag(parser, "--label-rm", metavar="KEY", help="remove a label")
 
 
-def label_updater(flags: argparse.Namespace) -> Callable[[Annotations], Annotations]:
+def build_label_updater(flags: argparse.Namespace) -> Callable[[Annotations], Annotations]:
     """Return a function that applies the label flags. Raises InvalidArgument for an invalid label."""
-    added = read_labels(flags.label_add, "--label-add")
+    added = parse_labels(flags.label_add, "--label-add")
 
-    def change(old: Annotations) -> Annotations:
+    def apply_label_changes(old: Annotations) -> Annotations:
         remaining = {key: value for key, value in old.labels.items() if key not in flags.label_rm}
         return replace(old, labels={**remaining, **added})
 
-    return change
+    return apply_label_changes
 
 
-def read_data(source: str, *, is_secret: bool = False) -> bytes:
+def read_file_or_stdin(source: str, *, is_secret: bool = False) -> bytes:
     """Return the bytes of a file or of standard input. Raises UsageError if it is unreadable or far too large."""
     try:
         if source == STANDARD_INPUT:
@@ -212,33 +214,33 @@ def read_data(source: str, *, is_secret: bool = False) -> bytes:
         raise UsageError(f"cannot read {name}: {error.strerror}", hint if error.errno == errno.EFBIG else "") from error
 
 
-def _check(spec: SecretSpec | ConfigSpec) -> None:
+def _validate_spec(spec: SecretSpec | ConfigSpec) -> None:
     """Validate a spec locally, because an oversized one would fail before it reached the manager's validation.
 
     Raises InvalidArgument.
     """
-    from swarmbus.kit.model.validation.validate import config_problems, secret_problems  # noqa: PLC0415 - only this function needs the validation rules
+    from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec  # noqa: PLC0415 - only this function needs the validation rules
 
-    reject(secret_problems(spec) if isinstance(spec, SecretSpec) else config_problems(spec))
+    reject(validate_secret_spec(spec) if isinstance(spec, SecretSpec) else validate_config_spec(spec))
 
 
-def _version(payload: Secret | Config) -> str:
+def _format_version(payload: Secret | Config) -> str:
     return str(payload.number) if payload.superseded_by is None else f"{payload.number} (superseded)"
 
 
-def _labels(payload: Secret | Config) -> str:
+def _format_labels(payload: Secret | Config) -> str:
     labels = sorted(payload.spec.annotations.labels.items())
     return ", ".join(f"{key}={value}" for key, value in labels if not key.startswith(INTERNAL_LABEL_PREFIX))
 
 
-def payload_page(payload: Secret | Config) -> list[str]:
+def format_secret_or_config(payload: Secret | Config) -> list[str]:
     lines = [
         f"ID:       {payload.id}",
         f"Name:     {payload.name}",
         f"Version:  {payload.number}"
         + ("" if payload.superseded_by is None else f", superseded by {payload.superseded_by}"),
-        f"Created:  {timestamp(payload.meta.created_at)}",
-        f"Updated:  {timestamp(payload.meta.updated_at)}",
+        f"Created:  {format_timestamp(payload.meta.created_at)}",
+        f"Updated:  {format_timestamp(payload.meta.updated_at)}",
     ]
     lines += [f"Label:    {key}={value}" for key, value in sorted(payload.spec.annotations.labels.items())]
     if isinstance(payload, Secret) and payload.spec.driver.name:

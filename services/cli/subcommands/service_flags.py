@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from swarmbus.cli.framework.parser import Parser, add_flag, add_list, add_waiting
-from swarmbus.cli.subcommands.image_resolution import image_arguments
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    add_convergence_wait_flags,
+    add_repeatable_flag,
+)
+from swarmbus.cli.subcommands.image_resolution import add_image_arguments
 
 
 class RepeatableFlag(Struct, frozen=True, kw_only=True):
@@ -353,7 +358,7 @@ SHARED_LIST_FLAGS = (
 """Repeatable flags that have the same name for create and update."""
 
 
-def create_arguments(parser: Parser) -> None:
+def add_service_create_flags(parser: CommandParser) -> None:
     parser.add_argument("--name", metavar="NAME", help="name of the service (default: generated)")
     parser.add_argument(
         "--mode",
@@ -363,34 +368,34 @@ def create_arguments(parser: Parser) -> None:
     parser.add_argument(
         "--driver", metavar="DRIVER", help="driver that runs the tasks: docker, process, oci, or fake (default docker)"
     )
-    add_list(parser, "--env-file", metavar="FILE", help="file of environment variables")
-    _add_common(parser)
+    add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of environment variables")
+    _add_common_flags(parser)
     for repeatable in REPEATABLE_FLAGS:
         dest = repeatable.name.replace("-", "_")
         names = (repeatable.short, f"--{repeatable.name}") if repeatable.short else (f"--{repeatable.name}",)
-        add_list(parser, *names, dest=f"{dest}_add", metavar=repeatable.value, help=repeatable.text)
+        add_repeatable_flag(parser, *names, dest=f"{dest}_add", metavar=repeatable.value, help=repeatable.text)
         parser.set_defaults(**{f"{dest}_rm": []})
     parser.set_defaults(force=False)
-    add_waiting(parser)
+    add_convergence_wait_flags(parser)
 
 
-def update_arguments(parser: Parser) -> None:
-    add_flag(parser, "--force", help="replace all tasks even when nothing changes")
-    add_flag(parser, "--rollback", help="roll back to the previous spec")
-    _add_common(parser)
+def add_service_update_flags(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--force", help="replace all tasks even when nothing changes")
+    add_boolean_flag(parser, "--rollback", help="roll back to the previous spec")
+    _add_common_flags(parser)
     for repeatable in REPEATABLE_FLAGS:
-        add_list(parser, f"--{repeatable.name}-add", metavar=repeatable.value, help=repeatable.add_text)
-        add_list(parser, f"--{repeatable.name}-rm", metavar=repeatable.key, help=repeatable.remove_text)
+        add_repeatable_flag(parser, f"--{repeatable.name}-add", metavar=repeatable.value, help=repeatable.add_text)
+        add_repeatable_flag(parser, f"--{repeatable.name}-rm", metavar=repeatable.key, help=repeatable.remove_text)
     parser.set_defaults(env_file=[])
-    add_waiting(parser)
+    add_convergence_wait_flags(parser)
 
 
-def _add_common(parser: Parser) -> None:
+def _add_common_flags(parser: CommandParser) -> None:
     for flag, metavar, text in SCALARS:
         parser.add_argument(*flag.split(), metavar=metavar, help=text)
     for flag, text in SWITCHES:
         parser.add_argument(*flag.split(), nargs="?", const="true", metavar="=BOOL", help=text)
     for flag, metavar, text in SHARED_LIST_FLAGS:
-        add_list(parser, flag, metavar=metavar, help=text)
-    add_flag(parser, "--no-healthcheck", help="disable the image's health check")
-    image_arguments(parser)
+        add_repeatable_flag(parser, flag, metavar=metavar, help=text)
+    add_boolean_flag(parser, "--no-healthcheck", help="disable the image's health check")
+    add_image_arguments(parser)

@@ -10,41 +10,48 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.filters import SERVICE_KEYS, filtered_listing, task_listing
+from swarmbus.cli.formatting.filters import SERVICE_KEYS, add_task_list_flags, make_list_flags_adder
 from swarmbus.cli.formatting.listing import show_list
-from swarmbus.cli.framework.command_context import Context, report
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_alias, add_flag, add_json, add_list, add_listing
-from swarmbus.cli.subcommands.image_resolution import image_arguments, resolve_image_mode
-from swarmbus.cli.subcommands.service import print_services, print_tasks_of
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    add_hidden_flag_alias,
+    add_json_flag,
+    add_list_output_flags,
+    add_repeatable_flag,
+)
+from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
+from swarmbus.cli.subcommands.service import print_service_tasks, print_services
 from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.storage.local_volumes import key_of, local_mounts, may_mount
+from swarmbus.kit.model.storage.local_volumes import can_mount_volume, find_local_volume_mounts, get_volume_key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, expiry_record_name
 from swarmbus.operations.stack.apply import (
-    all_payloads,
-    current,
-    networks_by_name,
-    of_stack,
-    remove_payload,
-    services_of,
+    fetch_networks_by_name,
+    filter_keys_by_stack,
+    list_secrets_and_configs,
+    list_stack_services,
+    remove_stack_resource,
+    select_current_versions,
 )
-from swarmbus.operations.stack.options import DeployOptions, load_stack, read_environment, read_source
-from swarmbus.operations.stack.ttl import cluster_time, record_expiry, stack_expiries
-from swarmbus.spec.stack.file import merged_file
+from swarmbus.operations.stack.options import DeployOptions, load_stack, read_stack_file, read_stack_variables
+from swarmbus.operations.stack.ttl import fetch_cluster_time, list_stack_expiries, record_expiry
+from swarmbus.spec.stack.file import render_merged_stack_file
 from swarmbus.spec.stack.networks import NOUN as NETWORK
-from swarmbus.spec.stack.networks import of_stack as networks_of_stack
+from swarmbus.spec.stack.networks import list_stack_network_names as networks_of_stack
 
 STANDARD_INPUT = "standard input"
 STACK_HEADER = ("NAME", "SERVICES", "EXPIRES")
 
 
-class Stack(Value, frozen=True, kw_only=True):
+class StackSummary(Value, frozen=True, kw_only=True):
     """A stack as ``stack ls`` shows it."""
 
     name: str
@@ -58,11 +65,11 @@ class Stack(Value, frozen=True, kw_only=True):
         return self.name
 
 
-def _name(parser: Parser) -> None:
+def _add_stack_name_argument(parser: CommandParser) -> None:
     parser.add_argument("stack", metavar="STACK", help="name of the stack")
 
 
-def _source_arguments(parser: Parser) -> None:
+def _add_compose_file_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "-c",
         "--compose-file",
@@ -71,24 +78,24 @@ def _source_arguments(parser: Parser) -> None:
         metavar="FILE",
         help="stack file, or - for standard input; if repeated, later files override earlier ones",
     )
-    add_list(parser, "--env-file", metavar="FILE", help="file of variables for the stack file")
-    add_flag(
+    add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of variables for the stack file")
+    add_boolean_flag(
         parser,
         "--no-environment",
         help="ignore this shell's environment, and interpolate only variables from --env-file",
     )
 
 
-def _file_arguments(parser: Parser) -> None:
-    _source_arguments(parser)
-    add_list(
+def _add_stack_option_arguments(parser: CommandParser) -> None:
+    _add_compose_file_arguments(parser)
+    add_repeatable_flag(
         parser,
         "--profile",
         metavar="PROFILE",
         help="include the services of this Compose profile, or * for all profiles",
     )
-    add_flag(parser, "--prune", help="remove the stack's services that are no longer in the file")
-    image_arguments(parser)
+    add_boolean_flag(parser, "--prune", help="remove the stack's services that are no longer in the file")
+    add_image_arguments(parser)
     add_ttl_flag(parser)
     parser.add_argument("--name", metavar="NAME", help="name of the stack (alternative to the STACK argument)")
     parser.add_argument(
@@ -96,26 +103,26 @@ def _file_arguments(parser: Parser) -> None:
     )
 
 
-def add_ttl_flag(parser: Parser) -> None:
+def add_ttl_flag(parser: CommandParser) -> None:
     parser.add_argument(
         "--ttl",
         metavar="DURATION",
         help="deploy as a temporary preview environment, which needs its own name and is removed with its "
         "volumes after this time",
     )
-    add_alias(parser, "--lives", "--ttl")
+    add_hidden_flag_alias(parser, "--lives", "--ttl")
 
 
-def _deploy_arguments(parser: Parser) -> None:
-    _file_arguments(parser)
-    waiting_arguments(parser)
+def _add_deploy_arguments(parser: CommandParser) -> None:
+    _add_stack_option_arguments(parser)
+    add_deploy_wait_flags(parser)
 
 
-def waiting_arguments(parser: Parser) -> None:
-    add_flag(
+def add_deploy_wait_flags(parser: CommandParser) -> None:
+    add_boolean_flag(
         parser, "-d", "--detach", help="exit immediately instead of waiting for the tasks to reach their desired state"
     )
-    add_flag(parser, "-q", "--quiet", help="wait without showing progress")
+    add_boolean_flag(parser, "-q", "--quiet", help="wait without showing progress")
     parser.add_argument("--timeout", metavar="DURATION", help="stop waiting for each service after this time")
     parser.add_argument(
         "--stable",
@@ -125,17 +132,17 @@ def waiting_arguments(parser: Parser) -> None:
     )
 
 
-def _plan_arguments(parser: Parser) -> None:
-    _file_arguments(parser)
-    planning_arguments(parser)
+def _add_plan_arguments(parser: CommandParser) -> None:
+    _add_stack_option_arguments(parser)
+    add_shared_plan_flags(parser)
 
 
-def planning_arguments(parser: Parser) -> None:
+def add_shared_plan_flags(parser: CommandParser) -> None:
     """Add the flags that all plan commands share."""
-    add_flag(
+    add_boolean_flag(
         parser,
         "--exit-code",
-        help=f"exit with code {Outcome.CHANGES.value} if there are changes, and 0 otherwise",
+        help=f"exit with code {CommandExitCode.CHANGES.value} if there are changes, and 0 otherwise",
     )
     parser.add_argument(
         "--format",
@@ -144,77 +151,79 @@ def planning_arguments(parser: Parser) -> None:
         help="format of the plan: 'json', or 'markdown' for a pull request comment that omits values "
         "that might be secret",
     )
-    add_json(parser)
+    add_json_flag(parser)
 
 
-async def _plan(context: Context, flags: argparse.Namespace) -> Outcome:
+async def _show_stack_plan(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.stack.deploy_command import show_plan  # noqa: PLC0415 - loaded only to plan or deploy
 
-    options = _options(flags)
-    return await show_plan(context, flags, await load_stack(context, _sources(flags), options), options)
+    options = _build_deploy_options(flags)
+    return await show_plan(context, flags, await load_stack(context, _read_compose_files(flags), options), options)
 
 
-def _config_arguments(parser: Parser) -> None:
-    _source_arguments(parser)
-    add_flag(parser, "--skip-interpolation", help="don't interpolate variables")
+def _add_config_arguments(parser: CommandParser) -> None:
+    _add_compose_file_arguments(parser)
+    add_boolean_flag(parser, "--skip-interpolation", help="don't interpolate variables")
 
 
-async def _config(context: Context, flags: argparse.Namespace) -> None:
-    environment = read_environment(_variables(flags))
-    unicode = context.output.is_unicode
+async def _print_merged_stack_file(context: Context, flags: argparse.Namespace) -> None:
+    environment = read_stack_variables(_build_environment_options(flags))
+    unicode = context.output.supports_unicode
     context.output.out.write(
-        merged_file(_sources(flags), environment, interpolates=not flags.skip_interpolation, is_unicode=unicode)
+        render_merged_stack_file(
+            _read_compose_files(flags), environment, interpolates=not flags.skip_interpolation, is_unicode=unicode
+        )
     )
 
 
-def _sources(flags: argparse.Namespace) -> list[tuple[str, str]]:
+def _read_compose_files(flags: argparse.Namespace) -> list[tuple[str, str]]:
     return [
-        read_source(STANDARD_INPUT, sys.stdin.buffer) if name == "-" else read_source(name)
+        read_stack_file(STANDARD_INPUT, sys.stdin.buffer) if name == "-" else read_stack_file(name)
         for name in flags.compose_file
     ]
 
 
-def _variables(flags: argparse.Namespace) -> DeployOptions:
+def _build_environment_options(flags: argparse.Namespace) -> DeployOptions:
     return DeployOptions(
         environment={} if flags.no_environment else os.environ, env_files=tuple(map(Path, flags.env_file))
     )
 
 
-def _options(flags: argparse.Namespace) -> DeployOptions:
+def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
     if flags.name and flags.stack and flags.name != flags.stack:
         raise InvalidArgument.at(
             "--name", f"conflicts with the stack name {flags.stack}", flags.name, "specify only one name"
         )
     return replace(
-        _variables(flags),
+        _build_environment_options(flags),
         name=flags.name or flags.stack,
         profiles=tuple(flags.profile),
         prune=flags.prune,
         ttl=flags.ttl,
         with_registry_auth=flags.with_registry_auth,
-        resolve_image=resolve_image_mode(flags, "always"),
+        resolve_image=parse_image_resolve_mode(flags, "always"),
     )
 
 
-async def _deploy(context: Context, flags: argparse.Namespace) -> Outcome:
-    from swarmbus.cli.stack.deploy_command import deploy_outcome, deployment_for  # noqa: PLC0415 - loaded only to plan or deploy
+async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    from swarmbus.cli.stack.deploy_command import create_deployment, get_deploy_exit_code  # noqa: PLC0415 - loaded only to plan or deploy
 
     flags.json = False
-    deployment = deployment_for(context, flags, _options(flags))
-    await deployment.run(await load_stack(context, _sources(flags), deployment.options))
-    return deploy_outcome(deployment)
+    deployment = create_deployment(context, flags, _build_deploy_options(flags))
+    await deployment.run(await load_stack(context, _read_compose_files(flags), deployment.options))
+    return get_deploy_exit_code(deployment)
 
 
-async def _existing(context: Context, stack: str) -> tuple[Service, ...]:
-    services = await services_of(context, stack)
+async def _require_stack_services(context: Context, stack: str) -> tuple[Service, ...]:
+    services = await list_stack_services(context, stack)
     if not services:
         raise NotFound(f"there is no stack {stack!r}")
     return services
 
 
-def _remove_arguments(parser: Parser) -> None:
+def _add_remove_arguments(parser: CommandParser) -> None:
     parser.add_argument("stacks", nargs="+", metavar="STACK", help="name of a stack")
-    add_flag(
+    add_boolean_flag(
         parser,
         "-d",
         "--detach",
@@ -222,51 +231,55 @@ def _remove_arguments(parser: Parser) -> None:
     )
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    outcome = Outcome.OK
+async def _remove_stacks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    outcome = CommandExitCode.OK
     for stack in flags.stacks:
         try:
             result = await _remove_stack(context, stack)
         except NotFound as error:
-            report(context.output, error)
-            result = outcome_of(error)
+            print_error_with_hints(context.output, error)
+            result = exit_code_for_error(error)
         outcome = outcome or result
     return outcome
 
 
-async def _remove_stack(context: Context, stack: str) -> Outcome:
+async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     """Remove everything that a stack created. Errors are reported, and don't stop the remaining removals.
 
     A preview environment's expiry time is set to now, which makes the cluster remove its volumes too.
     """
-    services = await services_of(context, stack)
+    services = await list_stack_services(context, stack)
     # A stack with any service that doesn't expire was redeployed as a permanent stack.
     is_preview = all(expires_with_stack(each.spec.annotations.labels, stack) for each in services)
-    end = (await stack_expiries(context)).get(stack) if is_preview else None
-    others = sorted(of_stack(current(await all_payloads(context.client)), STACK_LABEL, stack))
-    others += [(NETWORK, name) for name in networks_of_stack(await networks_by_name(context), STACK_LABEL, stack)]
+    end = (await list_stack_expiries(context)).get(stack) if is_preview else None
+    others = sorted(
+        filter_keys_by_stack(
+            select_current_versions(await list_secrets_and_configs(context.client)), STACK_LABEL, stack
+        )
+    )
+    others += [(NETWORK, name) for name in networks_of_stack(await fetch_networks_by_name(context), STACK_LABEL, stack)]
     others = [each for each in others if end is None or each != ("config", expiry_record_name(stack))]
     if not services and not others and end is None:
         raise NotFound(f"there is no stack {stack!r}")
-    outcome = Outcome.OK
+    outcome = CommandExitCode.OK
     for service in services:
-        context.output.note(f"removing service {service.name}")
+        context.output.print_to_stderr(f"removing service {service.name}")
         try:
-            context.output.line((await context.client.services.remove(service.id)).id)
+            context.output.print_line((await context.client.services.remove(service.id)).id)
         except SwarmError as error:
-            report(context.output, error)
-            outcome = outcome or outcome_of(error)
+            print_error_with_hints(context.output, error)
+            outcome = outcome or exit_code_for_error(error)
     for noun, name in others:
         try:
-            await remove_payload(context, noun, name)
+            await remove_stack_resource(context, noun, name)
         except SwarmError as error:
-            report(context.output, error)
-            outcome = outcome or outcome_of(error)
+            print_error_with_hints(context.output, error)
+            outcome = outcome or exit_code_for_error(error)
     if end is not None:
         if end.volumes:
             names = ", ".join(each.partition("/")[2] for each in end.volumes)
-            context.output.note(f"removing volume {names} after the tasks stop")
-        await record_expiry(context, stack, replace(end, at=min(end.at, await cluster_time(context))))
+            context.output.print_to_stderr(f"removing volume {names} after the tasks stop")
+        await record_expiry(context, stack, replace(end, at=min(end.at, await fetch_cluster_time(context))))
     else:
         await _report_remaining_volumes(context, services)
     return outcome
@@ -274,31 +287,31 @@ async def _remove_stack(context: Context, stack: str) -> Outcome:
 
 async def _report_remaining_volumes(context: Context, services: Sequence[Service]) -> None:
     """Report the volumes that remain, and how to remove them."""
-    if not any(True for service in services for _ in local_mounts(service.spec.task)):
+    if not any(True for service in services for _ in find_local_volume_mounts(service.spec.task)):
         return
     try:
-        volumes, nodes = await context.client.volumes.list_local(), await context.node_names()
+        volumes, nodes = await context.client.volumes.list_local(), await context.fetch_node_names()
     except SwarmError:  # Skip the report if the user is limited to this stack or the manager runs an older release.
         return
     for volume in (each.volume for each in volumes):
-        if any(may_mount(service.spec.task, key_of(volume.held)) for service in services):
+        if any(can_mount_volume(service.spec.task, get_volume_key(volume.held)) for service in services):
             node = nodes.get(volume.node_id, volume.node_id)
-            context.output.note(
+            context.output.print_to_stderr(
                 f"its data is retained: to delete it, run `swarmctl volume rm --node {node} {volume.name}`"
             )
 
 
-def _services_arguments(parser: Parser) -> None:
-    filtered_listing(*SERVICE_KEYS)(parser)
-    _name(parser)
+def _add_services_arguments(parser: CommandParser) -> None:
+    make_list_flags_adder(*SERVICE_KEYS)(parser)
+    _add_stack_name_argument(parser)
 
 
 async def _list_services(context: Context, flags: argparse.Namespace) -> None:
-    await print_services(context, await _existing(context, flags.stack), flags)
+    await print_services(context, await _require_stack_services(context, flags.stack), flags)
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
-    ends = await stack_expiries(context)
+async def _list_stacks(context: Context, flags: argparse.Namespace) -> None:
+    ends = await list_stack_expiries(context)
     by_stack: dict[str, list[str]] = {}
     for service in await context.client.services.list(Filters(labels={STACK_LABEL: ""})):
         labels = service.spec.annotations.labels
@@ -307,50 +320,50 @@ async def _list(context: Context, flags: argparse.Namespace) -> None:
             # The stack was redeployed as permanent by a tool that doesn't support expiry.
             ends.pop(labels[STACK_LABEL], None)
     stacks = [
-        Stack(name=name, services=tuple(by_stack[name]), ends=ends[name].time if name in ends else "")
+        StackSummary(name=name, services=tuple(by_stack[name]), ends=ends[name].time if name in ends else "")
         for name in sorted(by_stack)
     ]
     rows = [(stack.name, str(len(stack.services)), stack.ends) for stack in stacks]
     show_list(context, flags, stacks, STACK_HEADER, rows)
 
 
-def _ps_arguments(parser: Parser) -> None:
-    task_listing(parser)
-    _name(parser)
+def _add_ps_arguments(parser: CommandParser) -> None:
+    add_task_list_flags(parser)
+    _add_stack_name_argument(parser)
 
 
-async def _ps(context: Context, flags: argparse.Namespace) -> None:
-    await print_tasks_of(context, await _existing(context, flags.stack), flags)
+async def _list_stack_tasks(context: Context, flags: argparse.Namespace) -> None:
+    await print_service_tasks(context, await _require_stack_services(context, flags.stack), flags)
 
 
 COMMANDS = (
     Command(
         name="deploy",
         summary="deploy a stack from a Compose file, and wait until it converges",
-        arguments=_deploy_arguments,
-        run=_deploy,
+        arguments=_add_deploy_arguments,
+        run=_deploy_stack,
     ),
     Command(
         name="plan",
         summary="show what deploy would change, where tasks would run, and what would be disrupted",
-        arguments=_plan_arguments,
-        run=_plan,
+        arguments=_add_plan_arguments,
+        run=_show_stack_plan,
     ),
     Command(
         name="config",
         summary="print the merged stack files with variables interpolated",
-        arguments=_config_arguments,
-        run=_config,
+        arguments=_add_config_arguments,
+        run=_print_merged_stack_file,
         needs_node=False,
     ),
-    Command(name="ls", summary="list stacks", arguments=add_listing, run=_list, aliases=("list",)),
-    Command(name="ps", summary="list the tasks of a stack", arguments=_ps_arguments, run=_ps),
-    Command(name="services", summary="list a stack's services", arguments=_services_arguments, run=_list_services),
+    Command(name="ls", summary="list stacks", arguments=add_list_output_flags, run=_list_stacks, aliases=("list",)),
+    Command(name="ps", summary="list the tasks of a stack", arguments=_add_ps_arguments, run=_list_stack_tasks),
+    Command(name="services", summary="list a stack's services", arguments=_add_services_arguments, run=_list_services),
     Command(
         name="rm",
         summary="remove stacks and their services immediately",
-        arguments=_remove_arguments,
-        run=_remove,
+        arguments=_add_remove_arguments,
+        run=_remove_stacks,
         aliases=("remove", "down"),
     ),
 )

@@ -7,14 +7,14 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack, aclosing
 
-from swarmbus.cli.formatting.json_view import dumped, plain
+from swarmbus.cli.formatting.json_view import plain, serialize_json_for_stdout
 from swarmbus.cli.formatting.output import Row
-from swarmbus.cli.framework.command_context import Context, report
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag
-from swarmbus.cli.framework.task_selection import TASK_HELP, find_task, running_tasks
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
+from swarmbus.cli.framework.task_selection import TASK_HELP, find_task, list_running_tasks
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import Measured
 from swarmbus.kit.model.ids import TaskId
@@ -27,19 +27,19 @@ _CLEAR_SCREEN = "\x1b[H\x1b[J"
 """The terminal escape sequence that moves the cursor to the top and clears the screen."""
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "refs", nargs="+", metavar="TASK", help=f"{TASK_HELP}; a service selects all of its running tasks"
     )
-    add_flag(parser, "--no-stream", help="print one measurement and exit")
-    add_flag(parser, "--json", help="print a line of JSON for each measurement")
+    add_boolean_flag(parser, "--no-stream", help="print one measurement and exit")
+    add_boolean_flag(parser, "--json", help="print a line of JSON for each measurement")
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
-    names = await _tasks(context, flags.refs)
+async def _stream_task_stats(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    names = await _resolve_task_names(context, flags.refs)
     await lazy_event_loop.ensure_started()
     context.output.on_interrupt = "stopped measuring"
-    outcome = Outcome.OK
+    outcome = CommandExitCode.OK
     before: dict[TaskId, Measured] = {}
     async with AsyncExitStack() as stack:
         feeds = {
@@ -48,27 +48,31 @@ async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
         }
         while feeds:
             rows: list[Row] = []
-            for task, measured in zip(list(feeds), await asyncio.gather(*map(_next, feeds.values())), strict=True):
+            for task, measured in zip(
+                list(feeds), await asyncio.gather(*map(_read_next_measurement, feeds.values())), strict=True
+            ):
                 if isinstance(measured, SwarmError):
-                    report(context.output, measured)
-                    outcome = outcome_of(measured)
+                    print_error_with_hints(context.output, measured)
+                    outcome = exit_code_for_error(measured)
                 if not isinstance(measured, Measured):
                     del feeds[task]
                     continue
                 if flags.json:
-                    context.output.line(dumped({"task": task, "name": names[task], **plain(measured)}))
+                    context.output.print_line(
+                        serialize_json_for_stdout({"task": task, "name": names[task], **plain(measured)})
+                    )
                 elif task in before:
-                    rows.append(_row(names[task], before[task], measured))
+                    rows.append(_build_stats_row(names[task], before[task], measured))
                 before[task] = measured
             if rows:
-                _show(context, rows, again=not flags.no_stream)
+                _print_stats_table(context, rows, again=not flags.no_stream)
             context.output.out.flush()
             if flags.no_stream and (rows or flags.json):
                 break
     return outcome
 
 
-async def _tasks(context: Context, refs: list[str]) -> Mapping[TaskId, str]:
+async def _resolve_task_names(context: Context, refs: list[str]) -> Mapping[TaskId, str]:
     names: dict[TaskId, str] = {}
     for ref in refs:
         try:
@@ -78,7 +82,7 @@ async def _tasks(context: Context, refs: list[str]) -> Mapping[TaskId, str]:
             name = reply.task.service_id if reply.spec is None else reply.spec.annotations.name
             names[reply.task.id] = f"{name}.{reply.task.slot or reply.task.node_id}"
             continue
-        running = await running_tasks(context.client, service)
+        running = await list_running_tasks(context.client, service)
         if not running:
             raise FailedPrecondition(f"service {ref!r} has no running task")
         name = service.name
@@ -86,7 +90,7 @@ async def _tasks(context: Context, refs: list[str]) -> Mapping[TaskId, str]:
     return names
 
 
-async def _next(feed: AsyncGenerator[Measured, None]) -> Measured | SwarmError | None:
+async def _read_next_measurement(feed: AsyncGenerator[Measured, None]) -> Measured | SwarmError | None:
     """Return the next measurement, the error that prevented it, or None if the task has exited."""
     try:
         return await anext(feed, None)
@@ -94,16 +98,20 @@ async def _next(feed: AsyncGenerator[Measured, None]) -> Measured | SwarmError |
         return error
 
 
-def _row(name: str, before: Measured, now: Measured) -> Row:
+def _build_stats_row(name: str, before: Measured, now: Measured) -> Row:
     seconds = now.at - before.at
     share = max(0.0, now.cpu_s - before.cpu_s) / seconds if seconds > 0 else 0.0
     return name, f"{share:.1%}", size(now.memory_bytes), str(now.pids)
 
 
-def _show(context: Context, rows: list[Row], *, again: bool) -> None:
+def _print_stats_table(context: Context, rows: list[Row], *, again: bool) -> None:
     if again and context.output.out.isatty():
         context.output.out.write(_CLEAR_SCREEN)
     context.output.table(HEADER, rows)
 
 
-COMMANDS = (Command(name="stats", summary="show live resource usage of tasks", arguments=_arguments, run=_run),)
+COMMANDS = (
+    Command(
+        name="stats", summary="show live resource usage of tasks", arguments=_add_arguments, run=_stream_task_stats
+    ),
+)

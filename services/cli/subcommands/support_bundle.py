@@ -14,10 +14,10 @@ from typing import Any
 
 from swarmbus import VERSION
 from swarmbus.cli.formatting.json_view import plain
-from swarmbus.cli.formatting.redaction import redacted
+from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser
+from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters
 
@@ -25,7 +25,7 @@ WHY_MAX = 50
 """The maximum number of services to run ``why`` for. Only services with missing tasks are included."""
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "file",
         nargs="?",
@@ -35,13 +35,13 @@ def _arguments(parser: Parser) -> None:
     )
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
-    parts = await _parts(context)
-    _write(Path(flags.file), packed(parts, context.clock.wall()))
-    context.output.line(flags.file)
+async def _create_support_bundle(context: Context, flags: argparse.Namespace) -> None:
+    parts = await _collect_diagnostics(context)
+    _write_bundle_file(Path(flags.file), build_bundle_archive(parts, context.clock.wall()))
+    context.output.print_line(flags.file)
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write_bundle_file(path: Path, data: bytes) -> None:
     try:
         path.touch(mode=0o600)
         path.write_bytes(data)
@@ -49,7 +49,7 @@ def _write(path: Path, data: bytes) -> None:
         raise FailedPrecondition(f"cannot write {path}: {error.strerror}") from None
 
 
-async def _parts(context: Context) -> dict[str, Any]:
+async def _collect_diagnostics(context: Context) -> dict[str, Any]:
     """Return the bundle's documents by name. A failed query is recorded as its error."""
     client = context.client
     parts: dict[str, Any] = {
@@ -72,19 +72,19 @@ async def _parts(context: Context) -> dict[str, Any]:
     }
     for name, query in queries.items():
         parts[name] = await _fetch_redacted(query)
-    for name in _degraded_services(parts):
+    for name in _find_degraded_services(parts):
         parts[f"why/{name}"] = await _fetch_redacted(partial(client.why, name))
     return parts
 
 
 async def _fetch_redacted(query: Callable[[], Awaitable[object]]) -> Any:
     try:
-        return redacted(plain(await query()))
+        return redact_secrets(plain(await query()))
     except SwarmError as error:
         return {"error": str(error)}
 
 
-def _degraded_services(parts: dict[str, Any]) -> list[str]:
+def _find_degraded_services(parts: dict[str, Any]) -> list[str]:
     """Return the names of services that have fewer running tasks than desired."""
     services, statuses = parts["services"], parts["statuses"]
     if not isinstance(services, list) or not isinstance(statuses, list):
@@ -93,7 +93,7 @@ def _degraded_services(parts: dict[str, Any]) -> list[str]:
     return [each["spec"]["annotations"]["name"] for each in services if each["id"] in degraded][:WHY_MAX]
 
 
-def packed(parts: dict[str, Any], now: float) -> bytes:
+def build_bundle_archive(parts: dict[str, Any], now: float) -> bytes:
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w:gz") as tar:
         for name, value in sorted(parts.items()):
@@ -108,7 +108,7 @@ COMMANDS = (
     Command(
         name="support-bundle",
         summary="collect cluster diagnostics into one file, without secrets",
-        arguments=_arguments,
-        run=_run,
+        arguments=_add_arguments,
+        run=_create_support_bundle,
     ),
 )

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import argparse
 
-from swarmbus.cli.formatting.filters import task_listing
-from swarmbus.cli.formatting.inspect_views import task_page
-from swarmbus.cli.formatting.listing import show_page
+from swarmbus.cli.formatting.filters import add_task_list_flags
+from swarmbus.cli.formatting.inspect_views import format_task_details
+from swarmbus.cli.formatting.listing import print_object_details
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag, add_format, add_resolve
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_format_flags, add_no_resolve_flag
 from swarmbus.cli.subcommands.service import print_tasks
 from swarmbus.kit.model.states import TaskState
 
 
-def _list_arguments(parser: Parser) -> None:
-    add_flag(parser, "-a", "--all", help="include stopped tasks")
-    task_listing(parser)
+def _add_list_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "-a", "--all", help="include stopped tasks")
+    add_task_list_flags(parser)
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
+async def _list_tasks(context: Context, flags: argparse.Namespace) -> None:
     tasks = [
         task
         for task in await context.client.tasks.list()
@@ -30,37 +30,37 @@ async def _list(context: Context, flags: argparse.Namespace) -> None:
     await print_tasks(context, services, tuple(tasks), flags)
 
 
-def _inspect_arguments(parser: Parser) -> None:
+def _add_inspect_arguments(parser: CommandParser) -> None:
     parser.add_argument("task", metavar="TASK", help="task ID or ID prefix")
-    add_format(parser)
-    add_resolve(parser)
+    add_format_flags(parser)
+    add_no_resolve_flag(parser)
 
 
-async def _inspect(context: Context, flags: argparse.Namespace) -> None:
+async def _inspect_task(context: Context, flags: argparse.Namespace) -> None:
     reply = await context.client.tasks.get(flags.task)
     name: str = reply.task.service_id
     if reply.spec is not None and not flags.no_resolve:
         name = reply.spec.annotations.name
-    nodes = await context.node_names(resolve=not flags.no_resolve)
-    show_page(context, flags, reply, lambda: task_page(reply, service_name=name, nodes=nodes))
+    nodes = await context.fetch_node_names(resolve=not flags.no_resolve)
+    print_object_details(context, flags, reply, lambda: format_task_details(reply, service_name=name, nodes=nodes))
 
 
-def _remove_arguments(parser: Parser) -> None:
+def _add_remove_arguments(parser: CommandParser) -> None:
     parser.add_argument("tasks", nargs="+", metavar="TASK", help="task ID or ID prefix")
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    return await context.each(flags.tasks, context.client.tasks.remove)
+async def _remove_tasks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    return await context.apply_to_each(flags.tasks, context.client.tasks.remove)
 
 
 COMMANDS = (
-    Command(name="ls", summary="list tasks", arguments=_list_arguments, run=_list, aliases=("list",)),
-    Command(name="inspect", summary="show a task", arguments=_inspect_arguments, run=_inspect),
+    Command(name="ls", summary="list tasks", arguments=_add_list_arguments, run=_list_tasks, aliases=("list",)),
+    Command(name="inspect", summary="show a task", arguments=_add_inspect_arguments, run=_inspect_task),
     Command(
         name="rm",
         summary="delete tasks immediately; their services start replacements",
-        arguments=_remove_arguments,
-        run=_remove,
+        arguments=_add_remove_arguments,
+        run=_remove_tasks,
         aliases=("remove",),
     ),
 )

@@ -9,13 +9,13 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.output import clean
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag
-from swarmbus.cli.subcommands.why import why_lines
-from swarmbus.cli.top.view_model import plain_lines
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
+from swarmbus.cli.subcommands.why import format_diagnosis
+from swarmbus.cli.top.view_model import render_as_plain_text
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.web.shell.dashboard_stream import read_dashboard_state, stream_dashboard_state
@@ -26,8 +26,8 @@ LOG_LINES = 100
 """The number of existing log lines to show for each task."""
 
 
-def _arguments(parser: Parser) -> None:
-    add_flag(parser, "--once", help="print the current state and exit; works without a terminal")
+def _add_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--once", help="print the current state and exit; works without a terminal")
 
 
 class _ClusterActions:
@@ -41,10 +41,10 @@ class _ClusterActions:
         failed = next((finding.failed_task for finding in reply.findings if finding.failed_task), "")
         log_lines = await self._context.client.last_log_lines(failed) if failed else ()
         last = ("last log lines:", *(f"  {line}" for line in log_lines)) if log_lines else ()
-        return "\n".join((*why_lines(reply, self._context.clock.wall()), *last))
+        return "\n".join((*format_diagnosis(reply, self._context.clock.wall()), *last))
 
     async def logs(self, service: str) -> AsyncGenerator[str, None]:
-        nodes = await self._context.node_names()
+        nodes = await self._context.fetch_node_names()
         batches = self._context.client.log_batches(services=(service,), follow=True, tail=LOG_LINES)
         async with aclosing(batches):
             async for batch in batches:
@@ -56,34 +56,34 @@ class _ClusterActions:
         await self._context.client.services.scale(service, replicas)
 
     async def restart(self, service: str) -> None:
-        def forced(spec: ServiceSpec) -> ServiceSpec:
+        def bump_force_update(spec: ServiceSpec) -> ServiceSpec:
             return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
-        await self._context.client.services.update(service, forced)
+        await self._context.client.services.update(service, bump_force_update)
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> Outcome:
+async def _run_top(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if flags.once:
-        for line in plain_lines(
-            await read_dashboard_state(context.client, context.clock.wall()), width=context.output.width
+        for line in render_as_plain_text(
+            await read_dashboard_state(context.client, context.clock.wall()), width=context.output.terminal_width
         ):
-            context.output.line(clean(line))
-        return Outcome.OK
+            context.output.print_line(replace_control_chars(line))
+        return CommandExitCode.OK
     if not sys.stdout.isatty():
         raise UsageError("swarmctl top requires a terminal", "use --once to print the current state")
     try:
-        from swarmbus.cli.top.screen import Screen  # noqa: PLC0415 - textual may be missing
+        from swarmbus.cli.top.screen import TopApp  # noqa: PLC0415 - textual may be missing
     except ImportError:
         raise UsageError(MISSING, f"{sys.executable} -m pip install textual, or use --once") from None
     await lazy_event_loop.ensure_started()
     async with aclosing(
         stream_dashboard_state(context.client, context.clock, StatsCollector(context.client, context.clock))
     ) as states:
-        error_message = await Screen(states, _ClusterActions(context)).run_async()
+        error_message = await TopApp(states, _ClusterActions(context)).run_async()
     if error_message:
-        context.output.error(error_message)
-        return Outcome.UNAVAILABLE
-    return Outcome.OK
+        context.output.print_error(error_message)
+        return CommandExitCode.UNAVAILABLE
+    return CommandExitCode.OK
 
 
-COMMANDS = (Command(name="top", summary="show a live view of the cluster", arguments=_arguments, run=_run),)
+COMMANDS = (Command(name="top", summary="show a live view of the cluster", arguments=_add_arguments, run=_run_top),)

@@ -7,22 +7,22 @@ import tempfile
 from pathlib import Path
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import Cell, Style
+from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.exit_codes import Outcome
+from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_json, add_list
+from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_repeatable_flag
 from swarmbus.client import parsing
 from swarmbus.client.credential import encode_credential, save_credential
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.languages.time_format import age, timestamp
+from swarmbus.kit.model.languages.time_format import format_age, format_timestamp
 from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, UserRole
 from swarmbus.spec.error_collector import ErrorCollector
 
 DEFAULT_TTL = "90d"
 
 
-def _create_arguments(parser: Parser) -> None:
+def _add_create_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the user")
     parser.add_argument(
         "--role",
@@ -32,7 +32,7 @@ def _create_arguments(parser: Parser) -> None:
         help="'viewer' has read-only access with sensitive values hidden, 'operator' can also deploy "
         "containers and scale services, and 'admin' has full access",
     )
-    add_list(
+    add_repeatable_flag(
         parser,
         "--stack",
         metavar="STACK",
@@ -63,31 +63,31 @@ def check_writable(file: Path) -> None:
         raise InvalidArgument.at("--output", "is a directory", str(file))
 
 
-async def _create(context: Context, flags: argparse.Namespace) -> None:
+async def _create_user(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
-    ttl_s = reading.one(parsing.duration_s, flags.expires, "--expires", 1.0)
+    ttl_s = reading.parse_or_default(parsing.duration_s, flags.expires, "--expires", 1.0)
     if ttl_s <= 0:
-        reading.reject("--expires", "must be greater than 0", flags.expires, "use a duration such as 90d")
-    reading.finish()
+        reading.add_error("--expires", "must be greater than 0", flags.expires, "use a duration such as 90d")
+    reading.raise_if_errors()
     file = None if flags.output is None else Path(flags.output)
     if file is not None:
         check_writable(file)  # Check the file first, so that no user is created whose credential can't be saved.
     credential = await context.client.users.create(flags.name, UserRole(flags.role), ttl_s=ttl_s, stacks=flags.stack)
     if file is None:
-        context.output.line(encode_credential(credential))
+        context.output.print_line(encode_credential(credential))
     else:
         save_credential(credential, file)
-    context.output.note(
-        f"{credential.user} is {credential.rights} until {timestamp(credential.ends_at)}. Anyone with this "
+    context.output.print_to_stderr(
+        f"{credential.user} is {credential.rights} until {format_timestamp(credential.ends_at)}. Anyone with this "
         f"credential can act as {credential.user}, so send it privately. To use it, run `swarmctl context add "
         "NAME --credential FILE`"
     )
 
 
-async def _list(context: Context, flags: argparse.Namespace) -> None:
+async def _list_users(context: Context, flags: argparse.Namespace) -> None:
     users = await context.client.users.list()
     if flags.json:
-        context.output.line(to_json(users))
+        context.output.print_line(to_json(users))
         return
     now = (await context.client.version()).at or context.clock.wall()
     rows = [
@@ -95,44 +95,47 @@ async def _list(context: Context, flags: argparse.Namespace) -> None:
             user.name,
             user.role.value,
             ", ".join(user.stacks) or "all",
-            _last_used(user, now),
-            timestamp(user.ends_at),
-            _time_remaining(user, now),
+            _format_last_active(user, now),
+            format_timestamp(user.ends_at),
+            _format_time_until_expiry(user, now),
         )
         for user in users
     ]
     context.output.table(("NAME", "ROLE", "STACKS", "LAST USED", "EXPIRES", "REMAINING"), rows)
 
 
-def _last_used(user: User, now: float) -> str:
+def _format_last_active(user: User, now: float) -> str:
     """Return when the user was last active. The cluster records this at most once an hour."""
     if not user.used_at:
         return "never"
-    return "within the hour" if now - user.used_at < LAST_USED_INTERVAL_S else f"{age(now - user.used_at)} ago"
+    return "within the hour" if now - user.used_at < LAST_USED_INTERVAL_S else f"{format_age(now - user.used_at)} ago"
 
 
-def _time_remaining(user: User, now: float) -> Cell:
-    return Cell(age(user.ends_at - now)) if now < user.ends_at else Cell("expired", Style.BAD)
+def _format_time_until_expiry(user: User, now: float) -> TableCell:
+    return TableCell(format_age(user.ends_at - now)) if now < user.ends_at else TableCell("expired", TextStyle.BAD)
 
 
-def _remove_arguments(parser: Parser) -> None:
+def _add_remove_arguments(parser: CommandParser) -> None:
     parser.add_argument("names", nargs="+", metavar="NAME", help="name of a user")
 
 
-async def _remove(context: Context, flags: argparse.Namespace) -> Outcome:
-    return await context.each(flags.names, context.client.users.remove)
+async def _remove_users(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    return await context.apply_to_each(flags.names, context.client.users.remove)
 
 
 COMMANDS = (
     Command(
-        name="create", summary="create a user and print their credential", arguments=_create_arguments, run=_create
+        name="create",
+        summary="create a user and print their credential",
+        arguments=_add_create_arguments,
+        run=_create_user,
     ),
-    Command(name="ls", summary="list users", arguments=add_json, run=_list, aliases=("list",)),
+    Command(name="ls", summary="list users", arguments=add_json_flag, run=_list_users, aliases=("list",)),
     Command(
         name="rm",
         summary="remove users and revoke their access immediately",
-        arguments=_remove_arguments,
-        run=_remove,
+        arguments=_add_remove_arguments,
+        run=_remove_users,
         aliases=("remove",),
     ),
 )

@@ -8,19 +8,25 @@ from swarmbus.addons.volume_backups.selection import AT_HELP
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_alias, add_flag, add_list, add_listing
-from swarmbus.cli.subcommands.local_volumes import size_or_dash
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    add_hidden_flag_alias,
+    add_list_output_flags,
+    add_repeatable_flag,
+)
+from swarmbus.cli.subcommands.local_volumes import format_size_or_dash
 from swarmbus.client import parsing
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
-from swarmbus.kit.model.languages.time_format import ago, size, timestamp
+from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp, size
 from swarmbus.kit.model.objects import JobStatus
 from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.spec.backup_destinations import HINT
-from swarmbus.spec.backup_options import DEFAULT_RETENTION, BackupOptions, read_cron
+from swarmbus.spec.backup_options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _backup_arguments(parser: Parser) -> None:
+def _add_backup_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
     parser.add_argument("--to", metavar="LOCATION", help=f"backup destination: {HINT}")
     parser.add_argument(
@@ -28,7 +34,7 @@ def _backup_arguments(parser: Parser) -> None:
         metavar="CRON",
         help="when to run, such as '0 3 * * *' or @daily (without a schedule, a new backup job runs once)",
     )
-    add_flag(parser, "--no-schedule", help="remove the backup job's schedule")
+    add_boolean_flag(parser, "--no-schedule", help="remove the backup job's schedule")
     parser.add_argument(
         "--schedule-time-zone",
         metavar="ZONE",
@@ -51,20 +57,20 @@ def _backup_arguments(parser: Parser) -> None:
         help="command to run after each backup, even a failed one, in the task that uses the volume; "
         "'' removes the command",
     )
-    add_flag(parser, "--stop", help="stop the tasks that write to the volume during each backup")
-    add_flag(parser, "--no-stop", help="keep the volume's tasks running during backups")
-    add_list(
+    add_boolean_flag(parser, "--stop", help="stop the tasks that write to the volume during each backup")
+    add_boolean_flag(parser, "--no-stop", help="keep the volume's tasks running during backups")
+    add_repeatable_flag(
         parser,
         "--secret",
         metavar="NAME=SECRET",
         help="pass a secret to the backup job as a credential variable, such as AWS_ACCESS_KEY_ID=nas "
         "for the secret 'nas'",
     )
-    add_list(parser, "--secret-rm", metavar="NAME", help="remove a credential variable from the backup job")
-    add_flag(parser, "-d", "--detach", help="do not wait for the first backup")
+    add_repeatable_flag(parser, "--secret-rm", metavar="NAME", help="remove a credential variable from the backup job")
+    add_boolean_flag(parser, "-d", "--detach", help="do not wait for the first backup")
 
 
-async def _backup(context: Context, flags: argparse.Namespace) -> None:
+async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.volume_backups.backup import parse_backup_options, run_backup  # noqa: PLC0415 - slow to import
 
     reading = ErrorCollector()
@@ -79,77 +85,83 @@ async def _backup(context: Context, flags: argparse.Namespace) -> None:
     options = parse_backup_options(reading, options, flags.keep, flags.secret, flags.secret_rm)
     # Reject an empty --schedule, so that an unset shell variable can't remove the schedule.
     if flags.schedule == "" and not flags.no_schedule:
-        reading.one(read_cron, flags.schedule, "--schedule", None)
+        reading.parse_or_default(parse_cron_expression, flags.schedule, "--schedule", None)
     for name, is_both in (
         ("--no-stop", flags.stop and flags.no_stop),
         ("--no-schedule", flags.schedule is not None and flags.no_schedule),
     ):
         if is_both:
-            reading.reject(name, f"conflicts with {name.replace('no-', '')}", hint="use only one of them")
-    reading.finish()
+            reading.add_error(name, f"conflicts with {name.replace('no-', '')}", hint="use only one of them")
+    reading.raise_if_errors()
     result = await run_backup(context, flags.volume, options, detach=flags.detach)
     saved, mode = result.snapshot, result.job.spec.mode
     if saved is None:
-        context.output.line(result.job.name)
+        context.output.print_line(result.job.name)
         return
     sizes = f"{size(saved.size_bytes)}, of which {size(saved.stored_bytes)} are new"
-    context.output.line(f"{flags.volume}: backed up, {sizes} (snapshot {saved.id})")
+    context.output.print_line(f"{flags.volume}: backed up, {sizes} (snapshot {saved.id})")
     if result.warning:
-        context.output.note(f"warning: {result.warning}")
+        context.output.print_to_stderr(f"warning: {result.warning}")
     if isinstance(mode, ReplicatedJob) and mode.schedule is None:
-        context.output.note("this was a one-time backup: use --schedule '0 3 * * *' to back up every night")
+        context.output.print_to_stderr("this was a one-time backup: use --schedule '0 3 * * *' to back up every night")
 
 
-async def _key(context: Context, _: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups.jobs import read_key  # noqa: PLC0415 - slow to import
+async def _print_backup_key(context: Context, _: argparse.Namespace) -> None:
+    from swarmbus.operations.volume_backups.jobs import read_encryption_key  # noqa: PLC0415 - slow to import
 
-    context.output.line(await read_key(context))
+    context.output.print_line(await read_encryption_key(context))
 
 
-def _backups_arguments(parser: Parser) -> None:
+def _add_list_backups_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
-    add_listing(parser)
+    add_list_output_flags(parser)
 
 
-async def _backups(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.volume_backups.backup import backup_job, backup_problem  # noqa: PLC0415 - slow to import
+async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.operations.volume_backups.backup import find_backup_problem, get_backup_job  # noqa: PLC0415 - slow to import
 
-    service = await backup_job(context, flags.volume)
+    service = await get_backup_job(context, flags.volume)
     saved = (service.job_status or JobStatus()).saved[::-1]
-    if problem := await backup_problem(context, service):
-        context.output.note(f"warning: {problem.what}; {problem.mend}")
+    if problem := await find_backup_problem(context, service):
+        context.output.print_to_stderr(f"warning: {problem.what}; {problem.mend}")
         saved = () if problem.backup_state in BACKUPS_UNUSABLE else saved
     now = context.clock.wall()
     rows = [
-        (each.id, timestamp(each.at), ago(each.at, now), size_or_dash(each.size_bytes), size_or_dash(each.stored_bytes))
+        (
+            each.id,
+            format_timestamp(each.at),
+            format_time_ago(each.at, now),
+            format_size_or_dash(each.size_bytes),
+            format_size_or_dash(each.stored_bytes),
+        )
         for each in saved
     ]
     show_list(context, flags, saved, ("SNAPSHOT", "OF", "AGE", "SIZE", "STORED"), rows)
 
 
-def _restore_arguments(parser: Parser) -> None:
+def _add_restore_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
     parser.add_argument(
         "--as", dest="new", metavar="NAME", help="restore into a new volume with this name, and keep the current one"
     )
     parser.add_argument("--at", metavar="TIME", help=AT_HELP)
     parser.add_argument("--node", metavar="NODE", help="node to restore on (default: chosen automatically)")
-    add_alias(parser, "--on", "--node")
-    add_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
+    add_hidden_flag_alias(parser, "--on", "--node")
+    add_boolean_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
     parser.add_argument(
         "--from",
         dest="place",
         metavar="LOCATION",
         help=f"restore from the backups of another cluster or a removed backup job; {HINT}",
     )
-    add_list(
+    add_repeatable_flag(
         parser,
         "--secret",
         metavar="NAME=SECRET",
         help="pass a secret as a credential variable for the --from location, such as AWS_ACCESS_KEY_ID=nas "
         "for the secret 'nas'",
     )
-    add_flag(
+    add_boolean_flag(
         parser,
         "-f",
         "--force",
@@ -157,7 +169,7 @@ def _restore_arguments(parser: Parser) -> None:
     )
 
 
-async def _restore(context: Context, flags: argparse.Namespace) -> None:
+async def _restore_volume(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.volume_backups import restore  # noqa: PLC0415 - slow to import
 
     options = restore.RestoreOptions(
@@ -172,15 +184,15 @@ async def _restore(context: Context, flags: argparse.Namespace) -> None:
         result.old_copy,
         restore.describe_snapshot(result.snapshot),
     )
-    context.output.line(f"{key.name}: {restored} is on {node}, and tasks that mount {key.name} start there")
+    context.output.print_line(f"{key.name}: {restored} is on {node}, and tasks that mount {key.name} start there")
     if old_copy:
         new_location = (
             f"the directory {old_copy}, next to the volume's mount point" if key.engine else f"the volume {old_copy}"
         )
-        context.output.note(f"the old copy on {node} is now {new_location}")
+        context.output.print_to_stderr(f"the old copy on {node} is now {new_location}")
 
 
-def _test_restore_arguments(parser: Parser) -> None:
+def _add_test_restore_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
     parser.add_argument(
         "--check", metavar="COMMAND", help="run this command in the task; the test passes if it exits with code 0"
@@ -193,11 +205,11 @@ def _test_restore_arguments(parser: Parser) -> None:
         metavar="DURATION",
         help="how long to wait for the service to become healthy (default 10m)",
     )
-    add_flag(parser, "--read-all", help="first check that all backup data is readable, including older backups")
-    add_flag(parser, "-f", "--force", help="remove the leftovers of an interrupted restore test")
+    add_boolean_flag(parser, "--read-all", help="first check that all backup data is readable, including older backups")
+    add_boolean_flag(parser, "-f", "--force", help="remove the leftovers of an interrupted restore test")
 
 
-async def _test_restore(context: Context, flags: argparse.Namespace) -> None:
+async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.volume_backups.restore_tests import run_restore_test  # noqa: PLC0415 - slow to import
 
     summary = await run_restore_test(
@@ -210,24 +222,36 @@ async def _test_restore(context: Context, flags: argparse.Namespace) -> None:
         read_all=flags.read_all,
         force=flags.force,
     )
-    context.output.line(summary)
+    context.output.print_line(summary)
 
 
 COMMANDS = (
-    Command(name="backup", summary="back up a volume, once or on a schedule", arguments=_backup_arguments, run=_backup),
-    Command(name="key", summary="show the encryption key of all volume backups", arguments=lambda _: None, run=_key),
-    Command(name="backups", summary="list the backups of a volume", arguments=_backups_arguments, run=_backups),
+    Command(
+        name="backup",
+        summary="back up a volume, once or on a schedule",
+        arguments=_add_backup_arguments,
+        run=_back_up_volume,
+    ),
+    Command(
+        name="key",
+        summary="show the encryption key of all volume backups",
+        arguments=lambda _: None,
+        run=_print_backup_key,
+    ),
+    Command(
+        name="backups", summary="list the backups of a volume", arguments=_add_list_backups_arguments, run=_list_backups
+    ),
     Command(
         name="restore",
         summary="restore a backup as a new volume, or replace a lost volume",
-        arguments=_restore_arguments,
-        run=_restore,
+        arguments=_add_restore_arguments,
+        run=_restore_volume,
     ),
     Command(
         name="test-restore",
         hidden_aliases=("drill",),
         summary="test a backup by restoring it to a temporary volume and starting the service on it",
-        arguments=_test_restore_arguments,
-        run=_test_restore,
+        arguments=_add_test_restore_arguments,
+        run=_test_volume_restore,
     ),
 )

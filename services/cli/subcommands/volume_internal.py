@@ -8,55 +8,55 @@ from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_flag
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, PREFLIGHT, VOLUME_PATH_VARIABLE
 
 _KINDS = ("within", "last", "hourly", "daily", "weekly", "monthly", "yearly")
 
 
-def _save_arguments(parser: Parser) -> None:
-    add_flag(parser, "--still", help="declare that no task writes to the volume during the backup")
-    add_flag(parser, PREFLIGHT, help="only verify that the backup repository is usable")
-    _add_repository(parser)
+def _add_save_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--still", help="declare that no task writes to the volume during the backup")
+    add_boolean_flag(parser, PREFLIGHT, help="only verify that the backup repository is usable")
+    _add_repository_arguments(parser)
     for kind in _KINDS:
         parser.add_argument(
             f"--keep-{kind}", metavar="N", help=f"retention policy, passed to `restic forget --keep-{kind}`"
         )
 
 
-async def _save(context: Context, flags: argparse.Namespace) -> None:
+async def _save_volume_backup(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.volume_backups import restic  # noqa: PLC0415 - loaded only for this subcommand
 
     keep = [f"--keep-{kind}={number}" for kind in _KINDS if (number := getattr(flags, f"keep_{kind}")) is not None]
-    repository = restic.Repository(flags.volume, flags.where, flags.port, os.environ)
+    repository = restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
     if flags.preflight:
-        restic.preflight(repository)
+        restic.check_repository_usable(repository)
     else:
-        restic.save(
+        restic.back_up_volume(
             repository, Path(os.environ[VOLUME_PATH_VARIABLE]), keep, context.clock.wall(), is_quiesced=flags.still
         )
 
 
-def _fill_arguments(parser: Parser) -> None:
+def _add_restore_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--at",
         default="",
         metavar="TIME",
         help="snapshot ID to restore, or a time to restore the newest backup up to that time",
     )
-    add_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
-    add_flag(parser, "--read-all", help="first check that all backup data is readable")
-    _add_repository(parser)
+    add_boolean_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
+    add_boolean_flag(parser, "--read-all", help="first check that all backup data is readable")
+    _add_repository_arguments(parser)
 
 
-async def _fill(context: Context, flags: argparse.Namespace) -> None:
+async def _restore_volume_from_backup(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.volume_backups import restic, restoring  # noqa: PLC0415
 
-    repository = restic.Repository(flags.volume, flags.where, flags.port, os.environ)
-    restoring.run_task(repository, flags.at, context.clock.wall(), verify=flags.verify, read_all=flags.read_all)
+    repository = restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
+    restoring.run_restore_task(repository, flags.at, context.clock.wall(), verify=flags.verify, read_all=flags.read_all)
 
 
-def _add_repository(parser: Parser) -> None:
+def _add_repository_arguments(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
     parser.add_argument("where", metavar="LOCATION", help="location of the backups")
     parser.add_argument(
@@ -68,20 +68,22 @@ def _add_repository(parser: Parser) -> None:
     )
 
 
-def _store_arguments(parser: Parser) -> None:
+def _add_backup_store_arguments(parser: CommandParser) -> None:
     parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from restic")
     parser.add_argument("directory", metavar="DIRECTORY", help="directory that stores the backups")
 
 
-async def _store(_: Context, flags: argparse.Namespace) -> None:
+async def _serve_backup_store(_: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.volume_backups.repository import serve  # noqa: PLC0415 - loaded only for this subcommand
 
     serve(flags.port, Path(flags.directory), Path(os.environ["SWARMBUS_SECRETS_DIR"], BACKUP_SERVER_SECRET))
 
 
-def _send_arguments(parser: Parser) -> None:
-    add_flag(parser, "--last", help="send the final changes, after the tasks that write to the volume have stopped")
-    add_flag(
+def _add_send_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(
+        parser, "--last", help="send the final changes, after the tasks that write to the volume have stopped"
+    )
+    add_boolean_flag(
         parser,
         "--verify",
         help="require a release that verifies the copy; this release always does, and releases that "
@@ -90,30 +92,47 @@ def _send_arguments(parser: Parser) -> None:
     parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 that forwards to the receiver")
 
 
-async def _send(_: Context, flags: argparse.Namespace) -> None:
+async def _send_volume_data(_: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.volume_migration.entry_points import send  # noqa: PLC0415 - loaded only for this subcommand
 
     send(flags.port, is_last=flags.last)
 
 
-def _receive_arguments(parser: Parser) -> None:
-    add_flag(parser, "--over", help="when the copy is complete, replace this node's existing volume of the same name")
+def _add_receive_arguments(parser: CommandParser) -> None:
+    add_boolean_flag(
+        parser, "--over", help="when the copy is complete, replace this node's existing volume of the same name"
+    )
     parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 for connections from senders")
 
 
-async def _receive(_: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.addons.volume_migration.entry_points import receive  # noqa: PLC0415 - loaded only for this subcommand
+async def _receive_volume_data(_: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.addons.volume_migration.entry_points import run_receiver_task  # noqa: PLC0415 - loaded only for this subcommand
 
-    receive(flags.port, replaces=flags.over)
+    run_receiver_task(flags.port, replaces=flags.over)
 
 
 COMMANDS = tuple(
     Command(name=name, summary=summary, arguments=arguments, run=run, needs_node=False)
     for name, summary, arguments, run in (
-        ("save", "back up a volume (internal, used by backup)", _save_arguments, _save),
-        ("fill", "fill a volume from its backup (internal, used by restore)", _fill_arguments, _fill),
-        ("store", "store other nodes' backups (internal, used by backup)", _store_arguments, _store),
-        ("send", "send a volume to another node (internal, used by mv)", _send_arguments, _send),
-        ("receive", "receive a volume from another node (internal, used by mv)", _receive_arguments, _receive),
+        ("save", "back up a volume (internal, used by backup)", _add_save_arguments, _save_volume_backup),
+        (
+            "fill",
+            "fill a volume from its backup (internal, used by restore)",
+            _add_restore_arguments,
+            _restore_volume_from_backup,
+        ),
+        (
+            "store",
+            "store other nodes' backups (internal, used by backup)",
+            _add_backup_store_arguments,
+            _serve_backup_store,
+        ),
+        ("send", "send a volume to another node (internal, used by mv)", _add_send_arguments, _send_volume_data),
+        (
+            "receive",
+            "receive a volume from another node (internal, used by mv)",
+            _add_receive_arguments,
+            _receive_volume_data,
+        ),
     )
 )

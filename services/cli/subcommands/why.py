@@ -6,66 +6,68 @@ import argparse
 from collections.abc import Iterator, Sequence
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import clean
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
-from swarmbus.cli.framework.parser import Parser, add_json
+from swarmbus.cli.framework.parser import CommandParser, add_json_flag
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.messages.issues import Need
-from swarmbus.kit.model.languages.time_format import age
-from swarmbus.kit.model.status.display_text import display_text
+from swarmbus.kit.model.languages.time_format import format_age
+from swarmbus.kit.model.status.display_text import format_status_message
 
 
-def _arguments(parser: Parser) -> None:
+def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "ref",
         nargs="?",
         metavar="SERVICE|TASK|NODE",
         help="ID, name, or ID prefix; if omitted, list all issues in the cluster",
     )
-    add_json(parser)
+    add_json_flag(parser)
 
 
-async def _run(context: Context, flags: argparse.Namespace) -> None:
+async def _explain_object_or_list_issues(context: Context, flags: argparse.Namespace) -> None:
     if flags.ref is None:
         issues = await context.client.issues.list(with_logs=True)
-        lines = [to_json(issues)] if flags.json else map(clean, issue_lines(issues, context.clock.wall()))
+        lines = (
+            [to_json(issues)] if flags.json else map(replace_control_chars, format_issues(issues, context.clock.wall()))
+        )
         for line in lines:
-            context.output.line(line)
+            context.output.print_line(line)
         return
     reply = await context.client.why(flags.ref)
     if flags.json:
-        context.output.line(to_json(reply))
+        context.output.print_line(to_json(reply))
     else:
-        for line in why_lines(reply, context.clock.wall()):
-            context.output.line(clean(line))
+        for line in format_diagnosis(reply, context.clock.wall()):
+            context.output.print_line(replace_control_chars(line))
         failed = next((finding.failed_task for finding in reply.findings if finding.failed_task), "")
         for line in await context.client.last_log_lines(failed) if failed else ():
-            context.output.line(clean(f"  last log line of {failed}: {line}"))
+            context.output.print_line(replace_control_chars(f"  last log line of {failed}: {line}"))
 
 
-def issue_lines(issues: Sequence[Need], now: float) -> Iterator[str]:
+def format_issues(issues: Sequence[Need], now: float) -> Iterator[str]:
     if not issues:
         yield "no issues"
     for issue in issues:
-        since = f", for {age(max(0.0, now - issue.since))}" if issue.since else ""
-        yield f"{display_text(issue.text)}{since}"
+        since = f", for {format_age(max(0.0, now - issue.since))}" if issue.since else ""
+        yield f"{format_status_message(issue.text)}{since}"
         yield from (f"  last log line of {issue.task}: {line}" for line in issue.words.splitlines())
         if issue.mend:
             yield f"  to fix: {issue.mend}"
 
 
-def why_lines(reply: WhyReply, now: float) -> Iterator[str]:
+def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:
     if not reply.findings:
         yield f"{reply.noun} {reply.name} is in its desired state"
     for finding in reply.findings:
-        yield from _finding(finding, now)
+        yield from _format_finding(finding, now)
 
 
-def _finding(finding: Finding, now: float) -> Iterator[str]:
+def _format_finding(finding: Finding, now: float) -> Iterator[str]:
     yield f"{finding.about} ({finding.state})"
-    since = f", for {age(max(0.0, now - finding.since))}" if finding.since else ""
-    yield f"  waits for {display_text(finding.waits_for)}{since}"
+    since = f", for {format_age(max(0.0, now - finding.since))}" if finding.since else ""
+    yield f"  waits for {format_status_message(finding.waits_for)}{since}"
     for rejection in finding.refusals:
         remedy = f"; {rejection.mend}" if rejection.mend and rejection.mend != finding.mend else ""
         yield f"    {rejection.reason}{remedy}"
@@ -79,7 +81,7 @@ COMMANDS = (
     Command(
         name="why",
         summary="list issues, or explain why a service, task, or node isn't in its desired state",
-        arguments=_arguments,
-        run=_run,
+        arguments=_add_arguments,
+        run=_explain_object_or_list_issues,
     ),
 )

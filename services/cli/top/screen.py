@@ -16,19 +16,19 @@ from textual.binding import Binding, BindingType
 from textual.containers import VerticalScroll
 from textual.widgets import DataTable, Footer, Input, RichLog, Static
 
-from swarmbus.cli.formatting.output import clean
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.top.view_model import (
     HEADER,
     SORTS,
     DashboardState,
-    Segment,
-    headline,
-    node_line,
-    select_services,
-    service_rows,
+    StyledTextSegment,
+    build_service_rows,
+    filter_and_sort_services,
+    format_cluster_headline,
+    format_node_line,
 )
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.languages.time_format import clock_time
+from swarmbus.kit.model.languages.time_format import format_time_of_day
 
 LINES_MAX = 2000
 RESPONSE_TIMEOUT_S = 15.0
@@ -66,7 +66,7 @@ class ServiceActions(Protocol):
         """Replace all tasks without changing the spec."""
 
 
-class Screen(App[str]):
+class TopApp(App[str]):
     """The textual application.
 
     ``run_async`` returns an error message if it exits for a reason other than the user quitting.
@@ -122,9 +122,9 @@ class Screen(App[str]):
         table: DataTable[Text] = self.query_one(DataTable)
         table.add_columns(*HEADER)
         table.focus()
-        self.run_worker(self._receive_states(), name="pictures", exit_on_error=True)
+        self.run_worker(self._receive_state_updates(), name="pictures", exit_on_error=True)
 
-    async def _receive_states(self) -> None:
+    async def _receive_state_updates(self) -> None:
         try:
             async for part in self._states:
                 self._state = {**self._state, **part}
@@ -136,15 +136,20 @@ class Screen(App[str]):
         state = self._state
         if not state:
             return
-        head, text = self.query_one("#head", Static), _text(headline(state))
+        head, text = self.query_one("#head", Static), _text(format_cluster_headline(state))
         band = _BANDS.get(state["verdict"]["standing"])
         head.update(Text(text.plain, "bold white") if band else text)
         head.styles.background = band or "transparent"
         width = max(40, self.size.width - 2)
-        grid = [_text(node_line(state, node, width=width)) for node in state["nodes"]]
+        grid = [_text(format_node_line(state, node, width=width)) for node in state["nodes"]]
         self.query_one("#grid", Static).update(Text("\n").join(grid))
         lines = [
-            _text([Segment(f"{clock_time(line['at'])}  ", "faint"), Segment(line["text"], line["standing"])])
+            _text(
+                [
+                    StyledTextSegment(f"{format_time_of_day(line['at'])}  ", "faint"),
+                    StyledTextSegment(line["text"], line["standing"]),
+                ]
+            )
             for line in state["news"]
         ]
         self.query_one("#lines", Static).update(Text("\n").join(lines))
@@ -152,10 +157,10 @@ class Screen(App[str]):
 
     def _draw_services(self) -> None:
         table: DataTable[Text] = self.query_one(DataTable)
-        cursor_row, (service, _) = table.cursor_row, self._selected_service()
+        cursor_row, (service, _) = table.cursor_row, self._get_selected_service()
         table.clear()
-        services = select_services(self._state, self._filter, self._sort)
-        for found, row in zip(services, service_rows(self._state, services), strict=True):
+        services = filter_and_sort_services(self._state, self._filter, self._sort)
+        for found, row in zip(services, build_service_rows(self._state, services), strict=True):
             table.add_row(*(_text([segment]) for segment in row), key=found["id"])
         ids = [found["id"] for found in services]
         if ids:
@@ -165,7 +170,7 @@ class Screen(App[str]):
         filter_note = f", matching {self._filter!r}" if self._filter else ""
         self.query_one("#title", Static).update(Text(f"SERVICES by {self._sort}{filter_note}"))
 
-    def _selected_service(self) -> tuple[str, str]:
+    def _get_selected_service(self) -> tuple[str, str]:
         """Return the ID and name of the service under the cursor, or empty strings if there is none."""
         table: DataTable[Text] = self.query_one(DataTable)
         if not table.row_count:
@@ -179,21 +184,21 @@ class Screen(App[str]):
         self.action_explain()
 
     def action_explain(self) -> None:
-        service, _ = self._selected_service()
+        service, _ = self._get_selected_service()
         if service:
-            self._show_lines(self._explained(service))
+            self._show_in_detail_pane(self._stream_diagnosis_lines(service))
 
     def action_logs(self) -> None:
-        service, _ = self._selected_service()
+        service, _ = self._get_selected_service()
         if service:
-            self._show_lines(self._actions.logs(service))
+            self._show_in_detail_pane(self._actions.logs(service))
 
     def action_order(self) -> None:
         self._sort = SORTS[(SORTS.index(self._sort) + 1) % len(SORTS)]
         self.draw()
 
     def action_prompt(self, action: str) -> None:
-        self._prompt = (action, *self._selected_service())
+        self._prompt = (action, *self._get_selected_service())
         if action != "filter" and not self._prompt[1]:
             return
         field = self.query_one(Input)
@@ -213,9 +218,11 @@ class Screen(App[str]):
         text = event.value.strip()
         self._close_input()
         if action == "scale" and text.isdecimal():
-            self._show_lines(self._done(self._actions.scale(service, int(text)), f"scaling {name} to {text} tasks"))
+            self._show_in_detail_pane(
+                self._run_action_and_report(self._actions.scale(service, int(text)), f"scaling {name} to {text} tasks")
+            )
         elif action == "restart" and text.lower() in {"y", "yes"}:
-            self._show_lines(self._done(self._actions.restart(service), f"restarting {name}"))
+            self._show_in_detail_pane(self._run_action_and_report(self._actions.restart(service), f"restarting {name}"))
 
     def action_close(self) -> None:
         """Close the most recently opened pane. If none is open, clear the filter."""
@@ -235,29 +242,31 @@ class Screen(App[str]):
 
     # -- detail pane
 
-    def _show_lines(self, lines: AsyncGenerator[str, None]) -> None:
+    def _show_in_detail_pane(self, lines: AsyncGenerator[str, None]) -> None:
         """Replace the detail pane's contents with a stream of lines."""
         self.query_one("#detail", RichLog).clear().add_class("open")
-        self.run_worker(self._write(lines), group="detail", exclusive=True)
+        self.run_worker(self._write_to_detail_pane(lines), group="detail", exclusive=True)
 
-    async def _write(self, lines: AsyncGenerator[str, None]) -> None:
+    async def _write_to_detail_pane(self, lines: AsyncGenerator[str, None]) -> None:
         log = self.query_one("#detail", RichLog)
         try:
             async with aclosing(lines):
                 async for line in lines:
-                    log.write(Text(clean(line)))
+                    log.write(Text(replace_control_chars(line)))
         except (SwarmError, TimeoutError) as error:
             log.write(Text(str(error) or "the request timed out", "bold red"))
 
-    async def _explained(self, service: str) -> AsyncGenerator[str, None]:
+    async def _stream_diagnosis_lines(self, service: str) -> AsyncGenerator[str, None]:
         text = await asyncio.wait_for(self._actions.why(service), RESPONSE_TIMEOUT_S)
         for line in text.splitlines():
             yield line
 
-    async def _done(self, act: Awaitable[object], text: str) -> AsyncGenerator[str, None]:
+    async def _run_action_and_report(self, act: Awaitable[object], text: str) -> AsyncGenerator[str, None]:
         await asyncio.wait_for(act, RESPONSE_TIMEOUT_S)
         yield text
 
 
-def _text(segments: Iterable[Segment]) -> Text:
-    return Text.assemble(*((clean(segment.text), _STYLES[segment.style]) for segment in segments), no_wrap=True)
+def _text(segments: Iterable[StyledTextSegment]) -> Text:
+    return Text.assemble(
+        *((replace_control_chars(segment.text), _STYLES[segment.style]) for segment in segments), no_wrap=True
+    )

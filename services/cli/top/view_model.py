@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from swarmbus.cli.formatting.output import table_lines
+from swarmbus.cli.formatting.output import format_table_lines
 from swarmbus.kit.model.languages.time_format import size
 from swarmbus.kit.model.status.health_summary import RANKS
 
@@ -21,7 +21,7 @@ SORTS = ("failing", "cpu", "memory", "name")
 """The sort orders for services. The first is the default."""
 
 
-class Segment(NamedTuple):
+class StyledTextSegment(NamedTuple):
     """A span of text and its style.
 
     The style is a health status such as "good" or "bad", or else "faint" or "plain".
@@ -31,32 +31,35 @@ class Segment(NamedTuple):
     style: str = "plain"
 
 
-def headline(dashboard: DashboardState) -> list[Segment]:
+def format_cluster_headline(dashboard: DashboardState) -> list[StyledTextSegment]:
     verdict = dashboard["verdict"]
-    return [Segment(verdict["text"], verdict["standing"]), Segment(f"  {verdict['facts']}", "faint")]
+    return [
+        StyledTextSegment(verdict["text"], verdict["standing"]),
+        StyledTextSegment(f"  {verdict['facts']}", "faint"),
+    ]
 
 
-def node_line(dashboard: DashboardState, node: Mapping[str, Any], *, width: int) -> list[Segment]:
+def format_node_line(dashboard: DashboardState, node: Mapping[str, Any], *, width: int) -> list[StyledTextSegment]:
     """Return a node's line: name, role, state, used or reserved resources, and the services with tasks on it."""
     state = node["state"] if node["availability"] == "active" else f"{node['state']}, {node['availability']}"
     segments = [
-        Segment(f"{node['name'][:16]:<17}"),
-        Segment(f"{'leader' if node['leader'] else node['role']:<8}", "faint"),
-        Segment(f"{state:<7} ", node["standing"]),
-        Segment(f"{_load(dashboard, node):<28}", "faint"),
+        StyledTextSegment(f"{node['name'][:16]:<17}"),
+        StyledTextSegment(f"{'leader' if node['leader'] else node['role']:<8}", "faint"),
+        StyledTextSegment(f"{state:<7} ", node["standing"]),
+        StyledTextSegment(f"{_format_node_load(dashboard, node):<28}", "faint"),
     ]
     available = width - sum(len(segment.text) for segment in segments)
-    badges = _services_on(dashboard, node["id"])
+    badges = _format_node_services(dashboard, node["id"])
     for number, badge in enumerate(badges):
         rest = f" +{len(badges) - number}"
         if len(badge.text) + 1 + (len(rest) if number < len(badges) - 1 else 0) > available:
-            return [*segments, Segment(rest[: max(0, available)], "faint")]
-        segments += [Segment(" "), badge]
+            return [*segments, StyledTextSegment(rest[: max(0, available)], "faint")]
+        segments += [StyledTextSegment(" "), badge]
         available -= len(badge.text) + 1
     return segments
 
 
-def _load(dashboard: DashboardState, node: Mapping[str, Any]) -> str:
+def _format_node_load(dashboard: DashboardState, node: Mapping[str, Any]) -> str:
     history = dashboard.get("use", {}).get("nodes", {}).get(node["id"])
     if history and node["cpus"]:
         cpus, memory = history[-1]
@@ -66,7 +69,7 @@ def _load(dashboard: DashboardState, node: Mapping[str, Any]) -> str:
     return ""
 
 
-def _services_on(dashboard: DashboardState, node_id: str) -> list[Segment]:
+def _format_node_services(dashboard: DashboardState, node_id: str) -> list[StyledTextSegment]:
     """Return a node's services with their task counts, least healthy first."""
     found: defaultdict[str, list[str]] = defaultdict(list)
     for task in dashboard["tasks"]:
@@ -74,12 +77,12 @@ def _services_on(dashboard: DashboardState, node_id: str) -> list[Segment]:
             found[task["service"]].append(task["standing"])
     worst = {name: min(standings, key=RANKS.__getitem__) for name, standings in found.items()}
     return [
-        Segment(name + (f"×{len(found[name])}" if len(found[name]) > 1 else ""), worst[name])
+        StyledTextSegment(name + (f"×{len(found[name])}" if len(found[name]) > 1 else ""), worst[name])
         for name in sorted(found, key=lambda name: (RANKS[worst[name]], name))
     ]
 
 
-def select_services(dashboard: DashboardState, query: str, sort: str) -> list[Mapping[str, Any]]:
+def filter_and_sort_services(dashboard: DashboardState, query: str, sort: str) -> list[Mapping[str, Any]]:
     """Return the sorted services that match every search term by name, stack, image or command, node, or reason."""
     node_names: defaultdict[str, set[str]] = defaultdict(set)
     for task in dashboard["tasks"]:
@@ -95,13 +98,13 @@ def select_services(dashboard: DashboardState, query: str, sort: str) -> list[Ma
                     service["runs"],
                     service["why"],
                     *node_names[service["name"]],
-                    _failing_keyword(service),
+                    _failing_search_keyword(service),
                 )
             ).lower()
             for term in query.lower().split()
         )
     ]
-    cpus, memory = resource_usage(dashboard)
+    cpus, memory = compute_usage_by_service(dashboard)
     if sort == "cpu":
         found.sort(key=lambda service: -cpus[service["name"]])
     elif sort == "memory":
@@ -111,11 +114,11 @@ def select_services(dashboard: DashboardState, query: str, sort: str) -> list[Ma
     return found
 
 
-def _failing_keyword(service: Mapping[str, Any]) -> str:
+def _failing_search_keyword(service: Mapping[str, Any]) -> str:
     return "failing" if service["standing"] == "bad" else ""
 
 
-def resource_usage(dashboard: DashboardState) -> tuple[Counter[str], Counter[str]]:
+def compute_usage_by_service(dashboard: DashboardState) -> tuple[Counter[str], Counter[str]]:
     """Return each service's CPU usage in millicores and memory usage in bytes."""
     cpus: Counter[str] = Counter()
     memory: Counter[str] = Counter()
@@ -127,38 +130,40 @@ def resource_usage(dashboard: DashboardState) -> tuple[Counter[str], Counter[str
     return cpus, memory
 
 
-def service_rows(dashboard: DashboardState, services: Sequence[Mapping[str, Any]]) -> list[list[Segment]]:
-    cpus, memory = resource_usage(dashboard)
+def build_service_rows(
+    dashboard: DashboardState, services: Sequence[Mapping[str, Any]]
+) -> list[list[StyledTextSegment]]:
+    cpus, memory = compute_usage_by_service(dashboard)
     return [
         [
-            Segment(service["name"], "bad" if service["standing"] == "bad" else "plain"),
-            Segment(_running(service), service["standing"]),
-            Segment(f"{cpus[service['name']] / 1000:.0%}" if service["name"] in cpus else "", "faint"),
-            Segment(size(memory[service["name"]]) if service["name"] in memory else "", "faint"),
-            Segment(
+            StyledTextSegment(service["name"], "bad" if service["standing"] == "bad" else "plain"),
+            StyledTextSegment(_format_task_counts(service), service["standing"]),
+            StyledTextSegment(f"{cpus[service['name']] / 1000:.0%}" if service["name"] in cpus else "", "faint"),
+            StyledTextSegment(size(memory[service["name"]]) if service["name"] in memory else "", "faint"),
+            StyledTextSegment(
                 " ".join(
                     f"{published or '?'}→{target}" + ("" if protocol == "tcp" else f"/{protocol}")
                     for published, target, protocol in service["ports"]
                 )
             ),
-            Segment(service["why"], service["standing"]),
+            StyledTextSegment(service["why"], service["standing"]),
         ]
         for service in services
     ]
 
 
-def _running(service: Mapping[str, Any]) -> str:
+def _format_task_counts(service: Mapping[str, Any]) -> str:
     done = "" if service["completed"] is None else f", {service['completed']} done"
     return f"{service['running']}/{service['desired']}{done}"
 
 
-def plain_lines(dashboard: DashboardState, *, width: int) -> Iterator[str]:
+def render_as_plain_text(dashboard: DashboardState, *, width: int) -> Iterator[str]:
     """Yield the whole view as plain text, omitting empty columns."""
-    yield "".join(segment.text for segment in headline(dashboard))
+    yield "".join(segment.text for segment in format_cluster_headline(dashboard))
     yield ""
-    rows = [[segment.text for segment in row] for row in service_rows(dashboard, dashboard["services"])]
+    rows = [[segment.text for segment in row] for row in build_service_rows(dashboard, dashboard["services"])]
     columns = [column for column in range(len(HEADER)) if column < 2 or any(row[column] for row in rows)]
-    yield from table_lines(
+    yield from format_table_lines(
         [HEADER[column] for column in columns], [[row[column] for column in columns] for row in rows]
     )
     yield ""
@@ -167,4 +172,4 @@ def plain_lines(dashboard: DashboardState, *, width: int) -> Iterator[str]:
     if dashboard.get("data"):
         yield ""
     for node in dashboard["nodes"]:
-        yield "".join(segment.text for segment in node_line(dashboard, node, width=width)).rstrip()
+        yield "".join(segment.text for segment in format_node_line(dashboard, node, width=width)).rstrip()

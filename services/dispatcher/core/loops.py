@@ -6,53 +6,53 @@ One run through all the loops is called a pass. Each loop sees the decisions tha
 from __future__ import annotations
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
-from swarmbus.dispatcher.core.allocator.networks import PredefinedNetworks
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinning
+from swarmbus.dispatcher.core.allocator.networks import IngressNetworkLoop
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop
-from swarmbus.dispatcher.core.orchestrator.backups import Backups
+from swarmbus.dispatcher.core.orchestrator.backups import VolumeBackupLoop
 from swarmbus.dispatcher.core.orchestrator.constraint_enforcer import ConstraintEnforcer
-from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalMode
-from swarmbus.dispatcher.core.orchestrator.jobs import CronRuns, Jobs
-from swarmbus.dispatcher.core.orchestrator.lost_nodes import LostNodes
-from swarmbus.dispatcher.core.orchestrator.rebalance import Rebalance
+from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
+from swarmbus.dispatcher.core.orchestrator.jobs import CronScheduleLoop, JobLoop
+from swarmbus.dispatcher.core.orchestrator.lost_nodes import LostNodeLoop
+from swarmbus.dispatcher.core.orchestrator.rebalance import RebalanceLoop
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
-from swarmbus.dispatcher.core.orchestrator.restart import Restart
+from swarmbus.dispatcher.core.orchestrator.restart import TaskRestartLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
-from swarmbus.dispatcher.core.orchestrator.update import Update
-from swarmbus.dispatcher.core.orchestrator.version_gc import PayloadVersionCollector, SpecVersionCollector
-from swarmbus.dispatcher.core.orchestrator.volume_moves import VolumeMoves
-from swarmbus.dispatcher.core.planning.loop import Loop
+from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
+from swarmbus.dispatcher.core.orchestrator.version_gc import SecretConfigVersionCollector, SpecVersionCollector
+from swarmbus.dispatcher.core.orchestrator.volume_moves import VolumeMoveLoop
+from swarmbus.dispatcher.core.planning.loop import ControlLoop
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks import NewId
 
 
-def all_loops(new_id: NewId, first: tuple[Loop, ...] = ()) -> tuple[Loop, ...]:
+def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> tuple[ControlLoop, ...]:
     """Create the control loops for one leadership term.
 
     The loops in ``first`` run before the others, and apply the status reports of nodes and tasks.
     """
-    scheduler, pinning = Scheduler(), VolumePinning(new_id)
+    scheduler, pinning = Scheduler(), VolumePinningLoop(new_id)
     return (
         *first,  # Applies status reports before other loops make decisions.
-        PredefinedNetworks(),  # This loop doesn't depend on the other loops.
+        IngressNetworkLoop(),  # This loop doesn't depend on the other loops.
         StackExpiryLoop(),  # Runs early, so that later loops skip expired stacks.
-        LostNodes(pinning),  # Orphans tasks, which later loops then treat as terminated.
+        LostNodeLoop(pinning),  # Orphans tasks, which later loops then treat as terminated.
         pinning,  # This loop selects the node for tasks that have pinned volumes.
         Allocator(pinning),  # Runs before the orchestrators, so that the tasks they create are already allocated.
         ConstraintEnforcer(new_id),  # Evicts and replaces tasks in one step.
-        Restart(new_id),  # Runs before the orchestrators, which would treat a terminated task's slot as empty.
+        TaskRestartLoop(new_id),  # Runs before the orchestrators, which would treat a terminated task's slot as empty.
         Replicated(new_id),
-        GlobalMode(new_id),
-        CronRuns(),  # Starts the scheduled runs of jobs.
-        Jobs(new_id),  # Creates the tasks for each run of a job.
-        VolumeMoves(new_id),  # Stops the tasks that use a volume being moved, and records when the move completes.
-        Backups(new_id),  # Stops the tasks that write to a volume being backed up, and records the snapshots.
-        Update(new_id, scheduler),  # Runs after the orchestrators, so that removed slots aren't updated.
-        Rebalance(new_id, scheduler),  # Runs after Update, so that tasks being updated aren't moved.
+        GlobalServiceLoop(new_id),
+        CronScheduleLoop(),  # Starts the scheduled runs of jobs.
+        JobLoop(new_id),  # Creates the tasks for each run of a job.
+        VolumeMoveLoop(new_id),  # Stops the tasks that use a volume being moved, and records when the move completes.
+        VolumeBackupLoop(new_id),  # Stops the tasks that write to a volume being backed up, and records the snapshots.
+        RollingUpdateLoop(new_id, scheduler),  # Runs after the orchestrators, so that removed slots aren't updated.
+        RebalanceLoop(new_id, scheduler),  # Runs after Update, so that tasks being updated aren't moved.
         scheduler,  # Schedules the tasks that the loops above created, in the same write.
         ClusterVolumeLoop(new_id),  # Publishes cluster volumes to the nodes of the tasks that use them.
         TaskReaper(),  # Deletes the tasks that are marked for removal and that no node still runs.
         SpecVersionCollector(),  # Deletes unused task templates, after TaskReaper has deleted their tasks.
-        PayloadVersionCollector(),  # Deletes unused secret and config versions, after their templates are deleted.
+        SecretConfigVersionCollector(),  # Deletes unused secret and config versions, after their templates are deleted.
     )

@@ -38,9 +38,9 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Need
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
-from swarmbus.kit.state.transaction import OPS_MAX, Op, remove
+from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op
 
 PAUSE_FIRST_S: Final = 30.0
 PAUSE_MAX_S: Final = 600.0
@@ -53,7 +53,7 @@ SUSPECTS_MAX: Final = 3
 _Removable = Service | Config | Secret | Network | Volume | Resource | Node
 
 
-class Cause(StrEnum):
+class DispatcherFailureCause(StrEnum):
     """How a dispatcher failed."""
 
     CRASH = "crash"
@@ -65,7 +65,7 @@ class Cause(StrEnum):
 
 
 _THRESHOLD: Final = 5
-_WEIGHTS: Final = {Cause.STALL: 3, Cause.CRASH: 2, Cause.KILL: 1}
+_WEIGHTS: Final = {DispatcherFailureCause.STALL: 3, DispatcherFailureCause.CRASH: 2, DispatcherFailureCause.KILL: 1}
 """Each failure's contribution toward ``_THRESHOLD``: two stalls, three crashes, or five kills start safe mode.
 
 A stall has the highest weight because it wastes the most time. A kill has the lowest because it is the weakest evidence
@@ -73,7 +73,7 @@ of a bug.
 """
 
 
-class Suspect(Value, frozen=True, kw_only=True):
+class CrashSuspectObject(Value, frozen=True, kw_only=True):
     """An object that the dispatcher was processing when it failed."""
 
     table: Table
@@ -84,25 +84,25 @@ class Suspect(Value, frozen=True, kw_only=True):
         return f"{self.table.value} {self.name or self.id}"
 
 
-class Failure(Value, frozen=True, kw_only=True):
+class DispatcherFailure(Value, frozen=True, kw_only=True):
     """One failure of the dispatcher on this manager."""
 
-    cause: Cause
+    cause: DispatcherFailureCause
     at: float
     """Wall-clock seconds since the epoch."""
-    suspects: tuple[Suspect, ...] = ()
+    suspects: tuple[CrashSuspectObject, ...] = ()
     method: str = ""
     """The request that was being handled, if any."""
     location: str = ""
     """The innermost line of swarmbus code on the stack at the time of the failure."""
 
 
-def recent(failures: Sequence[Failure], now: float) -> tuple[Failure, ...]:
+def filter_recent_failures(failures: Sequence[DispatcherFailure], now: float) -> tuple[DispatcherFailure, ...]:
     """Return the recorded failures that haven't expired."""
     return tuple(failures[-FAILURES_MAX:]) if failures and now < failures[-1].at + EXPIRY_S else ()
 
 
-def remaining_pause_s(failures: Sequence[Failure], now: float) -> float:
+def remaining_pause_s(failures: Sequence[DispatcherFailure], now: float) -> float:
     """Return the remaining duration of safe mode after these failures, or 0 if they don't require it."""
     score, pause_s = 0, 0.0
     for failure in failures:
@@ -112,35 +112,39 @@ def remaining_pause_s(failures: Sequence[Failure], now: float) -> float:
     return max(0.0, pause_s - max(0.0, now - failures[-1].at)) if pause_s else 0.0
 
 
-def find_suspects(state: State, frames: Iterable[Iterable[object]]) -> tuple[Suspect, ...]:
+def find_crash_suspect_objects(state: StoreState, frames: Iterable[Iterable[object]]) -> tuple[CrashSuspectObject, ...]:
     """Return the stored objects that the dispatcher was processing, taken from the innermost stack frame that has any.
 
     ``frames`` contains the values of each frame's local variables. A task or spec is reported as its service. Nodes are
     reported only if no frame contains another kind of object.
     """
-    nodes: tuple[Suspect, ...] = ()
+    nodes: tuple[CrashSuspectObject, ...] = ()
     for values in frames:
-        objects: list[_Removable] = [obj for value in values if (obj := _removable(state, value)) is not None]
-        found = dict.fromkeys(Suspect(table=TABLE_OF[type(each)], id=each.id, name=each.name) for each in objects)
+        objects: list[_Removable] = [
+            obj for value in values if (obj := _find_removable_object(state, value)) is not None
+        ]
+        found = dict.fromkeys(
+            CrashSuspectObject(table=TABLE_OF[type(each)], id=each.id, name=each.name) for each in objects
+        )
         if others := tuple(each for each in found if each.table is not Table.NODE):
             return others[:SUSPECTS_MAX]
         nodes = nodes or tuple(found)
     return nodes[:SUSPECTS_MAX]
 
 
-def _removable(state: State, value: object) -> _Removable | None:
+def _find_removable_object(state: StoreState, value: object) -> _Removable | None:
     match value:
         case Task() | SpecVersion():
             return state.services.get(value.service_id)
         case ServiceSpec():
-            return state.service_named(value.annotations.name)
+            return state.find_service_by_name(value.annotations.name)
         case Service() | Config() | Secret() | Network() | Volume() | Resource() | Node():
             return value if state.get(TABLE_OF[type(value)], value.id) is not None else None
         case _:
             return None
 
 
-def may_be_repaired(state: State, failure: Failure, user_events: Iterable[Event]) -> bool:
+def may_be_repaired(state: StoreState, failure: DispatcherFailure, user_events: Iterable[ObjectChangeEvent]) -> bool:
     """Return whether to leave safe mode early, because a user may have fixed the cause.
 
     That is the case if a suspected object was changed or removed. Removing any other object also counts, because the
@@ -152,34 +156,40 @@ def may_be_repaired(state: State, failure: Failure, user_events: Iterable[Event]
     )
 
 
-def leftover_removals(state: State, services: Iterable[ServiceId]) -> tuple[Op, ...]:
+def plan_removed_service_cleanup(state: StoreState, services: Iterable[ServiceId]) -> tuple[Op, ...]:
     """Return the operations that delete the tasks and spec versions of those ``services`` that no longer exist.
 
     A spec version contains the same data that made its service crash the dispatcher. It must be deleted in safe mode,
     because the control loops would read it before they deleted it.
     """
 
-    def leftovers() -> Iterator[Object]:
+    def iter_orphaned_objects() -> Iterator[Object]:
         for service in sorted(services):
             if service not in state.services:
                 yield from state.tasks_of_service(service).values()
-                yield from state.specs_of(service).values()
+                yield from state.get_spec_versions(service).values()
 
-    return tuple(map(remove, islice(leftovers(), OPS_MAX)))
+    return tuple(map(build_remove_op, islice(iter_orphaned_objects(), OPS_MAX)))
 
 
 class SafeModeStatus(Value, frozen=True, kw_only=True):
     """The description of safe mode that users see."""
 
     manager: str
-    failures: tuple[Failure, ...]
+    failures: tuple[DispatcherFailure, ...]
     remaining_s: float
 
-    def as_need(self) -> Need:
+    def as_issue(self) -> Need:
         text = f"manager {self.manager} is in safe mode: {self._explanation}"
         since = self.failures[0].at
         return Need(
-            kind="node", id=SAFE_MODE_ID, name=self.manager, severity=BAD, since=since, text=text, mend=self._remedy
+            kind="node",
+            id=SAFE_MODE_ID,
+            name=self.manager,
+            severity=BAD,
+            since=since,
+            text=text,
+            mend=self._suggested_fix,
         )
 
     def as_finding(self) -> Finding:
@@ -188,7 +198,7 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
             state="safe mode",
             waits_for=f"safe mode to end: {self._explanation}",
             since=self.failures[0].at,
-            mend=self._remedy,
+            mend=self._suggested_fix,
         )
 
     @property
@@ -200,7 +210,7 @@ class SafeModeStatus(Value, frozen=True, kw_only=True):
         )
 
     @property
-    def _remedy(self) -> str:
+    def _suggested_fix(self) -> str:
         suspects = self.failures[-1].suspects
         commands = " or ".join(f"`swarmctl {each.table.value} rm {each.name or each.id}`" for each in suspects)
         action = (

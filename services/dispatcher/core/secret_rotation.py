@@ -14,31 +14,31 @@ from typing import Generic, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.specs import next_version, stored_spec
+from swarmbus.dispatcher.core.specs import get_unstored_spec_version, next_spec_version
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Object, Secret, Service, SpecVersion, UpdateStatus, Volume
-from swarmbus.kit.model.security.secret_fingerprints import with_rejection
+from swarmbus.kit.model.security.secret_fingerprints import with_rejected_fingerprint
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
-from swarmbus.kit.model.validation.validate import config_problems, secret_problems
-from swarmbus.kit.state.view import View
+from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
+from swarmbus.kit.state.view import StoreView
 
 PayloadT = TypeVar("PayloadT", Secret, Config)
 
 
-class PayloadKind(Struct, Generic[PayloadT], frozen=True):
+class SecretOrConfigKind(Struct, Generic[PayloadT], frozen=True):
     """The operations that differ between secrets and configs."""
 
     noun: str
     object_class: type[PayloadT]
 
-    def all(self, view: View) -> Mapping[str, PayloadT]:
+    def all(self, view: StoreView) -> Mapping[str, PayloadT]:
         return cast("Mapping[str, PayloadT]", view.secrets if self.noun == "secret" else view.configs)
 
     def problems(self, spec: SecretSpec | ConfigSpec) -> tuple[Problem, ...]:
-        return secret_problems(spec) if isinstance(spec, SecretSpec) else config_problems(spec)
+        return validate_secret_spec(spec) if isinstance(spec, SecretSpec) else validate_config_spec(spec)
 
     def used_by(self, spec: ServiceSpec | SpecVersion) -> set[str]:
         """Return the IDs of the secrets or configs that a service's tasks use."""
@@ -48,7 +48,7 @@ class PayloadKind(Struct, Generic[PayloadT], frozen=True):
         runtime = {container.privileges.credential_spec_config} - {""}
         return {reference.config_id for reference in container.configs} | runtime
 
-    def with_version(self, spec: ServiceSpec, old: set[str], new: str) -> ServiceSpec:
+    def replace_version_references(self, spec: ServiceSpec, old: set[str], new: str) -> ServiceSpec:
         """Return a service's spec with references to the old versions replaced by the new version."""
         container = spec.task.container
         if self.noun == "secret":
@@ -60,39 +60,41 @@ class PayloadKind(Struct, Generic[PayloadT], frozen=True):
         return replace(spec, task=replace(spec.task, container=container))
 
 
-SECRETS = PayloadKind("secret", Secret)
-CONFIGS = PayloadKind("config", Config)
+SECRETS = SecretOrConfigKind("secret", Secret)
+CONFIGS = SecretOrConfigKind("config", Config)
 
 
-def volumes_with(view: View, secrets: Collection[str]) -> list[Volume]:
+def find_volumes_using_secrets(view: StoreView, secrets: Collection[str]) -> list[Volume]:
     return [each for each in view.volumes.values() if any(secret.secret_id in secrets for secret in each.spec.secrets)]
 
 
-def with_secret(volume: Volume, old: set[str], new: SecretId) -> Volume:
+def replace_volume_secret(volume: Volume, old: set[str], new: SecretId) -> Volume:
     """Return a volume that passes the new secret version to its driver from the next operation on."""
     secrets = tuple(replace(each, secret_id=new) if each.secret_id in old else each for each in volume.spec.secrets)
     return replace(volume, spec=replace(volume.spec, secrets=secrets))
 
 
-def rotation_rollback_writes(view: View, failed: Service, message_prefix: str, now: float) -> tuple[Object, ...]:
+def rotation_rollback_writes(view: StoreView, failed: Service, message_prefix: str, now: float) -> tuple[Object, ...]:
     """Return the writes that undo a rotation when a service rolls back to its previous spec.
 
     There are none if the spec had other changes as well, because the cause of the failure is then unknown.
     """
-    return tuple(_rollback_writes_for_kind(view, SECRETS, failed, message_prefix, now)) or tuple(
-        _rollback_writes_for_kind(view, CONFIGS, failed, message_prefix, now)
+    return tuple(_build_rollback_writes(view, SECRETS, failed, message_prefix, now)) or tuple(
+        _build_rollback_writes(view, CONFIGS, failed, message_prefix, now)
     )
 
 
-def _rollback_writes_for_kind(
-    view: View, kind: PayloadKind[PayloadT], failed: Service, message_prefix: str, now: float
+def _build_rollback_writes(
+    view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, message_prefix: str, now: float
 ) -> Iterator[Object]:
     rotation = _find_rotation(view, kind, failed)
     if rotation is not None:
         yield from _revert_version(view, kind, failed, *rotation, message_prefix=message_prefix, now=now)
 
 
-def _find_rotation(view: View, kind: PayloadKind[PayloadT], failed: Service) -> tuple[PayloadT, PayloadT] | None:
+def _find_rotation(
+    view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service
+) -> tuple[PayloadT, PayloadT] | None:
     """Return the new and previous versions, if the service's spec came from a rotation to the current version."""
     before, payloads = failed.previous_spec, kind.all(view)
     template = view.spec(failed.id, failed.spec_version)
@@ -107,14 +109,14 @@ def _find_rotation(view: View, kind: PayloadKind[PayloadT], failed: Service) -> 
         # A rotation writes the new version and the task template in one transaction, and changes nothing else. Check
         # both.
         is_same_transaction = template.meta.created_at == new.meta.created_at
-        if is_same_transaction and kind.with_version(failed.spec, {new.id}, old.id).task == before.task:
+        if is_same_transaction and kind.replace_version_references(failed.spec, {new.id}, old.id).task == before.task:
             return new, old
     return None
 
 
 def _revert_version(
-    view: View,
-    kind: PayloadKind[PayloadT],
+    view: StoreView,
+    kind: SecretOrConfigKind[PayloadT],
     failed: Service,
     new: PayloadT,
     old: PayloadT,
@@ -124,22 +126,25 @@ def _revert_version(
 ) -> Iterator[Object]:
     """Yield the writes that make the old version current again and move all users off the new one."""
     annotations = replace(
-        old.spec.annotations, labels=with_rejection(old.spec.annotations.labels, new.spec.data, new.id)
+        old.spec.annotations, labels=with_rejected_fingerprint(old.spec.annotations.labels, new.spec.data, new.id)
     )
     yield replace(new, superseded_by=old.id)  # Write this first, because only one version can be current at a time.
     yield replace(old, superseded_by=None, spec=replace(old.spec, annotations=annotations))
     if kind.noun == SECRETS.noun:
-        yield from (with_secret(volume, {new.id}, SecretId(old.id)) for volume in volumes_with(view, {new.id}))
+        yield from (
+            replace_volume_secret(volume, {new.id}, SecretId(old.id))
+            for volume in find_volumes_using_secrets(view, {new.id})
+        )
     message = f"{message_prefix}because service {failed.name} failed to start with version {new.number} of {kind.noun} {old.name}"
     for service in view.services.values():
         if service.id != failed.id and new.id in kind.used_by(service.spec):
             yield from _service_rollback_writes(
-                view, service, kind.with_version(service.spec, {new.id}, old.id), message, now
+                view, service, kind.replace_version_references(service.spec, {new.id}, old.id), message, now
             )
 
 
 def _service_rollback_writes(
-    view: View, service: Service, spec: ServiceSpec, message: str, now: float
+    view: StoreView, service: Service, spec: ServiceSpec, message: str, now: float
 ) -> Iterable[Object]:
     """Return the writes that roll a service back to this spec. Tasks with that spec may still be running."""
     before = service.previous_spec
@@ -152,10 +157,10 @@ def _service_rollback_writes(
     fresh = replace(
         service,
         spec=spec,
-        spec_version=service.previous_spec_version if is_previous else next_version(view, service),
+        spec_version=service.previous_spec_version if is_previous else next_spec_version(view, service),
         previous_spec=None,
         previous_spec_version=0,
         update_status=service.update_status if is_job(spec) else status,
     )
-    template = stored_spec(view, fresh)
+    template = get_unstored_spec_version(view, fresh)
     return (fresh,) if template is None else (fresh, template)

@@ -12,22 +12,22 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinning
-from swarmbus.dispatcher.core.loops import all_loops
-from swarmbus.dispatcher.core.planning.passes import load_planning
-from swarmbus.dispatcher.core.planning.pending_state import Proposal
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.loops import create_control_loops
+from swarmbus.dispatcher.core.planning.passes import load_control_loop_runner
+from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
 from swarmbus.dispatcher.core.tasks import NewId
 from swarmbus.kit.messages.session import ReportVolumes, StatusUpdate
-from swarmbus.kit.model.data_mounts import data_mounts
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, SessionId, TaskId
 from swarmbus.kit.model.objects import Object, Task
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, VolumeKey, key_of
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, VolumeKey, get_volume_key
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, encode_object
-from swarmbus.kit.state.transaction import Action, Change, Op, Transaction, TxResult
+from swarmbus.kit.state.transaction import Action, Op, StoredObjectChange, Transaction, TxResult
 
 ROUNDS_MAX = 2000
 _STARTED = frozenset({TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED})
@@ -38,7 +38,7 @@ class SimulatedSwarm:
 
     def __init__(self, new_id: NewId, now: float) -> None:
         self.now = now
-        self.state = State()
+        self.state = StoreState()
         """The leader's copy of the store's state. It is updated synchronously."""
         self.responsive_nodes: set[NodeId] = set()
         """The nodes whose agents act on their assignments."""
@@ -47,9 +47,9 @@ class SimulatedSwarm:
         self.held: dict[NodeId, dict[VolumeKey, HeldVolume]] = {}
         """The local volumes that nodes have."""
         self._new_id = new_id
-        self._store = State()
+        self._store = StoreState()
         self._sequence = 0
-        self._in_flight: list[Proposal] = []
+        self._in_flight: list[TransactionProposal] = []
         self._is_leader = False
 
     def load(self, objects: Iterable[Object]) -> None:
@@ -57,15 +57,15 @@ class SimulatedSwarm:
         order = list(Table)
         placed = sorted(objects, key=lambda obj: order.index(TABLE_OF[type(obj)]))
         changes = tuple(
-            Change(action=Action.CREATE, table=TABLE_OF[type(obj)], id=obj.id, object=encode_object(obj))
+            StoredObjectChange(action=Action.CREATE, table=TABLE_OF[type(obj)], id=obj.id, object=encode_object(obj))
             for obj in placed
         )
         version = max((obj.meta.version for obj in placed), default=0)
         for state in (self._store, self.state):
-            state.absorb(version, changes, self.now)
+            state.apply_committed_changes(version, changes, self.now)
         self.responsive_nodes |= {node.id for node in self.state.nodes.values() if node.status.state is NodeState.READY}
         for volume in self.state.local_volumes.values():
-            self.held.setdefault(volume.node_id, {})[key_of(volume.held)] = volume.held
+            self.held.setdefault(volume.node_id, {})[get_volume_key(volume.held)] = volume.held
 
     # -- the leader
 
@@ -77,36 +77,36 @@ class SimulatedSwarm:
         self._in_flight = []
         self._is_leader = True
         self.statuses = TaskStatusLoop(NodeId("manager"))
-        self.planning = load_planning(self.state, all_loops(self._new_id, (self.statuses,)))
+        self.planning = load_control_loop_runner(self.state, create_control_loops(self._new_id, (self.statuses,)))
 
     def write(self, *ops: Op) -> TxResult:
         """Apply a transaction and notify the leader of the changes."""
         self._sequence += 1
         transaction = Transaction(client="simulation", sequence=self._sequence, at=self.now, ops=ops)
         result, changes = self._store.apply(transaction)
-        events = self.state.absorb(self._store.version, changes, transaction.at)
+        events = self.state.apply_committed_changes(self._store.version, changes, transaction.at)
         if self._is_leader:
-            self.planning.absorb(events, self.now)
+            self.planning.on_events_applied(events, self.now)
             for event in events:
                 if event.table is Table.TASK:
-                    self.statuses.stored(event)
-        self.notify(events)
+                    self.statuses.on_task_stored(event)
+        self.on_store_events(events)
         return result
 
-    def notify(self, events: Sequence[Event]) -> None:
+    def on_store_events(self, events: Sequence[ObjectChangeEvent]) -> None:
         """A hook for tests, called with the changes of each transaction."""
 
-    def plan(self) -> list[Proposal]:
+    def plan(self) -> list[TransactionProposal]:
         """Run the control loops once, and return their transactions without committing them."""
         proposals = run_to_completion(self.planning.run(self.now))
         self._in_flight += proposals
         return proposals
 
-    def commit(self, proposal: Proposal) -> TxResult:
+    def commit(self, proposal: TransactionProposal) -> TxResult:
         """Submit an in-flight transaction to the store."""
         self._in_flight.remove(proposal)
         result = self.write(*proposal.ops)
-        self.planning.handle_result(proposal.number, result, self.now)
+        self.planning.handle_proposal_result(proposal.number, result, self.now)
         return result
 
     def settle(self, *, agents: bool = True) -> int:
@@ -115,7 +115,7 @@ class SimulatedSwarm:
             busy = bool(self._in_flight)
             for proposal in list(self._in_flight):
                 self.commit(proposal)
-            due = self.planning.due()
+            due = self.planning.next_pass_time()
             if due is not None and due <= self.now:
                 self.plan()
                 busy = True
@@ -125,12 +125,12 @@ class SimulatedSwarm:
                 return round_number
         raise AssertionError("the simulated cluster did not converge")
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         """Advance time, and run the leader whenever one of its timers is due."""
         until = self.now + seconds
         self.settle()
         while True:
-            due = self.planning.due()
+            due = self.planning.next_pass_time()
             if due is None or due > until:
                 break
             self.now = max(self.now, due)
@@ -144,29 +144,29 @@ class SimulatedSwarm:
         """Advance the tasks of every responsive agent to their desired state. Return False if nothing changed."""
         acted = False
         for node in sorted(self.responsive_nodes):
-            if not self.planning.loop(VolumePinning).has_report_from(node):
+            if not self.planning.loop(VolumePinningLoop).has_report_from(node):
                 self.report_volumes(node)
                 acted = True
             updates = [
                 StatusUpdate(task_id=task.id, status=replace(task.status, state=state, message=state.name.lower()))
                 for task in self.state.tasks_of_node(node).values()
-                if (state := self._next_state(task)) is not None
+                if (state := self._next_task_state(task)) is not None
             ]
-            acted = bool(updates and self.report(node, updates)) or acted
+            acted = bool(updates and self.report_task_statuses(node, updates)) or acted
             if self._create_volumes(node, updates):
                 self.report_volumes(node)
         return acted
 
     def report_volumes(self, node: NodeId, *removed: HeldVolume) -> None:
         """Report a node's local volumes to the leader, as its agent does."""
-        pinning = self.planning.loop(VolumePinning)
+        pinning = self.planning.loop(VolumePinningLoop)
         report = ReportVolumes(
             session_id=SessionId(""),
             engines=("", DOCKER),
             volumes=tuple(self.held.get(node, {}).values()),
             removed=removed,
         )
-        self.planning.mark_due(pinning, pinning.apply_report(node, report))
+        self.planning.enqueue_keys(pinning, pinning.apply_volume_report(node, report))
 
     def _create_volumes(self, node: NodeId, updates: list[StatusUpdate]) -> bool:
         """Create the volumes of starting tasks. Return True if any were created."""
@@ -176,7 +176,7 @@ class SimulatedSwarm:
             template = self.state.spec(task.service_id, task.spec_version)
             if template is None or not template.task.container.mounts or update.status.state not in _STARTED:
                 continue
-            for mounted in data_mounts(template, task.service_id, task.slot or node):
+            for mounted in list_slot_volume_mounts(template, task.service_id, task.slot or node):
                 held.setdefault(
                     mounted.key, HeldVolume(name=mounted.key.name, engine=mounted.key.engine, made_at=self.now)
                 )
@@ -185,13 +185,13 @@ class SimulatedSwarm:
         self.held[node] = held
         return True
 
-    def report(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
+    def report_task_statuses(self, node: NodeId, updates: list[StatusUpdate]) -> list[TaskId]:
         """Report statuses as an agent does."""
-        tasks = self.statuses.offer(self.planning.pending, node, updates)
-        self.planning.mark_due(self.statuses, tasks)
+        tasks = self.statuses.queue_status_updates(self.planning.pending, node, updates)
+        self.planning.enqueue_keys(self.statuses, tasks)
         return tasks
 
-    def _next_state(self, task: Task) -> TaskState | None:
+    def _next_task_state(self, task: Task) -> TaskState | None:
         state = task.status.state
         if state.terminal or state < TaskState.ASSIGNED:
             return None

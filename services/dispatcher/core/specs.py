@@ -6,19 +6,19 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.ids import ServiceId, spec_version_id
+from swarmbus.kit.model.ids import ServiceId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Service, SpecVersion
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.workloads.spec_equivalence import endpoint_of_tasks
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 
-def template_of(service: Service) -> SpecVersion:
+def build_spec_version(service: Service) -> SpecVersion:
     """Return the task template for the service's current spec version."""
     return SpecVersion(
-        id=spec_version_id(service.id, service.spec_version),
+        id=build_spec_version_id(service.id, service.spec_version),
         service_id=service.id,
         version=service.spec_version,
         annotations=service.spec.annotations,
@@ -27,41 +27,43 @@ def template_of(service: Service) -> SpecVersion:
     )
 
 
-def stored_spec(view: View, service: Service) -> SpecVersion | None:
+def get_unstored_spec_version(view: StoreView, service: Service) -> SpecVersion | None:
     """Return the template to store for the service's current version, or None if it is already stored."""
-    return template_of(service) if view.spec(service.id, service.spec_version) is None else None
+    return build_spec_version(service) if view.spec(service.id, service.spec_version) is None else None
 
 
 def needs_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether these specs produce different tasks."""
-    return _task_annotations(old.annotations) != _task_annotations(new.annotations) or needs_update(old, new)
+    return _without_gateway_labels(old.annotations) != _without_gateway_labels(new.annotations) or needs_task_update(
+        old, new
+    )
 
 
-def needs_update(old: ServiceSpec, new: ServiceSpec) -> bool:
+def needs_task_update(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether existing tasks may need replacing. A change to labels alone never replaces tasks."""
     return (old.task, endpoint_of_tasks(old.endpoint)) != (new.task, endpoint_of_tasks(new.endpoint))
 
 
-def _task_annotations(annotations: Annotations) -> Annotations:
+def _without_gateway_labels(annotations: Annotations) -> Annotations:
     """Return annotations without the labels that only gateways read."""
     labels = {name: value for name, value in annotations.labels.items() if not name.startswith(LABELS)}
     return replace(annotations, labels=labels)
 
 
-def payloads_of(container: ContainerSpec) -> Iterator[str]:
+def iter_secret_and_config_ids(container: ContainerSpec) -> Iterator[str]:
     """Yield the IDs of the secrets and configs that a container uses."""
     yield from (reference.secret_id for reference in container.secrets)
     yield from (reference.config_id for reference in container.configs)
     yield container.privileges.credential_spec_config
 
 
-def next_version(view: View, service: Service) -> int:
+def next_spec_version(view: StoreView, service: Service) -> int:
     """Return a version number that the service doesn't use yet."""
-    stored = view.specs_of(ServiceId(service.id))
+    stored = view.get_spec_versions(ServiceId(service.id))
     return max(service.spec_version, service.previous_spec_version, *stored, 0) + 1
 
 
-def roll_back(service: Service, *, keep_previous: bool) -> Service:
+def roll_back_service(service: Service, *, keep_previous: bool) -> Service:
     """Return the service with its previous spec.
 
     With ``keep_previous``, as in a manual rollback, the two specs are swapped. Otherwise, as in an automatic rollback,

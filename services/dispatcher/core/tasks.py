@@ -10,15 +10,15 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey, is_up, is_usable
+from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey, can_node_keep_tasks, is_node_up
 from swarmbus.kit.model.cluster_specs import OrchestrationConfig
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import DriverConfig, Global, GlobalJob, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
-from swarmbus.kit.model.storage.local_volumes import local_mounts
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 NewId = Callable[[], TaskId]
 """Returns a new task ID."""
@@ -36,7 +36,7 @@ def is_job(spec: ServiceSpec) -> bool:
     return isinstance(spec.mode, ReplicatedJob | GlobalJob)
 
 
-def is_standalone_container_task(view: View, task: Task) -> bool:
+def is_standalone_container_task(view: StoreView, task: Task) -> bool:
     """Return whether a task is only a placeholder for a user's standalone container."""
     template = view.spec(task.service_id, task.spec_version)
     return template is not None and is_standalone(template.task)
@@ -47,9 +47,9 @@ def is_global(spec: ServiceSpec) -> bool:
     return isinstance(spec.mode, Global | GlobalJob)
 
 
-def is_allocated(service: Service) -> bool:
+def is_endpoint_allocated(service: Service) -> bool:
     """Return whether a service's endpoint matches its spec, so that its tasks can be scheduled."""
-    wanted, networks = service.spec.endpoint, virtual_networks(service.spec)
+    wanted, networks = service.spec.endpoint, get_virtual_ip_networks(service.spec)
     if service.endpoint is None:
         return not networks and not any(port.publish_mode is PublishMode.INGRESS for port in wanted.ports)
     return service.endpoint.spec == wanted and networks == tuple(
@@ -57,19 +57,19 @@ def is_allocated(service: Service) -> bool:
     )
 
 
-def virtual_networks(spec: ServiceSpec) -> tuple[NetworkId, ...]:
+def get_virtual_ip_networks(spec: ServiceSpec) -> tuple[NetworkId, ...]:
     """Return the networks on which a service has a virtual IP."""
     if spec.endpoint.mode is not EndpointMode.VIP:
         return ()
     return tuple(attachment.target for attachment in spec.task.networks)
 
 
-def target_state(service: Service) -> TaskState:
+def get_target_task_state(service: Service) -> TaskState:
     """Return the target state of a service's tasks: RUNNING, or COMPLETE for a job."""
     return TaskState.COMPLETE if is_job(service.spec) else TaskState.RUNNING
 
 
-def iteration_of(service: Service) -> int:
+def get_job_iteration(service: Service) -> int:
     """Return a job's current iteration, or 0 if the service isn't a job."""
     return 0 if service.job_status is None else service.job_status.iteration
 
@@ -89,9 +89,9 @@ def new_task(
     A task with dependencies, networks, or local volumes stays NEW until the allocator advances it.
     """
     template = service.spec.task
-    ready = is_allocated(service) and not service.spec.depends_on and not template.networks
+    ready = is_endpoint_allocated(service) and not service.spec.depends_on and not template.networks
     if ready and template.container.mounts and not is_global(service.spec):
-        ready = not any(local_mounts(template))
+        ready = not any(find_local_volume_mounts(template))
     ready = ready and template.copies is None
     status = TaskStatus(
         state=TaskState.PENDING if ready else TaskState.NEW, timestamp=now, message=PENDING if ready else CREATED
@@ -102,9 +102,9 @@ def new_task(
         spec_version=service.spec_version,
         slot=slot if isinstance(slot, int) else 0,
         node_id=None if isinstance(slot, int) else NodeId(slot),
-        desired_state=target_state(service) if desired is None else desired,
+        desired_state=get_target_task_state(service) if desired is None else desired,
         status=status,
-        job_iteration=iteration_of(service),
+        job_iteration=get_job_iteration(service),
         attempt=attempt,
         log_driver=_default_log_driver(view, service),
     )
@@ -124,13 +124,13 @@ def with_desired_state(task: Task, desired: TaskState, reason: str = "") -> Task
     return replace(task, desired_state=desired, reason=reason or task.reason)
 
 
-def with_state(task: Task, state: TaskState, now: float, message: str, error: str = "") -> Task:
+def with_task_state(task: Task, state: TaskState, now: float, message: str, error: str = "") -> Task:
     """Return the task with a status that the dispatcher sets itself."""
     status = replace(task.status, state=state, timestamp=now, message=message, error=error, applied_at=now)
     return replace(task, status=status)
 
 
-def is_wanted(task: Task) -> bool:
+def is_task_active(task: Task) -> bool:
     """Return whether a task is active, that is, it hasn't been marked for shutdown or removal.
 
     A job's completed task also counts as active.
@@ -143,7 +143,7 @@ def needs_no_stop(task: Task) -> bool:
     return task.status.state.terminal or task.status.state < TaskState.ASSIGNED
 
 
-def ended_at(task: Task) -> float:
+def get_task_finish_time(task: Task) -> float:
     return task.status.applied_at or task.status.timestamp
 
 
@@ -155,13 +155,13 @@ def is_in_future(stamp: float, now: float) -> bool:
     return stamp > now + FUTURE_TOLERANCE_S
 
 
-def history_limit(view: PlannerView) -> int:
+def get_task_history_limit(view: PlannerView) -> int:
     """Return the task history limit per slot or job. A negative value means no limit."""
     settings = OrchestrationConfig() if view.cluster is None else view.cluster.spec.orchestration
     return settings.task_history_retention_limit
 
 
-def restart_policy(view: PlannerView, task: Task) -> RestartPolicy:
+def get_restart_policy(view: PlannerView, task: Task) -> RestartPolicy:
     spec = view.spec(task.service_id, task.spec_version)
     return RestartPolicy() if spec is None else spec.task.restart
 
@@ -173,7 +173,7 @@ def may_restart(view: PlannerView, task: Task, siblings: Sequence[Task], now: fl
     The reaper retains enough of them, so no counter is stored and a new leader reaches the same decision. Losing a node
     doesn't use an attempt, because repeated node maintenance would otherwise stop the service permanently.
     """
-    policy = restart_policy(view, task)
+    policy = get_restart_policy(view, task)
     if policy.condition is RestartCondition.NONE:
         return False
     if task.status.state is TaskState.COMPLETE and (
@@ -189,8 +189,8 @@ def may_restart(view: PlannerView, task: Task, siblings: Sequence[Task], now: fl
         if other.id != task.id and (other.spec_version, other.job_iteration) == kind and exited_on_its_own(other)
     ]
     if policy.window_s > 0:
-        failed = ended_at(task) or now
-        before = [other for other in before if failed - policy.window_s <= ended_at(other) <= failed]
+        failed = get_task_finish_time(task) or now
+        before = [other for other in before if failed - policy.window_s <= get_task_finish_time(other) <= failed]
     return len(before) < policy.max_attempts
 
 
@@ -219,7 +219,7 @@ def restart_delay(policy: RestartPolicy, task: Task) -> float:
     return delay_s * (1 + policy.jitter * (2 * share - 1))
 
 
-def next_attempt(policy: RestartPolicy, task: Task) -> int:
+def next_restart_attempt(policy: RestartPolicy, task: Task) -> int:
     """Return the attempt number of a task's replacement. It resets if the task ran long enough."""
     return 0 if task.status.ran_s > policy.delay_max_s else task.attempt + 1
 
@@ -229,8 +229,8 @@ def is_on_unusable_node(view: PlannerView, task: Task) -> bool:
 
     A task that moves a volume off a drained node can stay there.
     """
-    if task.node_id is None or is_usable(node := view.nodes.get(task.node_id)):
+    if task.node_id is None or can_node_keep_tasks(node := view.nodes.get(task.node_id)):
         return False
     template = view.spec(task.service_id, task.spec_version)
     copied = None if template is None else template.task.copies
-    return not (is_up(node) and copied is not None and copied.moves_to)
+    return not (is_node_up(node) and copied is not None and copied.moves_to)

@@ -4,7 +4,7 @@ A task that mounts a named volume needs the data that its predecessor wrote. Sev
 the same name, and the store marks one of them as pinned (``LocalVolume.kept``). The slots that use the volume run only
 on that node, and wait if it is unavailable.
 
-Some volumes, such as caches, aren't pinned (see ``is_unpinned``). This applies if several tasks share the volume name,
+Some volumes, such as caches, aren't pinned (see ``is_volume_unpinned``). This applies if several tasks share the volume name,
 if updates are start-first, or if the user disables pinning.
 """
 
@@ -14,24 +14,24 @@ from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import SlotKey, is_usable
+from swarmbus.dispatcher.core.planning.loop import SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks import is_global, is_job
-from swarmbus.kit.model.data_mounts import DataMount, data_mounts
+from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
-    key_of,
-    local_volume_id,
-    requested_pin,
+    build_local_volume_id,
+    get_requested_pinning,
+    get_volume_key,
 )
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
-from swarmbus.kit.state.view import View, node_name
+from swarmbus.kit.state.view import StoreView, get_node_name
 
 
-def mounted_on(task: Task, template: SpecVersion, node: Node) -> Iterator[DataMount]:
+def iter_local_volume_mounts(task: Task, template: SpecVersion, node: Node) -> Iterator[DataMount]:
     """Yield the local volumes that a task mounts on its node.
 
     This includes volumes whose names contain a placeholder for the task or node, such as ``{{.Node.ID}}``.
@@ -45,10 +45,10 @@ def mounted_on(task: Task, template: SpecVersion, node: Node) -> Iterator[DataMo
         ".Node.Platform.Architecture": node.description.platform.architecture,
         ".Node.Platform.OS": node.description.platform.os,
     }
-    return data_mounts(template, task.service_id, slot, more)
+    return list_slot_volume_mounts(template, task.service_id, slot, more)
 
 
-def pin_preference(spec: ServiceSpec, mounted: DataMount) -> bool | None:
+def get_volume_pin_setting(spec: ServiceSpec, mounted: DataMount) -> bool | None:
     """Return the user's pin setting for a volume, or None if it is unset.
 
     The setting comes from the service's current spec, because changing it doesn't replace existing tasks.
@@ -57,14 +57,14 @@ def pin_preference(spec: ServiceSpec, mounted: DataMount) -> bool | None:
     current_mounts = (
         each for each in spec.task.container.mounts if each.type is MountType.VOLUME and each.source == source
     )
-    return requested_pin(next(current_mounts, mounted.mount))
+    return get_requested_pinning(next(current_mounts, mounted.mount))
 
 
-def is_unpinned(view: View, spec: ServiceSpec, mounted: DataMount) -> bool:
+def is_volume_unpinned(view: StoreView, spec: ServiceSpec, mounted: DataMount) -> bool:
     """Return whether a service's tasks can use a volume on any node, unless another service has pinned it."""
     if is_global(spec) or (view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes):
         return True
-    preference = pin_preference(spec, mounted)
+    preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return not preference
     if not is_job(spec) and spec.update.order is UpdateOrder.START_FIRST:
@@ -90,20 +90,20 @@ def max_concurrent_tasks(spec: ServiceSpec) -> int:
             return 1
 
 
-def pinned_volumes_for(
-    view: View, service: Service, slot: SlotKey, template: ServiceSpec | SpecVersion
+def find_slot_pinned_volumes(
+    view: StoreView, service: Service, slot: SlotKey, template: ServiceSpec | SpecVersion
 ) -> list[LocalVolume]:
     """Return the pinned volumes that determine a slot's node. If they are on different nodes, the slot can't run."""
     copied = template.task.copies
     if copied is not None:
-        volume = None if copied.is_new else view.pinned_volume(VolumeKey(engine=copied.engine, name=copied.name))
+        volume = None if copied.is_new else view.find_pinned_volume(VolumeKey(engine=copied.engine, name=copied.name))
         return [] if volume is None else [volume]
     if not template.task.container.mounts or is_global(service.spec):
         return []
     found = []
-    for mounted in data_mounts(template, service.id, slot):
-        volume = view.pinned_volume(mounted.key)
-        if volume is not None and pins_slot(view, service.spec, mounted, volume, slot):
+    for mounted in list_slot_volume_mounts(template, service.id, slot):
+        volume = view.find_pinned_volume(mounted.key)
+        if volume is not None and volume_pins_slot(view, service.spec, mounted, volume, slot):
             found.append(volume)
     return found
 
@@ -113,11 +113,13 @@ def may_use_local_volume(template: TaskSpec) -> bool:
     return bool(template.container.mounts) or template.copies is not None
 
 
-def pins_slot(view: View, spec: ServiceSpec, mounted: DataMount, volume: LocalVolume, slot: SlotKey) -> bool:
+def volume_pins_slot(
+    view: StoreView, spec: ServiceSpec, mounted: DataMount, volume: LocalVolume, slot: SlotKey
+) -> bool:
     """Return whether a slot must run on a pinned volume's node."""
     if view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes:
         return False
-    preference = pin_preference(spec, mounted)
+    preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return preference
     # If a service was scaled up from one replica, only the original slot is pinned to the volume. The new slots get
@@ -126,27 +128,27 @@ def pins_slot(view: View, spec: ServiceSpec, mounted: DataMount, volume: LocalVo
     return not is_one_of_many or volume.slot in {0, slot}
 
 
-def pinned_node_of(view: View, service: Service, slot: SlotKey) -> NodeId | None:
+def find_pinned_node(view: StoreView, service: Service, slot: SlotKey) -> NodeId | None:
     """Return the node that a slot's next task must run on, or None if the slot isn't pinned to exactly one node."""
     if isinstance(slot, str):
         return slot
-    nodes = {volume.node_id for volume in pinned_volumes_for(view, service, slot, service.spec)}
+    nodes = {volume.node_id for volume in find_slot_pinned_volumes(view, service, slot, service.spec)}
     return nodes.pop() if len(nodes) == 1 else None
 
 
-def slots_with_data(view: View, service: Service) -> Collection[SlotKey] | None:
+def slots_with_data(view: StoreView, service: Service) -> Collection[SlotKey] | None:
     """Return the slots that own a pinned volume from before the service was scaled up.
 
     The result is empty if there are none but each slot has its own volume, and None if no slot has its own data.
     """
-    mounts = list(data_mounts(service.spec, service.id, 1)) if service.spec.task.container.mounts else []
-    pinned = (None if each.is_slots_own else view.pinned_volume(each.key) for each in mounts)
+    mounts = list(list_slot_volume_mounts(service.spec, service.id, 1)) if service.spec.task.container.mounts else []
+    pinned = (None if each.is_slots_own else view.find_pinned_volume(each.key) for each in mounts)
     slots = {volume.slot for volume in pinned if volume is not None and volume.slot}
-    has_own = any(each.is_slots_own and not is_unpinned(view, service.spec, each) for each in mounts)
+    has_own = any(each.is_slots_own and not is_volume_unpinned(view, service.spec, each) for each in mounts)
     return slots if slots or has_own else None
 
 
-def is_waiting_for_pinned_node(view: View, task: Task) -> bool:
+def is_waiting_for_pinned_node(view: StoreView, task: Task) -> bool:
     """Return whether a task must wait for its unreachable node, because that node has its volumes."""
     if not task.slot or task.node_id is None:
         return False
@@ -160,25 +162,25 @@ def is_waiting_for_pinned_node(view: View, task: Task) -> bool:
         return False
     if node.status.state is not NodeState.DOWN or node.spec.availability is Availability.DRAIN:
         return False
-    volumes = pinned_volumes_for(view, service, task.slot, template)
+    volumes = find_slot_pinned_volumes(view, service, task.slot, template)
     return bool(volumes) and all(volume.node_id == node.id for volume in volumes)
 
 
-def describe_obstacle(view: View, volumes: list[LocalVolume]) -> str:
+def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> str:
     """Describe why a task can't run on its volumes' node now. The text follows "waiting for"."""
     for volume in volumes:
         if volume.move is not None:
-            return f"its volume {volume.name}, which is being moved to node {node_name(view, volume.move.target)}"
+            return f"its volume {volume.name}, which is being moved to node {get_node_name(view, volume.move.target)}"
     first = volumes[0]
     other = next((volume for volume in volumes if volume.node_id != first.node_id), None)
     if other is not None:
-        locations = " and ".join(f"{each.name} on {_node(view, each)}" for each in (first, other))
+        locations = " and ".join(f"{each.name} on {_get_volume_node_name(view, each)}" for each in (first, other))
         return f"its volumes to be on the same node (found {locations})"
     missing = next((volume for volume in volumes if volume.missing), None)
     if missing is not None:
-        return f"its volume {missing.name}, which is missing from node {_node(view, missing)}"
+        return f"its volume {missing.name}, which is missing from node {_get_volume_node_name(view, missing)}"
     node = view.nodes.get(first.node_id)
-    if is_usable(node):
+    if can_node_keep_tasks(node):
         return ""
     state = (
         "no longer in the cluster"
@@ -187,12 +189,12 @@ def describe_obstacle(view: View, volumes: list[LocalVolume]) -> str:
         if node.spec.availability is Availability.DRAIN
         else "down"
     )
-    return f"node {_node(view, first)}, which has its volume {first.name} and is {state}"
+    return f"node {_get_volume_node_name(view, first)}, which has its volume {first.name} and is {state}"
 
 
-def old_copy(view: View, key: VolumeKey, nodes: Iterable[NodeId]) -> LocalVolume | None:
+def find_stale_volume_copy(view: StoreView, key: VolumeKey, nodes: Iterable[NodeId]) -> LocalVolume | None:
     """Return a stale copy, on one of these nodes, of a volume whose data was moved."""
-    found = (view.local_volumes.get(local_volume_id(node_id, key)) for node_id in nodes)
+    found = (view.local_volumes.get(build_local_volume_id(node_id, key)) for node_id in nodes)
     return next((volume for volume in found if volume is not None and volume.moved_to is not None), None)
 
 
@@ -201,15 +203,15 @@ def mark_copies_stale(
 ) -> Iterator[LocalVolume]:
     """Yield the other copies of a volume that is being abandoned, marked as stale."""
     for each in others:
-        is_other = each.id != pinned.id and key_of(each.held) == key_of(pinned.held)
+        is_other = each.id != pinned.id and get_volume_key(each.held) == get_volume_key(pinned.held)
         if is_other and each.moved_to is None and each.node_id not in in_use:
             yield replace(each, moved_to=pinned.node_id)
 
 
-def describe_stale_copy(view: View, old: LocalVolume) -> str:
+def describe_stale_copy(view: StoreView, old: LocalVolume) -> str:
     """Describe what a task waits for when its volume was abandoned and only a stale copy remains."""
-    return f"user action on its volume {old.name}: the data was abandoned, and node {_node(view, old)} has an old copy"
+    return f"user action on its volume {old.name}: the data was abandoned, and node {_get_volume_node_name(view, old)} has an old copy"
 
 
-def _node(view: View, volume: LocalVolume) -> str:
-    return node_name(view, volume.node_id)
+def _get_volume_node_name(view: StoreView, volume: LocalVolume) -> str:
+    return get_node_name(view, volume.node_id)

@@ -12,11 +12,11 @@ from typing import Protocol
 
 from swarmbus.dispatcher.core.sessions.addresses import address_of_node
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
-from swarmbus.dispatcher.core.sessions.leadership import Leadership
+from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
-from swarmbus.dispatcher.core.sessions.sessions import Sessions, invalid_session
-from swarmbus.dispatcher.shell.reads import Reads
-from swarmbus.dispatcher.shell.wake_ups import WakeUp, WakeUps
+from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
+from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import ExecRequest
@@ -36,15 +36,15 @@ from swarmbus.kit.model.objects import ManagerPeer, Node, Task
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
-from swarmbus.kit.model.validation.validate_ingress import is_address
+from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 NodeRequest = LogRequest | ExecRequest | ImageQuestion | HeldVolume
 """A one-time request to a node. A ``HeldVolume`` is a request to remove that volume."""
@@ -57,7 +57,7 @@ RESOLVE_S = 2.0
 class _SessionStream:
     """One session's stream, with the state that was last sent and the pending requests."""
 
-    def __init__(self, session: SessionId, wake_up: WakeUp, *, supports_image_queries: bool) -> None:
+    def __init__(self, session: SessionId, wake_up: StreamSignal, *, supports_image_queries: bool) -> None:
         self.session = session
         self.supports_image_queries = supports_image_queries
         self.wake_up = wake_up
@@ -67,7 +67,7 @@ class _SessionStream:
         self._roots = b""
         self._is_first = True
 
-    def next(self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes) -> SessionMessage | None:
+    def next_message(self, node: Node, managers: tuple[ManagerPeer, ...], roots: bytes) -> SessionMessage | None:
         """Return the changes since the last message, or None if there are none."""
         known = self._node
         node_changed = known is None or _agent_visible_fields(known) != _agent_visible_fields(node)
@@ -91,38 +91,38 @@ class _SessionStream:
         return message
 
 
-class NodeWatcher(Protocol):
+class AgentStreamCallbacks(Protocol):
     """The callbacks that the agent streams use to interact with the rest of the leadership term."""
 
-    async def store_update(self, node: NodeId, node_update: NodeUpdate) -> None:
+    async def store_node_update(self, node: NodeId, node_update: NodeUpdate) -> None:
         """Store a node update, and return when it has been written."""
 
-    def joined(self, node: NodeId) -> Sequence[NodeRequest]:
+    def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
         """Return the requests to send immediately to a node that has opened a session."""
 
     def left(self, node: NodeId) -> None:
         """Handle a node's session closing."""
 
-    def apply_clock(self, node: NodeId, ahead_s: float) -> None:
+    def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
         """Record how many seconds a node's clock is ahead of the leader's."""
 
-    def agent_view(self, task: Task) -> Task:
+    def get_task_for_agent(self, task: Task) -> Task:
         """Return the version of a task to send to its node. Connection draining can withhold the task's shutdown."""
 
-    def nudge(self) -> None:
+    def on_deadline_changed(self) -> None:
         """Signal that the time of the next heartbeat deadline may have changed."""
 
 
 class AgentStreams:
     def __init__(
         self,
-        state: View,
+        state: StoreView,
         clock: Clock,
         ids: IdSource,
-        reads: Reads,
-        sessions: Sessions,
-        leadership: Leadership,
-        watcher: NodeWatcher,
+        reads: ReadBarrier,
+        sessions: AgentSessions,
+        leadership: DispatcherLeadership,
+        watcher: AgentStreamCallbacks,
     ) -> None:
         self._state = state
         self._clock = clock
@@ -132,16 +132,16 @@ class AgentStreams:
         self._leadership = leadership
         self._watcher = watcher
         self._log = Log("agents")
-        self.wake_ups = WakeUps()
+        self.wake_ups = StreamSignalGroup()
         self.disks: dict[NodeId, tuple[DiskUsage, ...]] = {}
         """The disk space that each node last reported."""
         self._sessions: dict[NodeId, _SessionStream] = {}
-        self._registered = Changes()
-        self._builders: dict[NodeId, dict[WakeUp, AssignmentsBuilder]] = {}
+        self._registered = ChangeNotifier()
+        self._builders: dict[NodeId, dict[StreamSignal, AssignmentsBuilder]] = {}
 
     # -- calls and streams
 
-    async def session(self, context: Context, request: SessionRequest) -> AsyncGenerator[SessionMessage, None]:
+    async def stream_session(self, context: Context, request: SessionRequest) -> AsyncGenerator[SessionMessage, None]:
         """Register a node and stream changes to it until its session closes."""
         node = NodeId(context.caller.node_id)
         if node not in self._state.nodes:
@@ -155,15 +155,15 @@ class AgentStreams:
         try:
             session = self._rules.register(node, request.session_id, fresh, now, request.run)
         except FailedPrecondition:
-            await self._report_duplicate_identity(node, await _address(request, context))
+            await self._report_duplicate_identity(node, await _get_node_address(request, context))
             raise
-        self._watcher.nudge()
-        self._end(node, invalid_session(session))
+        self._watcher.on_deadline_changed()
+        self._close_node_streams(node, invalid_session_error(session))
         stream = _SessionStream(session, self.wake_ups.add(), supports_image_queries=request.answers_about_images)
         self._sessions[node] = stream
-        self._registered.announce()
+        self._registered.notify_all()
         try:
-            addr = await _address(request, context)
+            addr = await _get_node_address(request, context)
             known = self._state.nodes.get(node)
             status_message = (
                 known.status.message if known is not None and self._rules.has_duplicate_host(node, now) else ""
@@ -171,14 +171,14 @@ class AgentStreams:
             node_update = NodeUpdate(
                 state=NodeState.READY, message=status_message, addr=addr, description=request.description
             )
-            await self._watcher.store_update(node, node_update)
-            stream.pending_requests += self._watcher.joined(node)
+            await self._watcher.store_node_update(node, node_update)
+            stream.pending_requests += self._watcher.on_node_connected(node)
             while True:
-                stream.wake_up.check()
+                stream.wake_up.raise_if_failed()
                 known = self._state.nodes.get(node)
                 if known is None:
                     raise NotFound(f"node {node} was removed from the cluster")
-                message = stream.next(known, self._managers(), self._roots())
+                message = stream.next_message(known, self._list_manager_peers(), self._get_root_ca_certificates())
                 if message is not None:
                     yield message
                 await stream.wake_up.wait()
@@ -196,32 +196,32 @@ class AgentStreams:
             if not has_duplicate_identity(known):
                 self._log.error(TWO_MACHINES, twice=node, places=addresses, remedy=DUPLICATE_NODE_HINT)
             message = f"{TWO_MACHINES}: {addresses}"
-            await self._watcher.store_update(node, NodeUpdate(state=NodeState.READY, message=message))
+            await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY, message=message))
 
-    async def beat(self, context: Context, request: Heartbeat) -> HeartbeatReply:
+    async def handle_heartbeat(self, context: Context, request: Heartbeat) -> HeartbeatReply:
         node, now = NodeId(context.caller.node_id), self._clock.wall()
-        period_s = self._rules.heartbeat(node, request.session_id, now)
+        period_s = self._rules.record_heartbeat(node, request.session_id, now)
         self.disks[node] = request.disks
         if request.at:
-            self._watcher.apply_clock(node, request.at - now)
+            self._watcher.record_clock_skew(node, request.at - now)
         known = self._state.nodes.get(node)
         if known is not None and has_duplicate_identity(known) and not self._rules.has_duplicate_host(node, now):
-            await self._watcher.store_update(node, NodeUpdate(state=NodeState.READY))
+            await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY))
         return HeartbeatReply(period_s=period_s)
 
-    async def assignments(self, context: Context, request: AssignmentsRequest) -> AsyncIterator[Assignments]:
+    async def stream_assignments(self, context: Context, request: AssignmentsRequest) -> AsyncIterator[Assignments]:
         """Stream a node's assignments until its session closes."""
         node = NodeId(context.caller.node_id)
         self._rules.check_session(node, request.session_id)
         wake_up = self.wake_ups.add()
-        builder = AssignmentsBuilder(node, self._state, self._watcher.agent_view)
+        builder = AssignmentsBuilder(node, self._state, self._watcher.get_task_for_agent)
         self._builders.setdefault(node, {})[wake_up] = builder
         try:
             while True:
                 message = builder.next_message(self._state)
                 while message is not None:
                     yield message
-                    wake_up.check()
+                    wake_up.raise_if_failed()
                     message = builder.next_message(self._state)
                 await wake_up.wait()
         finally:
@@ -230,13 +230,13 @@ class AgentStreams:
 
     # -- inputs
 
-    def absorb(self, events: Sequence[Event]) -> None:
+    def on_store_events(self, events: Sequence[ObjectChangeEvent]) -> None:
         """Wake the streams of the nodes that these changes affect."""
         for event in events:
             if event.table is Table.TASK:
-                self._notice_task(event)
+                self._on_task_change(event)
             elif event.table is Table.VOLUME:
-                self._notice_volume(event)
+                self._on_volume_change(event)
             elif event.table is Table.NODE:
                 stream = self._sessions.get(NodeId(event.object.id))
                 if stream is not None:
@@ -244,9 +244,9 @@ class AgentStreams:
             elif event.table is Table.CLUSTER:
                 self.notify()
 
-    def released(self, task: Task) -> None:
+    def on_task_drained(self, task: Task) -> None:
         """Notify a task's node of its shutdown, now that connection draining has released it."""
-        self._notice_task(Event(action=Action.UPDATE, table=Table.TASK, old=task, new=task))
+        self._on_task_change(ObjectChangeEvent(action=Action.UPDATE, table=Table.TASK, old=task, new=task))
 
     def notify(self) -> None:
         """Wake all session streams, because the managers or root certificates may have changed."""
@@ -256,7 +256,7 @@ class AgentStreams:
     def ended(self, node: NodeId) -> None:
         """Close a node's streams after its session expired or the node closed it."""
         stream = self._sessions.get(node)
-        self._end(node, invalid_session(SessionId("") if stream is None else stream.session))
+        self._close_node_streams(node, invalid_session_error(SessionId("") if stream is None else stream.session))
 
     def send_request(self, node: NodeId, request: NodeRequest) -> None:
         """Send a request through a node's session. The request is dropped if the node has no session."""
@@ -269,7 +269,7 @@ class AgentStreams:
         """Return the nodes that support image queries, provided that they have an engine."""
         return {node for node, stream in self._sessions.items() if stream.supports_image_queries}
 
-    def connected(self) -> set[NodeId]:
+    def get_connected_nodes(self) -> set[NodeId]:
         return set(self._sessions)
 
     async def wait_for_session(self, node: NodeId) -> None:
@@ -279,29 +279,29 @@ class AgentStreams:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(SESSION_WAIT_S):
-                while node not in self._sessions and self._is_expected(node):
+                while node not in self._sessions and self._is_node_ready_or_unknown(node):
                     await self._registered.wait()
 
     # -- internals
 
-    def _is_expected(self, node: NodeId) -> bool:
+    def _is_node_ready_or_unknown(self, node: NodeId) -> bool:
         known = self._state.nodes.get(node)
         return known is not None and known.status.state in {NodeState.READY, NodeState.UNKNOWN}
 
-    def _notice_task(self, event: Event) -> None:
+    def _on_task_change(self, event: ObjectChangeEvent) -> None:
         nodes = {obj.node_id for obj in (event.old, event.new) if isinstance(obj, Task) and obj.node_id is not None}
         for node in sorted(nodes):
             for wake_up, builder in self._builders.get(node, {}).items():
-                if builder.notice(event):
+                if builder.on_task_change(event):
                     wake_up.notify()
 
-    def _notice_volume(self, event: Event) -> None:
+    def _on_volume_change(self, event: ObjectChangeEvent) -> None:
         for builders in self._builders.values():
             for wake_up, builder in builders.items():
-                if builder.notice_volume(event):
+                if builder.on_volume_change(event):
                     wake_up.notify()
 
-    def _end(self, node: NodeId, error: SwarmError) -> None:
+    def _close_node_streams(self, node: NodeId, error: SwarmError) -> None:
         """Close the streams of the node's current session."""
         self.disks.pop(node, None)
         stream = self._sessions.pop(node, None)
@@ -311,12 +311,12 @@ class AgentStreams:
         for wake_up in self._builders.pop(node, {}):
             wake_up.fail(error)
 
-    def _managers(self) -> tuple[ManagerPeer, ...]:
+    def _list_manager_peers(self) -> tuple[ManagerPeer, ...]:
         status = self._leadership.status
         members = () if status is None else status.members
         return tuple(each.peer for each in sorted(members, key=lambda member: member.node_id) if each.remote_addr)
 
-    def _roots(self) -> bytes:
+    def _get_root_ca_certificates(self) -> bytes:
         cluster = self._state.cluster
         return b"" if cluster is None else cluster.root_ca.ca_cert
 
@@ -326,7 +326,7 @@ def _agent_visible_fields(node: Node) -> tuple[object, ...]:
     return node.spec, node.role, node.certificate, node.status.message if has_duplicate_identity(node) else ""
 
 
-async def _address(request: SessionRequest, context: Context) -> str:
+async def _get_node_address(request: SessionRequest, context: Context) -> str:
     """Return the address at which other nodes reach a registering node."""
     seen = _host(context.caller.addr)
     return address_of_node(await _resolve_address(request.addr, seen), seen)
@@ -337,7 +337,7 @@ async def _resolve_address(host: str, seen: str) -> str:
 
     If that fails, return ``seen``, the address that the node's connection came from.
     """
-    if not host or is_address(host):
+    if not host or is_ip_address(host):
         return host or seen
     try:
         async with asyncio.timeout(RESOLVE_S):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from swarmbus.dispatcher.core.control.alerts import find_alert, find_destination
-from swarmbus.dispatcher.shell.requests import Requests
+from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.reconnect import SharedConnection, local, send_on_change
 from swarmbus.kit.errors import SwarmError, Unavailable
@@ -17,19 +17,19 @@ from swarmbus.kit.messages.alerts import DESTINATION, SEND_TEST, TRY, TryAlertRe
 from swarmbus.kit.messages.supervise import NodeReport
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.status.alerts import ALERT_KIND
-from swarmbus.kit.store.replica import Batch, Replica
+from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
 
 
 class AlertsBridge:
-    def __init__(self, requests: Requests, replica: Replica, alerts_socket: str) -> None:
+    def __init__(self, requests: RequestProcessor, replica: StoreReplica, alerts_socket: str) -> None:
         self._requests = requests
         self._process = SharedConnection(local(requests.runtime.bus, alerts_socket))
         self._resources_changed = asyncio.Event()
-        replica.listen(self._absorb)
+        replica.add_listener(self._on_store_changes)
         requests.read(DESTINATION, lambda request: find_destination(requests.state, request.ref))
-        requests.table.on_call(TRY, self._forward_test)
+        requests.table.on_call(TRY, self._forward_test_alert)
 
-    def _absorb(self, batch: Batch) -> None:
+    def _on_store_changes(self, batch: ChangeBatch) -> None:
         if batch.reset or any(isinstance(event.object, Resource) for event in batch.events):
             self._resources_changed.set()
 
@@ -39,19 +39,19 @@ class AlertsBridge:
         This runs on every manager, including followers and managers in safe mode.
         """
         try:
-            await send_on_change(self._resources_changed, self._report)
+            await send_on_change(self._resources_changed, self._report_has_alerts)
         finally:
             await self._process.close()
 
-    async def _report(self) -> None:
+    async def _report_has_alerts(self) -> None:
         has_alerts = any(each.spec.kind == ALERT_KIND for each in self._requests.state.resources.values())
         await self._requests.runtime.node.report_node(NodeReport(has_alerts=has_alerts))
 
-    async def _forward_test(self, context: Context, request: TryAlertRequest) -> TryAlertReply:
+    async def _forward_test_alert(self, context: Context, request: TryAlertRequest) -> TryAlertReply:
         await self._requests.readable(stale=False, remaining_s=context.remaining_s)
         find_alert(self._requests.state, request.name)
         try:
-            connection = await self._process.connection()
+            connection = await self._process.get_connection()
         except SwarmError as error:  # Raise Unavailable, so that the gateway retries while the alerts process starts.
             raise Unavailable("the alerts process is not running: check `supervisor status` on the leader") from error
         return await connection.call(SEND_TEST, request, timeout_s=context.remaining_s)

@@ -20,42 +20,42 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.config import DispatcherSettings
-from swarmbus.dispatcher.core.planning.changed_view import ChangedView
+from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.sessions.leadership import Leadership
+from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.shell.alerts import AlertsBridge
 from swarmbus.dispatcher.shell.audit import AuditReader
-from swarmbus.dispatcher.shell.control import Control
+from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.failure_monitor import FailureMonitor
 from swarmbus.dispatcher.shell.metrics import StoreMetrics
-from swarmbus.dispatcher.shell.reads import Reads
-from swarmbus.dispatcher.shell.requests import Requests
+from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
 from swarmbus.dispatcher.shell.swarm_clock import ClusterClock
-from swarmbus.dispatcher.shell.term import Term
-from swarmbus.dispatcher.shell.watches import Watches
+from swarmbus.dispatcher.shell.term import LeaderTerm
+from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Context, Listener
-from swarmbus.kit.bus.input_limits import BoundedTable
+from swarmbus.kit.bus.input_limits import InputLimitingMethodTable
 from swarmbus.kit.bus.reconnect import local
 from swarmbus.kit.errors import Details, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
 from swarmbus.kit.messages import images, logs, overlay, routes, session
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
-from swarmbus.kit.runtime.drivers.volume_driver import VolumeDrivers
+from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.telemetry.metrics import MANAGER_LEADER
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Batch, Replica
+from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -71,9 +71,9 @@ class DispatcherApp:
     def __init__(
         self,
         settings: DispatcherSettings,
-        runtime: Runtime,
+        runtime: AppDependencies,
         *,
-        volume_drivers: VolumeDrivers | None = None,
+        volume_drivers: VolumeDriverRegistry | None = None,
         monitors_failures: bool = False,
     ) -> None:
         """Set ``monitors_failures`` to enable safe mode.
@@ -82,7 +82,7 @@ class DispatcherApp:
         """
         self._settings = settings
         host_clock = runtime.clock
-        self._volume_drivers = volume_drivers or VolumeDrivers(settings.volume_drivers)
+        self._volume_drivers = volume_drivers or VolumeDriverRegistry(settings.volume_drivers)
         self._clock = ClusterClock(runtime.clock)
         runtime = self._runtime = replace(runtime, clock=self._clock)
         self._log = Log("dispatcher")
@@ -91,35 +91,37 @@ class DispatcherApp:
         self._store = StoreClient(
             dial=dial, client_id=runtime.ids.new("client"), clock=runtime.clock, actor=LOOPS_ACTOR
         )
-        self._replica = Replica(dial)
-        self._replica.listen(self._absorb)
+        self._replica = StoreReplica(dial)
+        self._replica.add_listener(self._on_store_changes)
         store_metrics = StoreMetrics()
-        self._replica.listen(lambda batch: store_metrics.absorb(batch, is_leader=self._term is not None))
-        self._leadership = Leadership(runtime.node.facts.node_id)
-        self._reads = Reads(self._store, self._replica, self._tasks, settings.read_timeout_s)
-        self._watches = Watches(self._replica.state, AuditReader(self._store))
+        self._replica.add_listener(
+            lambda batch: store_metrics.on_store_changes(batch, is_leader=self._term is not None)
+        )
+        self._leadership = DispatcherLeadership(runtime.node.facts.node_id)
+        self._reads = ReadBarrier(self._store, self._replica, self._tasks, settings.read_timeout_s)
+        self._watches = WatchStreams(self._replica.state, AuditReader(self._store))
         failures_path = settings.run_dir / "dispatcher-failures.json" if monitors_failures else None
         self._monitor = FailureMonitor(failures_path, self._replica, host_clock)
         self._safe_mode = SafeMode(self._monitor, self._replica, self._store, host_clock, runtime.node.facts.node_id)
-        self._changed = Changes()
-        self._term: Term | None = None
+        self._changed = ChangeNotifier()
+        self._term: LeaderTerm | None = None
         self._listener: Listener | None = None
 
     # -- lifecycle
 
     async def start(self) -> None:
-        table = BoundedTable(self._clock, trusted=True)
-        requests = Requests(table, self._runtime, self._store, self._replica.state, self._reads, self)
-        Control(requests, self._watches).serve()
+        table = InputLimitingMethodTable(self._clock, trusted=True)
+        requests = RequestProcessor(table, self._runtime, self._store, self._replica.state, self._reads, self)
+        ControlApi(requests, self._watches).serve()
         self._tasks.spawn("alerts", AlertsBridge(requests, self._replica, self._settings.socket("alerts")).run())
-        by, by_next = self._leader_handler, self._leader_stream_handler
-        table.on_feed(session.SESSION, by_next(lambda term: term.agents.session))
-        table.on_call(session.HEARTBEAT, by(lambda term: term.agents.beat))
-        table.on_call(session.AWAY, by(lambda term: term.receive_away))
-        table.on_feed(session.ASSIGNMENTS, by(lambda term: term.agents.assignments))
-        table.on_call(session.UPDATE_STATUS, by(lambda term: term.receive_statuses))
-        table.on_call(session.REPORT_VOLUMES, by(lambda term: term.receive_volumes))
-        table.on_call(session.UPDATE_VOLUMES, by(lambda term: term.receive_unpublished))
+        by, by_next = self._make_leader_handler, self._leader_stream_handler
+        table.on_feed(session.SESSION, by_next(lambda term: term.agents.stream_session))
+        table.on_call(session.HEARTBEAT, by(lambda term: term.agents.handle_heartbeat))
+        table.on_call(session.AWAY, by(lambda term: term.handle_node_shutdown_notice))
+        table.on_feed(session.ASSIGNMENTS, by(lambda term: term.agents.stream_assignments))
+        table.on_call(session.UPDATE_STATUS, by(lambda term: term.handle_task_statuses))
+        table.on_call(session.REPORT_VOLUMES, by(lambda term: term.handle_local_volume_report))
+        table.on_call(session.UPDATE_VOLUMES, by(lambda term: term.handle_volumes_unpublished))
         table.on_feed(routes.WATCH, by_next(lambda term: term.routing.watch_routes))
         table.on_call(routes.ACK, by(lambda term: term.routing.acknowledge_routes))
         table.on_feed(overlay.WATCH, by_next(lambda term: term.routing.watch_overlays))
@@ -127,9 +129,9 @@ class DispatcherApp:
         table.on_feed(logs.SUBSCRIBE, by(lambda term: term.logs.subscribe))
         table.on_call(logs.PUBLISH, by(lambda term: term.logs.publish))
         table.on_feed(exec_messages.OPEN, by(lambda term: term.exec_streams.open))
-        table.on_call(exec_messages.INPUT, by(lambda term: term.exec_streams.input))
+        table.on_call(exec_messages.INPUT, by(lambda term: term.exec_streams.receive_user_input))
         table.on_feed(exec_messages.SERVE, by(lambda term: term.exec_streams.serve))
-        table.on_call(exec_messages.PUBLISH, by(lambda term: term.exec_streams.publish))
+        table.on_call(exec_messages.PUBLISH, by(lambda term: term.exec_streams.receive_agent_output))
         table.on_call(images.RESOLVE, by(lambda term: term.images.resolve))
         table.on_call(images.REPORT_RESULT, by(lambda term: term.images.receive_reply))
         self._listener = await self._runtime.bus.listen_local(self._settings.socket("dispatcher"), table)
@@ -138,16 +140,16 @@ class DispatcherApp:
         """Follow Raft and the store, and act as the leader when elected, until canceled."""
         self._tasks.spawn("replica", self._replica.run())
         self._tasks.spawn("raft", self._watch_raft())
-        self._tasks.spawn("terms", self._lead())
+        self._tasks.spawn("terms", self._run_leadership_loop())
         self._tasks.spawn("monitor", self._monitor.run())
-        self._tasks.spawn("handlers", self._watch_handlers())
+        self._tasks.spawn("handlers", self._watch_handler_crashes())
         error = await self._tasks.failed()
-        self._monitor.crashed(error)
+        self._monitor.record_crash(error)
         raise error
 
-    async def _watch_handlers(self) -> None:
+    async def _watch_handler_crashes(self) -> None:
         """Record a failed assertion in a request handler as a crash. The process lifecycle code then exits."""
-        self._monitor.crashed(await self._runtime.bus.failed())
+        self._monitor.record_crash(await self._runtime.bus.failed())
 
     async def stop(self) -> None:
         """Redirect clients to another manager, wait for in-flight calls, and close all connections."""
@@ -156,7 +158,7 @@ class DispatcherApp:
         if self._listener is not None:
             await self._listener.close(drain_s=self._settings.drain_s)
         await self._tasks.close()
-        self._monitor.term_closed()
+        self._monitor.on_leader_term_closed()
         await self._replica.close()
         await self._store.close()
 
@@ -177,11 +179,11 @@ class DispatcherApp:
                 async with asyncio.timeout(
                     LEADER_WAIT_S if remaining_s is None else min(LEADER_WAIT_S, remaining_s / 2)
                 ):
-                    await self._until_settled()
+                    await self._wait_until_leader_known()
         if not self._safe_mode.is_leading:
-            self._open_term()
+            self._require_leader_term()
 
-    async def _until_settled(self) -> None:
+    async def _wait_until_leader_known(self) -> None:
         while self._term is None and not self._safe_mode.is_leading and not self._leadership.is_other_leader_known:
             await self._changed.wait()
 
@@ -195,16 +197,16 @@ class DispatcherApp:
         Only the leader has scheduler state.
         """
         if self._term is None:
-            return ChangedView(self._replica.state), None
+            return ViewWithPendingChanges(self._replica.state), None
         planning = self._term.planning
         return planning.pending, planning.loop(Scheduler).state
 
     def request_volume_removal(self, volume: LocalVolume) -> None:
-        self._open_term().agents.send_request(volume.node_id, volume.held)
+        self._require_leader_term().agents.send_request(volume.node_id, volume.held)
 
     def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems that gateways reported. Only the leader has them."""
-        return {} if self._term is None else self._term.routing.problems(self._runtime.node.facts.node_id)
+        return {} if self._term is None else self._term.routing.get_port_problems(self._runtime.node.facts.node_id)
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""
@@ -214,8 +216,8 @@ class DispatcherApp:
         """Return the nodes' disk space. Only the leader has it."""
         return {} if self._term is None else self._term.agents.disks
 
-    def _leader_handler(
-        self, part: Callable[[Term], Callable[[Context, RequestT], ReplyT]]
+    def _make_leader_handler(
+        self, part: Callable[[LeaderTerm], Callable[[Context, RequestT], ReplyT]]
     ) -> Callable[[Context, RequestT], ReplyT]:
         """Return a request handler that delegates to the current leadership term.
 
@@ -223,53 +225,53 @@ class DispatcherApp:
         """
 
         def handle(context: Context, request: RequestT) -> ReplyT:
-            return part(self._open_term())(context, request)
+            return part(self._require_leader_term())(context, request)
 
         return handle
 
     def _leader_stream_handler(
-        self, part: Callable[[Term], Callable[[Context, RequestT], AsyncGenerator[ItemT, None]]]
+        self, part: Callable[[LeaderTerm], Callable[[Context, RequestT], AsyncGenerator[ItemT, None]]]
     ) -> Callable[[Context, RequestT], AsyncGenerator[ItemT, None]]:
-        """Like ``_leader_handler``, but for the first streams that a node opens.
+        """Like ``_make_leader_handler``, but for the first streams that a node opens.
 
         If this manager is about to become the leader, the handler waits instead of raising an error.
         """
 
-        async def follow(context: Context, request: RequestT) -> AsyncGenerator[ItemT, None]:
+        async def handle_stream(context: Context, request: RequestT) -> AsyncGenerator[ItemT, None]:
             await self.ensure_leader()
-            async with aclosing(part(self._open_term())(context, request)) as items:
+            async with aclosing(part(self._require_leader_term())(context, request)) as items:
                 async for item in items:
                     yield item
 
-        return follow
+        return handle_stream
 
-    def _open_term(self) -> Term:
+    def _require_leader_term(self) -> LeaderTerm:
         if self._safe_mode.is_leading:
             raise Unavailable("the leader is in safe mode: run `swarmctl why` for details", Details(retry_ms=1000))
         if self._term is None:
             raise self._leadership.not_leader_error()
         return self._term
 
-    def _absorb(self, batch: Batch) -> None:
-        self._watches.absorb(batch)
+    def _on_store_changes(self, batch: ChangeBatch) -> None:
+        self._watches.on_store_changes(batch)
         if self._term is not None:
             self._term.absorb(batch)
             return
-        self._safe_mode.absorb(batch)
+        self._safe_mode.on_store_changes(batch)
         stamps = (event.object.meta.updated_at for event in batch.events) if batch.reset else (batch.origin.at,)
-        self._clock.apply_stamp(max(stamps, default=0.0))
-        self._changed.announce()
+        self._clock.observe_leader_timestamp(max(stamps, default=0.0))
+        self._changed.notify_all()
 
     async def _watch_raft(self) -> None:
         async for status in self._store.watch_status():
-            if self._leadership.apply_status(status) and self._term is not None:
+            if self._leadership.apply_raft_status(status) and self._term is not None:
                 self._term.fail(self._leadership.not_leader_error())
             if self._term is not None:
-                self._term.sync_members()
+                self._term.sync_raft_members()
                 self._term.agents.notify()
-            self._changed.announce()
+            self._changed.notify_all()
 
-    async def _lead(self) -> None:
+    async def _run_leadership_loop(self) -> None:
         """Open a leadership term whenever this manager becomes the leader, and run it until it closes."""
         state = self._replica.state
         while True:
@@ -279,9 +281,9 @@ class DispatcherApp:
                 if self._safe_mode.is_active:
                     await self._lead_in_safe_mode()
                     continue
-                self._monitor.term_opened()
+                self._monitor.on_leader_term_started()
                 await self._run_term()
-                self._monitor.term_closed()
+                self._monitor.on_leader_term_closed()
                 self._safe_mode.update()
                 asyncio.get_running_loop().call_later(STREAM_CLEANUP_S, self._collect_garbage)
             else:
@@ -289,7 +291,7 @@ class DispatcherApp:
 
     async def _lead_in_safe_mode(self) -> None:
         MANAGER_LEADER.set(1)
-        await self._safe_mode.lead(lambda: self._leadership.open_term is not None, self._changed)
+        await self._safe_mode.run_as_leader(lambda: self._leadership.open_term is not None, self._changed)
         MANAGER_LEADER.set(0)
         self._leadership.abandon_term()
 
@@ -306,7 +308,7 @@ class DispatcherApp:
         # Hold the state lock while loading, so that no store change is missed between loading the state and subscribing
         # to changes.
         async with self._replica.state_lock:
-            term = Term(
+            term = LeaderTerm(
                 self._settings,
                 self._runtime,
                 self._store,
@@ -319,7 +321,7 @@ class DispatcherApp:
             if self._leadership.open_term is None:
                 return  # Another manager became the leader while the term was loading.
             self._term = term
-        self._changed.announce()
+        self._changed.notify_all()
         MANAGER_LEADER.set(1)
         try:
             error = await term.run()
@@ -329,4 +331,4 @@ class DispatcherApp:
             MANAGER_LEADER.set(0)
             await term.close(self._leadership.not_leader_error())
         self._leadership.abandon_term()
-        self._changed.announce()
+        self._changed.notify_all()

@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from swarmbus.kit.messages.store import AuditRequest
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Batch
+from swarmbus.kit.store.replica import ChangeBatch
 
 
-class Page(NamedTuple):
+class AuditLogPage(NamedTuple):
     """A batch of transactions from the audit log. The log contains every transaction after version ``since``."""
 
     since: int
-    batches: Sequence[Batch]
+    batches: Sequence[ChangeBatch]
 
 
 class AuditReader:
@@ -27,29 +27,31 @@ class AuditReader:
     def __init__(self, store: StoreClient) -> None:
         self._store = store
 
-    async def read_after(self, version: int, until: int) -> AsyncGenerator[Page, None]:
+    async def read_after(self, version: int, until: int) -> AsyncGenerator[AuditLogPage, None]:
         """Yield the transactions after ``version`` and up to ``until``, oldest first."""
-        async with aclosing(self._pages(AuditRequest(after=version, until=until))) as pages:
+        async with aclosing(self._iter_pages(AuditRequest(after=version, until=until))) as pages:
             async for page in pages:
                 yield page
 
-    async def read_before(self, until: int, search_terms: tuple[str, ...]) -> AsyncGenerator[Page, None]:
+    async def read_before(self, until: int, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage, None]:
         """Yield the transactions up to ``until`` that may mention these IDs or names, newest first."""
-        async with aclosing(self._pages(AuditRequest(until=until, words=search_terms, newest_first=True))) as pages:
+        async with aclosing(
+            self._iter_pages(AuditRequest(until=until, words=search_terms, newest_first=True))
+        ) as pages:
             async for page in pages:
-                yield Page(page.since, page.batches[::-1])
+                yield AuditLogPage(page.since, page.batches[::-1])
 
-    async def _pages(self, request: AuditRequest) -> AsyncGenerator[Page, None]:
+    async def _iter_pages(self, request: AuditRequest) -> AsyncGenerator[AuditLogPage, None]:
         since = 0
-        async with aclosing(self._store.audit(request)) as items:
+        async with aclosing(self._store.stream_audit_log(request)) as items:
             async for item in items:
                 if item.block is None:
                     since = item.since
-                    yield Page(since, ())
+                    yield AuditLogPage(since, ())
                     continue
                 batches = [
-                    Batch(version=version, events=events, origin=origin)
+                    ChangeBatch(version=version, events=events, origin=origin)
                     for version, origin, events in item.block.records()
                     if request.after < version <= request.until
                 ]
-                yield Page(since, batches)
+                yield AuditLogPage(since, batches)

@@ -21,20 +21,20 @@ from swarmbus.dispatcher.core.control import (
     services,
 )
 from swarmbus.dispatcher.core.control import volumes as volume_rules
-from swarmbus.dispatcher.core.control.backup_status import backup_problems, list_with_backups
+from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.control.diagnosis.volumes import volume_problems
-from swarmbus.dispatcher.core.control.diagnosis.why import find_any, why
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
+from swarmbus.dispatcher.core.control.diagnosis.why import find_service_task_or_node, why
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
-from swarmbus.dispatcher.core.control.volume_warnings import volume_notices
-from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadKind, PayloadT
-from swarmbus.dispatcher.shell.requests import Requests, actor_of, done
+from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
+from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
+from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
 from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerApi
-from swarmbus.dispatcher.shell.watches import Watches
+from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages import backup, control, diagnosis, idempotency, issues, volumes
@@ -61,246 +61,270 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.redaction import redact_cluster, without_payload
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import TABLE_OF
 
 VOLUME_REMOVAL_TIMEOUT_S = 9.0
 """How long a request waits for a node to remove a volume."""
 
 
-class Control:
-    def __init__(self, requests: Requests, watches: Watches) -> None:
+class ControlApi:
+    def __init__(self, requests: RequestProcessor, watches: WatchStreams) -> None:
         self._requests = requests
         self._state = requests.state
         self._watches = watches
         self._log = Log("control")
 
     def serve(self) -> None:
-        self._serve_cluster()
-        self._serve_services()
-        self._serve_payloads()
-        self._serve_networks()
-        self._serve_volumes()
-        self._serve_extensions()
-        self._serve_quotas()
+        self._register_cluster_methods()
+        self._register_service_methods()
+        self._register_secret_config_methods()
+        self._register_network_methods()
+        self._register_volume_methods()
+        self._register_extension_methods()
+        self._register_quota_methods()
         StandaloneContainerApi(self._requests, self._watches).serve()
         table = self._requests.table
-        table.on_feed(control.WATCH, self._watch)
-        table.on_feed(backup.BACKUP, self._backup)
-        table.on_call(backup.RESTORE, self._restore)
-        table.on_call(moves.REBALANCE, self._rebalance)
-        table.on_call(idempotency.OUTCOME, self._requests.outcome)
-        table.on_call(diagnosis.HISTORY, self._history)
-        self._requests.read(diagnosis.WHY, self._why)
+        table.on_feed(control.WATCH, self._handle_watch)
+        table.on_feed(backup.BACKUP, self._stream_backup)
+        table.on_call(backup.RESTORE, self._restore_backup)
+        table.on_call(moves.REBALANCE, self._handle_rebalance)
+        table.on_call(idempotency.OUTCOME, self._requests.get_write_outcome)
+        table.on_call(diagnosis.HISTORY, self._get_object_history)
+        self._requests.read(diagnosis.WHY, self._diagnose_object)
         self._requests.list(issues.NEEDS, self._list_issues)
 
-    def _serve_cluster(self) -> None:
+    def _register_cluster_methods(self) -> None:
         on, state, leader = self._requests, self._state, self._requests.leader
 
-        def cluster(found: Cluster) -> control.ClusterReply:
+        def build_cluster_reply(found: Cluster) -> control.ClusterReply:
             return control.ClusterReply(cluster=redact_cluster(found))
 
-        def node(found: Node) -> control.NodeReply:
+        def build_node_reply(found: Node) -> control.NodeReply:
             return control.NodeReply(node=nodes.with_manager_status(found, leader.raft))
 
-        def node_list(request: control.ListRequest) -> control.NodeList:
+        def handle_list_nodes(request: control.ListRequest) -> control.NodeList:
             found = filters.list_nodes(state, request.filters)
             return control.NodeList(nodes=tuple(nodes.with_manager_status(each, leader.raft) for each in found))
 
-        def updated_cluster(request: control.UpdateClusterRequest) -> RequestResult:
-            return clusters.update_cluster(state, request, partial(on.runtime.ids.secret, "token"), on.now())
+        def handle_update_cluster(request: control.UpdateClusterRequest) -> RequestResult:
+            return clusters.update_cluster(state, request, partial(on.runtime.ids.generate_secret, "token"), on.now())
 
-        on.read(control.GET_CLUSTER, lambda request: cluster(refs.find_cluster(state, request.ref)))
-        on.write(control.UPDATE_CLUSTER, updated_cluster, cluster)
-        on.read(control.LIST_NODES, node_list)
-        on.read(control.GET_NODE, lambda request: node(refs.find_node(state, request.ref)))
-        on.write(control.UPDATE_NODE, lambda request: nodes.update_node(state, request, leader.raft), node)
-        on.write(control.REMOVE_NODE, lambda request: nodes.remove_node(state, request, leader.raft, on.now()), done)
-        on.table.on_call(control.LEAVE, self._leave)
+        on.read(control.GET_CLUSTER, lambda request: build_cluster_reply(refs.find_cluster(state, request.ref)))
+        on.write(control.UPDATE_CLUSTER, handle_update_cluster, build_cluster_reply)
+        on.read(control.LIST_NODES, handle_list_nodes)
+        on.read(control.GET_NODE, lambda request: build_node_reply(refs.find_node(state, request.ref)))
+        on.write(control.UPDATE_NODE, lambda request: nodes.update_node(state, request, leader.raft), build_node_reply)
+        on.write(
+            control.REMOVE_NODE, lambda request: nodes.remove_node(state, request, leader.raft, on.now()), empty_reply
+        )
+        on.table.on_call(control.LEAVE, self._handle_node_leave)
 
-    def _serve_services(self) -> None:
+    def _register_service_methods(self) -> None:
         on, state = self._requests, self._state
 
-        def service(found: Service) -> control.ServiceReply:
+        def build_service_reply(found: Service) -> control.ServiceReply:
             return control.ServiceReply(service=found)
 
-        def service_list(request: control.ListRequest) -> control.ServiceList:
+        def handle_list_services(request: control.ListRequest) -> control.ServiceList:
             return control.ServiceList(services=filters.list_services(state, request.filters))
 
-        def statuses(request: control.StatusesRequest) -> Iterator[control.StatusesReply]:
+        def handle_service_statuses(request: control.StatusesRequest) -> Iterator[control.StatusesReply]:
             found = [refs.find_service(state, each) for each in request.service_ids or tuple(state.services)]
             yield control.StatusesReply()
             for each in found:
-                yield control.StatusesReply(statuses=(services.service_status(state, each),))
+                yield control.StatusesReply(statuses=(services.compute_service_status(state, each),))
 
-        def created(request: control.CreateServiceRequest, fresh: str) -> RequestResult:
+        def handle_create_service(request: control.CreateServiceRequest, fresh: str) -> RequestResult:
             return services.create_service(state, request, ServiceId(fresh), on.now(), on.leader.raft)
 
-        def updated(request: control.UpdateServiceRequest) -> RequestResult:
+        def handle_update_service(request: control.UpdateServiceRequest) -> RequestResult:
             return services.update_service(state, request, on.now(), on.leader.raft)
 
-        def task(request: control.GetRequest) -> control.TaskReply:
+        def handle_get_task(request: control.GetRequest) -> control.TaskReply:
             found = refs.find_task(state, request.ref)
             return control.TaskReply(task=found, spec=state.spec(found.service_id, found.spec_version))
 
-        on.read(control.LIST_SERVICES, service_list)
-        on.read(control.GET_SERVICE, lambda request: service(refs.find_service(state, request.ref)))
-        on.list(control.SERVICE_STATUSES, statuses)
-        on.create(control.CREATE_SERVICE, created, service)
-        on.write(control.UPDATE_SERVICE, updated, service)
-        on.write(control.REMOVE_SERVICE, lambda request: services.remove_service(state, request), done)
+        on.read(control.LIST_SERVICES, handle_list_services)
+        on.read(control.GET_SERVICE, lambda request: build_service_reply(refs.find_service(state, request.ref)))
+        on.list(control.SERVICE_STATUSES, handle_service_statuses)
+        on.create(control.CREATE_SERVICE, handle_create_service, build_service_reply)
+        on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)
+        on.write(control.REMOVE_SERVICE, lambda request: services.remove_service(state, request), empty_reply)
         on.list(control.LIST_TASKS, partial(list_tasks, state))
         on.list(control.COUNT_TASKS, lambda request: count_tasks(state))
-        on.read(control.GET_TASK, task)
-        on.write(control.REMOVE_TASK, lambda request: services.remove_task(state, request), done)
+        on.read(control.GET_TASK, handle_get_task)
+        on.write(control.REMOVE_TASK, lambda request: services.remove_task(state, request), empty_reply)
 
-    def _serve_payloads(self) -> None:
+    def _register_secret_config_methods(self) -> None:
         on, state, rules, messages = self._requests, self._state, secrets_configs, payload_messages
 
-        def secret(found: Secret) -> messages.SecretReply:
+        def build_secret_reply(found: Secret) -> messages.SecretReply:
             return messages.SecretReply(secret=without_payload(found))
 
-        def secret_list(request: control.ListRequest) -> messages.SecretList:
+        def handle_list_secrets(request: control.ListRequest) -> messages.SecretList:
             return messages.SecretList(
-                secrets=tuple(map(without_payload, rules.list_payloads(state, SECRETS, request.filters)))
+                secrets=tuple(map(without_payload, rules.list_secrets_or_configs(state, SECRETS, request.filters)))
             )
 
-        def config(found: Config) -> messages.ConfigReply:
+        def build_config_reply(found: Config) -> messages.ConfigReply:
             return messages.ConfigReply(config=found)
 
-        def config_list(request: control.ListRequest) -> messages.ConfigList:
-            found = rules.list_payloads(state, CONFIGS, request.filters)
+        def handle_list_configs(request: control.ListRequest) -> messages.ConfigList:
+            found = rules.list_secrets_or_configs(state, CONFIGS, request.filters)
             return messages.ConfigList(configs=tuple(map(without_payload, found)) if request.bare else found)
 
-        def created(
-            kind: PayloadKind[PayloadT],
+        def handle_create_secret_or_config(
+            kind: SecretOrConfigKind[PayloadT],
             request: messages.CreateSecretRequest | messages.CreateConfigRequest,
             fresh: str,
         ) -> RequestResult:
-            return rules.create_payload(state, kind, request.spec, request.request_id, fresh)
+            return rules.create_secret_or_config(state, kind, request.spec, request.request_id, fresh)
 
-        def relabeled_secret(request: messages.UpdateSecretRequest) -> RequestResult:
-            return rules.update_payload(state, SECRETS, request.secret_id, request.version, request.spec)
+        def handle_update_secret(request: messages.UpdateSecretRequest) -> RequestResult:
+            return rules.update_secret_or_config(state, SECRETS, request.secret_id, request.version, request.spec)
 
-        def relabeled_config(request: messages.UpdateConfigRequest) -> RequestResult:
-            return rules.update_payload(state, CONFIGS, request.config_id, request.version, request.spec)
+        def handle_update_config(request: messages.UpdateConfigRequest) -> RequestResult:
+            return rules.update_secret_or_config(state, CONFIGS, request.config_id, request.version, request.spec)
 
-        on.read(messages.LIST_SECRETS, secret_list)
-        on.read(messages.GET_SECRET, lambda request: secret(rules.find_payload(state, SECRETS, request.ref)))
-        on.create(messages.CREATE_SECRET, partial(created, SECRETS), secret)
-        on.write(messages.UPDATE_SECRET, relabeled_secret, secret)
-        on.write(messages.REMOVE_SECRET, lambda request: rules.remove_payload(state, SECRETS, request.secret_id), done)
-        on.table.on_call(messages.ROTATE_SECRET, self._rotate)
-        on.read(messages.LIST_CONFIGS, config_list)
-        on.read(messages.GET_CONFIG, lambda request: config(rules.find_payload(state, CONFIGS, request.ref)))
-        on.create(messages.CREATE_CONFIG, partial(created, CONFIGS), config)
-        on.write(messages.UPDATE_CONFIG, relabeled_config, config)
-        on.write(messages.REMOVE_CONFIG, lambda request: rules.remove_payload(state, CONFIGS, request.config_id), done)
-        on.table.on_call(messages.ROTATE_CONFIG, self._rotate)
+        on.read(messages.LIST_SECRETS, handle_list_secrets)
+        on.read(
+            messages.GET_SECRET,
+            lambda request: build_secret_reply(rules.find_secret_or_config(state, SECRETS, request.ref)),
+        )
+        on.create(messages.CREATE_SECRET, partial(handle_create_secret_or_config, SECRETS), build_secret_reply)
+        on.write(messages.UPDATE_SECRET, handle_update_secret, build_secret_reply)
+        on.write(
+            messages.REMOVE_SECRET,
+            lambda request: rules.remove_secret_or_config(state, SECRETS, request.secret_id),
+            empty_reply,
+        )
+        on.table.on_call(messages.ROTATE_SECRET, self._rotate_secret_or_config)
+        on.read(messages.LIST_CONFIGS, handle_list_configs)
+        on.read(
+            messages.GET_CONFIG,
+            lambda request: build_config_reply(rules.find_secret_or_config(state, CONFIGS, request.ref)),
+        )
+        on.create(messages.CREATE_CONFIG, partial(handle_create_secret_or_config, CONFIGS), build_config_reply)
+        on.write(messages.UPDATE_CONFIG, handle_update_config, build_config_reply)
+        on.write(
+            messages.REMOVE_CONFIG,
+            lambda request: rules.remove_secret_or_config(state, CONFIGS, request.config_id),
+            empty_reply,
+        )
+        on.table.on_call(messages.ROTATE_CONFIG, self._rotate_secret_or_config)
 
-    def _serve_networks(self) -> None:
+    def _register_network_methods(self) -> None:
         on, state = self._requests, self._state
 
-        def network(found: Network) -> network_messages.NetworkReply:
+        def build_network_reply(found: Network) -> network_messages.NetworkReply:
             return network_messages.NetworkReply(network=found)
 
-        def network_list(request: control.ListRequest) -> network_messages.NetworkList:
+        def handle_list_networks(request: control.ListRequest) -> network_messages.NetworkList:
             return network_messages.NetworkList(networks=filters.list_networks(state, request.filters))
 
-        def created_network(request: network_messages.CreateNetworkRequest, fresh: str) -> RequestResult:
+        def handle_create_network(request: network_messages.CreateNetworkRequest, fresh: str) -> RequestResult:
             return networks.create_network(state, request, NetworkId(fresh))
 
-        on.read(network_messages.LIST_NETWORKS, network_list)
-        on.read(network_messages.GET_NETWORK, lambda request: network(networks.find_network(state, request.ref)))
-        on.create(network_messages.CREATE_NETWORK, created_network, network)
+        on.read(network_messages.LIST_NETWORKS, handle_list_networks)
+        on.read(
+            network_messages.GET_NETWORK, lambda request: build_network_reply(networks.find_network(state, request.ref))
+        )
+        on.create(network_messages.CREATE_NETWORK, handle_create_network, build_network_reply)
 
-    def _serve_volumes(self) -> None:
+    def _register_volume_methods(self) -> None:
         on, state = self._requests, self._state
 
-        def volume(found: Volume) -> volumes.VolumeReply:
+        def build_volume_reply(found: Volume) -> volumes.VolumeReply:
             return volumes.VolumeReply(volume=found)
 
-        def volume_list(request: control.ListRequest) -> volumes.VolumeList:
+        def handle_list_volumes(request: control.ListRequest) -> volumes.VolumeList:
             return volumes.VolumeList(volumes=filters.list_volumes(state, request.filters))
 
-        def created_volume(request: volumes.CreateVolumeRequest, fresh: str) -> RequestResult:
+        def handle_create_volume(request: volumes.CreateVolumeRequest, fresh: str) -> RequestResult:
             return volume_rules.create_volume(state, request.spec, request.request_id, fresh)
 
-        def updated_volume(request: volumes.UpdateVolumeRequest) -> RequestResult:
+        def handle_update_volume(request: volumes.UpdateVolumeRequest) -> RequestResult:
             return volume_rules.update_volume(state, request.volume_id, request.version, request.spec)
 
-        def removed_volume(request: volumes.RemoveVolumeRequest) -> RequestResult:
+        def handle_remove_volume(request: volumes.RemoveVolumeRequest) -> RequestResult:
             return volume_rules.remove_volume(state, request.volume_id, force=request.force)
 
-        def local_volume_list(request: control.ListRequest) -> volumes.LocalVolumeList:
+        def handle_list_local_volumes(request: control.ListRequest) -> volumes.LocalVolumeList:
             return volumes.LocalVolumeList(volumes=list_with_backups(state, request.filters))
 
-        def notices(request: volumes.VolumeNoticesRequest) -> volumes.VolumeNotices:
-            return volumes.VolumeNotices(notices=volume_notices(state, request.specs))
+        def handle_volume_notices(request: volumes.VolumeNoticesRequest) -> volumes.VolumeNotices:
+            return volumes.VolumeNotices(notices=collect_volume_warnings(state, request.specs))
 
-        on.read(volumes.LIST_VOLUMES, volume_list)
-        on.read(volumes.GET_VOLUME, lambda request: volume(volume_rules.find_volume(state, request.ref)))
-        on.create(volumes.CREATE_VOLUME, created_volume, volume)
-        on.write(volumes.UPDATE_VOLUME, updated_volume, volume)
-        on.write(volumes.REMOVE_VOLUME, removed_volume, done)
-        on.read(volumes.LIST_LOCAL_VOLUMES, local_volume_list)
-        on.read(volumes.VOLUME_NOTICES, notices)
+        on.read(volumes.LIST_VOLUMES, handle_list_volumes)
+        on.read(volumes.GET_VOLUME, lambda request: build_volume_reply(volume_rules.find_volume(state, request.ref)))
+        on.create(volumes.CREATE_VOLUME, handle_create_volume, build_volume_reply)
+        on.write(volumes.UPDATE_VOLUME, handle_update_volume, build_volume_reply)
+        on.write(volumes.REMOVE_VOLUME, handle_remove_volume, empty_reply)
+        on.read(volumes.LIST_LOCAL_VOLUMES, handle_list_local_volumes)
+        on.read(volumes.VOLUME_NOTICES, handle_volume_notices)
         on.read(
             volumes.VOLUME_PROBLEMS,
-            lambda _: volumes.VolumeProblems(troubles=(*volume_problems(state), *backup_problems(state))),
+            lambda _: volumes.VolumeProblems(troubles=(*find_volume_problems(state), *find_backup_problems(state))),
         )
         on.table.on_call(volumes.KEEP_VOLUME, self._pin_volume)
         on.table.on_call(volumes.REMOVE_LOCAL_VOLUME, self._remove_local_volume)
 
-    def _serve_extensions(self) -> None:
+    def _register_extension_methods(self) -> None:
         on, state, rules, messages = self._requests, self._state, extensions, extension_messages
 
-        def extension(found: Extension) -> messages.ExtensionReply:
+        def build_extension_reply(found: Extension) -> messages.ExtensionReply:
             return messages.ExtensionReply(extension=found)
 
-        def extension_list(request: control.ListRequest) -> messages.ExtensionList:
+        def handle_list_extensions(request: control.ListRequest) -> messages.ExtensionList:
             return messages.ExtensionList(extensions=filters.list_extensions(state, request.filters))
 
-        def created_extension(request: messages.CreateExtensionRequest, fresh: str) -> RequestResult:
+        def handle_create_extension(request: messages.CreateExtensionRequest, fresh: str) -> RequestResult:
             return rules.create_extension(state, request.spec, request.request_id, fresh)
 
-        def resource(found: Resource) -> messages.ResourceReply:
+        def build_resource_reply(found: Resource) -> messages.ResourceReply:
             return messages.ResourceReply(resource=found)
 
-        def resource_list(request: control.ListRequest) -> messages.ResourceList:
+        def handle_list_resources(request: control.ListRequest) -> messages.ResourceList:
             found = filters.list_resources(state, request.filters)
             return messages.ResourceList(resources=tuple(map(without_payload, found)) if request.bare else found)
 
-        def created_resource(request: messages.CreateResourceRequest, fresh: str) -> RequestResult:
+        def handle_create_resource(request: messages.CreateResourceRequest, fresh: str) -> RequestResult:
             return rules.create_resource(state, request.spec, request.request_id, fresh)
 
-        def updated_resource(request: messages.UpdateResourceRequest) -> RequestResult:
+        def handle_update_resource(request: messages.UpdateResourceRequest) -> RequestResult:
             return rules.update_resource(state, request.resource_id, request.version, request.spec)
 
-        on.read(messages.LIST_EXTENSIONS, extension_list)
-        on.read(messages.GET_EXTENSION, lambda request: extension(rules.find_extension(state, request.ref)))
-        on.create(messages.CREATE_EXTENSION, created_extension, extension)
-        on.write(messages.REMOVE_EXTENSION, lambda request: rules.remove_extension(state, request.extension_id), done)
-        on.read(messages.LIST_RESOURCES, resource_list)
-        on.read(messages.GET_RESOURCE, lambda request: resource(rules.find_resource(state, request.ref)))
-        on.create(messages.CREATE_RESOURCE, created_resource, resource)
-        on.write(messages.UPDATE_RESOURCE, updated_resource, resource)
-        on.write(messages.REMOVE_RESOURCE, lambda request: rules.remove_resource(state, request.resource_id), done)
+        on.read(messages.LIST_EXTENSIONS, handle_list_extensions)
+        on.read(messages.GET_EXTENSION, lambda request: build_extension_reply(rules.find_extension(state, request.ref)))
+        on.create(messages.CREATE_EXTENSION, handle_create_extension, build_extension_reply)
+        on.write(
+            messages.REMOVE_EXTENSION, lambda request: rules.remove_extension(state, request.extension_id), empty_reply
+        )
+        on.read(messages.LIST_RESOURCES, handle_list_resources)
+        on.read(messages.GET_RESOURCE, lambda request: build_resource_reply(rules.find_resource(state, request.ref)))
+        on.create(messages.CREATE_RESOURCE, handle_create_resource, build_resource_reply)
+        on.write(messages.UPDATE_RESOURCE, handle_update_resource, build_resource_reply)
+        on.write(
+            messages.REMOVE_RESOURCE, lambda request: rules.remove_resource(state, request.resource_id), empty_reply
+        )
 
-    def _serve_quotas(self) -> None:
+    def _register_quota_methods(self) -> None:
         on, state = self._requests, self._state
-        on.write(quota_messages.SET_QUOTA, lambda request: quotas.set_quota(state, request.quota), done)
-        on.write(quota_messages.REMOVE_QUOTA, lambda request: quotas.remove_quota(state, request.stack), done)
+        on.write(quota_messages.SET_QUOTA, lambda request: quotas.set_quota(state, request.quota), empty_reply)
+        on.write(quota_messages.REMOVE_QUOTA, lambda request: quotas.remove_quota(state, request.stack), empty_reply)
         on.read(quota_messages.LIST_QUOTAS, lambda request: quotas.list_quotas(state))
-        on.read(quota_messages.CHECK_QUOTAS, partial(quotas.check_deployment, state))
+        on.read(quota_messages.CHECK_QUOTAS, partial(quotas.check_deployment_quotas, state))
 
     # -- methods that need more than one read or write
 
-    async def _watch(self, context: Context, request: control.WatchObjects) -> AsyncIterator[control.ObjectEvents]:
+    async def _handle_watch(
+        self, context: Context, request: control.WatchObjects
+    ) -> AsyncIterator[control.ObjectEvents]:
         async for item in self._watches.watch(request):
             yield item
 
-    async def _leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
+    async def _handle_node_leave(self, context: Context, request: control.DepartRequest) -> control.DepartReply:
         """Drain the calling node, or remove it after it has stopped."""
         requests, state = self._requests, self._state
         await requests.readable(stale=False)
@@ -316,10 +340,10 @@ class Control:
         is_manager = node is not None and node.role is Role.MANAGER
         return control.DepartReply(tasks=nodes.count_live_tasks(state, node_id), is_manager=is_manager)
 
-    async def _rotate(
+    async def _rotate_secret_or_config(
         self, context: Context, request: payload_messages.RotateSecretRequest | payload_messages.RotateConfigRequest
     ) -> payload_messages.Rotation:
-        rule, ids = partial(secrets_configs.rotate_payload, self._state), self._requests.runtime.ids
+        rule, ids = partial(secrets_configs.rotate_secret_or_config, self._state), self._requests.runtime.ids
         if isinstance(request, payload_messages.RotateSecretRequest):
             rotate = partial(rule, SECRETS, request.secret_id, request.data, request.request_id, ids.new("secret"))
         else:
@@ -346,63 +370,66 @@ class Control:
             await requests.change(context, lambda: local_volumes.abandon_volume(state, request, requests.now()))
             return Empty()
         self._log.info(
-            "volume removal requested", volume=volume.name, node_id=volume.node_id, actor=actor_of(context.caller)
+            "volume removal requested",
+            volume=volume.name,
+            node_id=volume.node_id,
+            actor=describe_caller(context.caller),
         )
         requests.leader.request_volume_removal(volume)
         try:
             async with asyncio.timeout(
                 min(VOLUME_REMOVAL_TIMEOUT_S, (context.remaining_s or VOLUME_REMOVAL_TIMEOUT_S) * 0.9)
             ):
-                await self._watches.until(lambda: not local_volumes.volume_exists(state, volume))
+                await self._watches.wait_until(lambda: not local_volumes.volume_exists(state, volume))
         except TimeoutError:
             raise FailedPrecondition(local_volumes.removal_pending_message(state, volume)) from None
         return Empty()
 
-    async def _rebalance(self, context: Context, request: moves.RebalanceRequest) -> moves.RebalanceReply:
+    async def _handle_rebalance(self, context: Context, request: moves.RebalanceRequest) -> moves.RebalanceReply:
         requests = self._requests
         await requests.readable(stale=False)
 
-        def rule() -> tuple[RequestResult, moves.RebalanceReply]:
+        def plan_rebalance() -> tuple[RequestResult, moves.RebalanceReply]:
             view, scheduler = requests.leader.planner_state()
             reply, result = rebalance(
                 view, request, lambda: TaskId(requests.runtime.ids.new("task")), requests.now(), scheduler
             )
             return result, reply
 
-        return (await requests.change_with_result(context, rule))[1]
+        return (await requests.change_with_result(context, plan_rebalance))[1]
 
-    async def _backup(self, context: Context, request: backup.BackupRequest) -> AsyncIterator[backup.BackupItem]:
+    async def _stream_backup(self, context: Context, request: backup.BackupRequest) -> AsyncIterator[backup.BackupItem]:
         await self._requests.readable(stale=False)
         cluster_id = refs.find_cluster(self._state, "").id
-        frozen, now = self._state.freeze(), self._requests.now()
+        frozen, now = self._state.take_snapshot(), self._requests.now()
         groups = backups.objects_to_back_up(self._state, frozen)
         total = sum(len(group) for group in groups)
         for part in backups.split_into_batches(groups):
             yield backup.BackupItem(version=frozen.version, cluster_id=cluster_id, at=now, total=total, objects=part)
 
-    async def _restore(self, context: Context, request: backup.RestoreRequest) -> backup.RestoreReply:
-        rule = partial(backups.restore, self._state, request.objects)
+    async def _restore_backup(self, context: Context, request: backup.RestoreRequest) -> backup.RestoreReply:
+        rule = partial(backups.plan_backup_restore, self._state, request.objects)
         return backup.RestoreReply(written=(await self._requests.change_with_result(context, rule))[1])
 
     # -- history and diagnosis
 
-    async def _history(self, context: Context, request: diagnosis.HistoryRequest) -> diagnosis.HistoryReply:
+    async def _get_object_history(self, context: Context, request: diagnosis.HistoryRequest) -> diagnosis.HistoryReply:
         object_id = await self._find(request.ref)
 
-        def concerns(event: Event) -> bool:
+        def is_relevant_event(event: ObjectChangeEvent) -> bool:
             obj = event.object
             if obj.id == object_id:
                 return True
             return request.related and isinstance(obj, Task) and object_id in {obj.service_id, obj.node_id}
 
-        steps, since = await self._watches.history(object_id, concerns, max(1, request.most))
+        steps, since = await self._watches.get_object_history(object_id, is_relevant_event, max(1, request.most))
         return diagnosis.HistoryReply(steps=steps, since=since)
 
-    def _why(self, request: diagnosis.WhyRequest) -> diagnosis.WhyReply:
+    def _diagnose_object(self, request: diagnosis.WhyRequest) -> diagnosis.WhyReply:
         if (safe_mode := self._requests.leader.safe_mode()) is not None:
             # Report only the safe mode finding, because a full diagnosis would run the code that fails.
-            obj = find_any(self._state, request.ref)
-            name = refs.task_name(self._state, obj) if isinstance(obj, Task) else obj.name or obj.id
+            obj = find_service_task_or_node(self._state, request.ref)
+            name = refs.format_full_task_name(self._state, obj) if isinstance(obj, Task) else obj.name or obj.id
             return diagnosis.WhyReply(noun=TABLE_OF[type(obj)].value, name=name, findings=(safe_mode.as_finding(),))
         view, scheduler = self._requests.leader.planner_state()
         leader = self._requests.leader
@@ -411,7 +438,7 @@ class Control:
     def _list_issues(self, request: issues.NeedsRequest) -> Iterator[issues.NeedsReply]:
         leader = self._requests.leader
         if (safe_mode := leader.safe_mode()) is not None:
-            return iter((issues.NeedsReply(needs=(safe_mode.as_need(),)),))
+            return iter((issues.NeedsReply(needs=(safe_mode.as_issue(),)),))
         view, scheduler = leader.planner_state()
         return list_issues(
             IssueContext(
@@ -427,11 +454,11 @@ class Control:
 
     async def _find(self, ref: str) -> str:
         """Return the ID of the object of any type that ``ref`` names. Deleted objects are looked up in the history."""
-        refs.check_length("object", ref)
+        refs.check_reference_length("object", ref)
         finders: tuple[Callable[[], Object], ...] = (
-            lambda: find_any(self._state, ref),
-            lambda: secrets_configs.find_payload(self._state, SECRETS, ref),
-            lambda: secrets_configs.find_payload(self._state, CONFIGS, ref),
+            lambda: find_service_task_or_node(self._state, ref),
+            lambda: secrets_configs.find_secret_or_config(self._state, SECRETS, ref),
+            lambda: secrets_configs.find_secret_or_config(self._state, CONFIGS, ref),
             lambda: networks.find_network(self._state, ref),
             lambda: volume_rules.find_volume(self._state, ref),
             lambda: extensions.find_extension(self._state, ref),

@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from typing import Generic, TypeVar
 
-from swarmbus.dispatcher.core.sessions.exec_broker import ExecBroker, User, cause_of, is_recorded
+from swarmbus.dispatcher.core.sessions.exec_broker import ExecBroker, User, describe_exec_action, is_audited_action
 from swarmbus.dispatcher.shell.agents import AgentStreams
-from swarmbus.dispatcher.shell.reads import Reads
-from swarmbus.dispatcher.shell.requests import actor_of
-from swarmbus.dispatcher.shell.wake_ups import WakeUp, WakeUps, wait_for_buffer_space
+from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.requests import describe_caller
+from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, ServeExec
@@ -26,8 +26,8 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import ExecId, NodeId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.kit.state.transaction import update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.view import StoreView
 from swarmbus.kit.store.client import StoreClient
 
 WAITING_MAX = 4
@@ -39,11 +39,11 @@ NODE_GONE = "the task's node lost its session"
 ItemT = TypeVar("ItemT", ExecInput, ExecOutput)
 
 
-class _Pipe(Generic[ItemT]):
+class _ExecBuffer(Generic[ItemT]):
     """A buffer of items for one reader."""
 
     def __init__(self) -> None:
-        self.wake_up: WakeUp | None = None
+        self.wake_up: StreamSignal | None = None
         self._items: deque[ItemT] = deque()
         self._has_space = asyncio.Event()
         self._has_space.set()
@@ -70,24 +70,26 @@ class _Pipe(Generic[ItemT]):
         self._has_space.set()
 
 
-class _ExecPipes:
+class _ExecSessionBuffers:
     """The input and output buffers of one exec session."""
 
     def __init__(self) -> None:
-        self.inputs: _Pipe[ExecInput] = _Pipe()
-        self.outputs: _Pipe[ExecOutput] = _Pipe()
+        self.inputs: _ExecBuffer[ExecInput] = _ExecBuffer()
+        self.outputs: _ExecBuffer[ExecOutput] = _ExecBuffer()
 
 
 class ExecStreams:
-    def __init__(self, state: View, ids: IdSource, store: StoreClient, reads: Reads, agents: AgentStreams) -> None:
+    def __init__(
+        self, state: StoreView, ids: IdSource, store: StoreClient, reads: ReadBarrier, agents: AgentStreams
+    ) -> None:
         self._state = state
         self._ids = ids
         self._store = store
         self._reads = reads
         self._agents = agents
-        self.wake_ups = WakeUps()
+        self.wake_ups = StreamSignalGroup()
         self._rules = ExecBroker()
-        self._pipes: dict[ExecId, _ExecPipes] = {}
+        self._pipes: dict[ExecId, _ExecSessionBuffers] = {}
 
     # -- users
 
@@ -98,15 +100,15 @@ class ExecStreams:
         wanted = self._state.tasks.get(request.task_id)
         if wanted is not None and wanted.node_id is not None:
             await self._agents.wait_for_session(wanted.node_id)
-        task = rules.check(self._state, self._agents.connected(), request)
-        if is_recorded(request.act):
-            await self._record(task, actor_of(context.caller), cause_of(request.act))
-            task = rules.check(self._state, self._agents.connected(), request)
+        task = rules.check(self._state, self._agents.get_connected_nodes(), request)
+        if is_audited_action(request.act):
+            await self._record_audit_event(task, describe_caller(context.caller), describe_exec_action(request.act))
+            task = rules.check(self._state, self._agents.get_connected_nodes(), request)
         exec_id = ExecId(self._ids.new("conversation"))
-        pipes = self._pipes[exec_id] = _ExecPipes()
+        pipes = self._pipes[exec_id] = _ExecSessionBuffers()
         pipes.outputs.wake_up = wake_up = self.wake_ups.add()
         try:
-            exec_request = rules.start(exec_id, task, request.act, _user_of(context.caller))
+            exec_request = rules.start(exec_id, task, request.act, _get_caller_identity(context.caller))
             assert task.node_id is not None, "a running task has a node"
             self._agents.send_request(task.node_id, exec_request)
             yield ExecOutput(conversation_id=exec_id)
@@ -129,14 +131,14 @@ class ExecStreams:
             if closing is not None:
                 self._agents.send_request(*closing)
 
-    async def input(self, context: Context, item: ExecInput) -> Empty:
+    async def receive_user_input(self, context: Context, item: ExecInput) -> Empty:
         """Accept a user's input. Duplicates are ignored."""
-        user = _user_of(context.caller)
-        if not self._rules.is_new(user, item):
+        user = _get_caller_identity(context.caller)
+        if not self._rules.is_new_input(user, item):
             return Empty()
         pipes = self._pipes[item.conversation_id]
         await pipes.inputs.wait_for_space(context)
-        if self._rules.is_new(user, item):
+        if self._rules.is_new_input(user, item):
             self._rules.apply_input(item)
             pipes.inputs.put(item)
         return Empty()
@@ -158,7 +160,7 @@ class ExecStreams:
         finally:
             self.wake_ups.remove(wake_up)
 
-    async def publish(self, context: Context, output: ExecOutput) -> Empty:
+    async def receive_agent_output(self, context: Context, output: ExecOutput) -> Empty:
         """Accept an agent's output. Waiting here slows the agent down to the reader's pace."""
         node = NodeId(context.caller.node_id)
         self._rules.serve(node, output.conversation_id)
@@ -175,14 +177,14 @@ class ExecStreams:
 
     # -- internals
 
-    async def _record(self, task: Task, actor: str, cause: str) -> None:
+    async def _record_audit_event(self, task: Task, actor: str, cause: str) -> None:
         """Record the user's access to a task in the event log, before the access happens."""
         for _ in range(ATTEMPTS_MAX):
             known = self._state.tasks.get(task.id)
             if known is None:
                 return
             result = await self._store.propose(
-                (update(known, base=known.meta.version),), raise_conflict=False, actor=actor, cause=cause
+                (build_update_op(known, base=known.meta.version),), raise_conflict=False, actor=actor, cause=cause
             )
             await self._reads.reached(result.version)
             if result.conflict is None:
@@ -190,5 +192,5 @@ class ExecStreams:
         raise Conflict(f"cannot open the exec session because task {task.id} keeps changing: try again")
 
 
-def _user_of(caller: Caller) -> User:
+def _get_caller_identity(caller: Caller) -> User:
     return (caller.node_id, caller.role, caller.addr, caller.public_key)

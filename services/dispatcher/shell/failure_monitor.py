@@ -26,12 +26,18 @@ from types import FrameType
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.safe_mode import Cause, Failure, Suspect, find_suspects, recent
+from swarmbus.dispatcher.core.safe_mode import (
+    CrashSuspectObject,
+    DispatcherFailure,
+    DispatcherFailureCause,
+    filter_recent_failures,
+    find_crash_suspect_objects,
+)
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 
 TICK_S = 0.5
 STALL_CPU_S = 1.0
@@ -64,18 +70,18 @@ Frames = Iterable[tuple[FrameType, int]]
 class FailureMonitor:
     """The recent failures of this manager's dispatchers. Without a path, it records nothing."""
 
-    def __init__(self, path: Path | None, replica: Replica, clock: Clock) -> None:
+    def __init__(self, path: Path | None, replica: StoreReplica, clock: Clock) -> None:
         self._path = path
         self._replica = replica
         self._clock = clock
         self._log = Log("monitor")
-        self.failures = recent(self._read(), clock.wall())
-        self._pending: Failure | None = None
+        self.failures = filter_recent_failures(self._read(), clock.wall())
+        self._pending: DispatcherFailure | None = None
         """The provisional failure that is written to the file, in case the process is killed now."""
         self._pending_until = 0.0
         self._was_unresponsive = False
         self._stable_at: float | None = None
-        self._samples: Counter[tuple[Suspect, ...]] = Counter()
+        self._samples: Counter[tuple[CrashSuspectObject, ...]] = Counter()
         """How often each set of suspected objects was on the stack during the current stall."""
         self._blocked_ticks = 0
         self._loop_cpu_s = self._progress_cpu_s = time.thread_time()
@@ -85,35 +91,37 @@ class FailureMonitor:
         """Watch for stalls until canceled."""
         if self._path is None:
             return
-        signal.signal(signal.SIGALRM, self._on_timer)
+        signal.signal(signal.SIGALRM, self._on_stall_timer)
         try:
             await asyncio.gather(self._watch_event_loop(), self._watch_progress())
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
-    def term_opened(self) -> None:
+    def on_leader_term_started(self) -> None:
         now = self._clock.monotonic()
         self._stable_at, self._pending_until = now + STABLE_S, now + PROBATION_S
         self._was_unresponsive = False
-        self._store(self.failures, Failure(cause=Cause.KILL, at=self._clock.wall()))
+        self._save_failures(self.failures, DispatcherFailure(cause=DispatcherFailureCause.KILL, at=self._clock.wall()))
 
-    def term_closed(self) -> None:
+    def on_leader_term_closed(self) -> None:
         """Record that the leadership term or the process ended in an orderly way.
 
         This still counts as a failure if it follows a long stall.
         """
         self._stable_at = None
-        if self._pending is not None and self._pending.cause is Cause.STALL and self._was_unresponsive:
-            self._add(replace(self._pending, at=self._clock.wall()))
+        if self._pending is not None and self._pending.cause is DispatcherFailureCause.STALL and self._was_unresponsive:
+            self._record_failure(replace(self._pending, at=self._clock.wall()))
         else:
-            self._store(self.failures, None)
+            self._save_failures(self.failures, None)
 
-    def crashed(self, error: BaseException) -> None:
+    def record_crash(self, error: BaseException) -> None:
         """Record the exception that terminates the process."""
-        failure = self._describe(Cause.CRASH, reversed(list(traceback.walk_tb(error.__traceback__))))
+        failure = self._build_failure_from_stack(
+            DispatcherFailureCause.CRASH, reversed(list(traceback.walk_tb(error.__traceback__)))
+        )
         self._stable_at = None
-        self._add(failure)
-        self._report("dispatcher crashed", failure)
+        self._record_failure(failure)
+        self._log_failure("dispatcher crashed", failure)
 
     async def _watch_event_loop(self) -> None:
         while True:
@@ -125,24 +133,26 @@ class FailureMonitor:
         while True:
             self._progress_cpu_s = time.thread_time()
             signal.setitimer(signal.ITIMER_REAL, 2 * TICK_S, TICK_S)
-            self._note_progress(self._clock.monotonic())
+            self._record_progress(self._clock.monotonic())
             await asyncio.sleep(TICK_S)
             # Wait for the current pass of the control loops, which holds this lock.
             await self._replica.state_lock.acquire()
             self._replica.state_lock.release()
 
-    def _note_progress(self, now: float) -> None:
+    def _record_progress(self, now: float) -> None:
         if self._samples:
             self._samples.clear()
             if self._was_unresponsive:
                 self._pending_until = now + PROBATION_S
         if self._pending is not None and now >= self._pending_until:
             self._was_unresponsive = False
-            self._store(tuple(each for each in self.failures if each.cause is not Cause.KILL), None)
+            self._save_failures(
+                tuple(each for each in self.failures if each.cause is not DispatcherFailureCause.KILL), None
+            )
         if self._pending is None and self._stable_at is not None and now >= self._stable_at:
-            self._store((), None)
+            self._save_failures((), None)
 
-    def _on_timer(self, number: int, frame: FrameType | None) -> None:
+    def _on_stall_timer(self, number: int, frame: FrameType | None) -> None:
         """Handle the timer signal. This runs between two instructions of any other code, and must not raise."""
         self._blocked_ticks += 1
         cpu_s = time.thread_time()
@@ -152,47 +162,47 @@ class FailureMonitor:
         self._is_sampling = True
         # Ignore errors, which can occur if the interrupted code was logging or changing the state.
         with suppress(Exception):
-            self._sample(frame)
+            self._sample_stalled_stack(frame)
         self._is_sampling = False
         pass_cpu_max_s = PASS_CPU_MAX_S + PASS_CPU_PER_TASK_S * len(self._replica.state.tasks)
         if cpu_s - self._loop_cpu_s >= BLOCKED_CPU_MAX_S or cpu_s - self._progress_cpu_s >= pass_cpu_max_s:
             with suppress(Exception):
-                self._report("dispatcher exits after a stall", self._pending)
+                self._log_failure("dispatcher exits after a stall", self._pending)
             os._exit(ExitCode.CRASH)
 
-    def _sample(self, frame: FrameType) -> None:
-        failure = self._describe(Cause.STALL, traceback.walk_stack(frame))
+    def _sample_stalled_stack(self, frame: FrameType) -> None:
+        failure = self._build_failure_from_stack(DispatcherFailureCause.STALL, traceback.walk_stack(frame))
         self._samples[failure.suspects] += 1
         # Report the objects that were on the stack most often, because they are the likeliest cause.
         suspects = next((each for each, _ in self._samples.most_common() if each), ())
-        self._store(self.failures, replace(failure, suspects=suspects))
+        self._save_failures(self.failures, replace(failure, suspects=suspects))
         if self._blocked_ticks >= UNRESPONSIVE_TICKS and not self._was_unresponsive:
             self._was_unresponsive = True
-            self._report("dispatcher stalled", self._pending)
+            self._log_failure("dispatcher stalled", self._pending)
 
-    def _describe(self, cause: Cause, frames: Frames) -> Failure:
+    def _build_failure_from_stack(self, cause: DispatcherFailureCause, frames: Frames) -> DispatcherFailure:
         own = [(frame, line) for frame, line in frames if frame.f_code.co_filename.startswith(_SOURCE_ROOT)]
         variables = [list(frame.f_locals.values()) for frame, _ in own]
         methods = (value.method for values in variables for value in values if isinstance(value, Context))
         locations = (f"{frame.f_code.co_filename.removeprefix(_SOURCE_ROOT)}:{line}" for frame, line in own)
-        return Failure(
+        return DispatcherFailure(
             cause=cause,
             at=self._clock.wall(),
-            suspects=find_suspects(self._replica.state, variables),
+            suspects=find_crash_suspect_objects(self._replica.state, variables),
             method=next(methods, ""),
             location=next(locations, ""),
         )
 
-    def _report(self, event: str, failure: Failure | None) -> None:
+    def _log_failure(self, event: str, failure: DispatcherFailure | None) -> None:
         if failure is not None:
             suspects = ", ".join(map(str, failure.suspects))
             self._log.error(event, suspects=suspects, method=failure.method, location=failure.location)
 
-    def _add(self, failure: Failure) -> None:
+    def _record_failure(self, failure: DispatcherFailure) -> None:
         self._was_unresponsive = False
-        self._store((*recent(self.failures, failure.at), failure), None)
+        self._save_failures((*filter_recent_failures(self.failures, failure.at), failure), None)
 
-    def _store(self, failures: tuple[Failure, ...], pending: Failure | None) -> None:
+    def _save_failures(self, failures: tuple[DispatcherFailure, ...], pending: DispatcherFailure | None) -> None:
         """Write the failures to the file.
 
         There is no fsync, because the file only needs to survive a process crash, not a host crash. Write errors are
@@ -201,7 +211,7 @@ class FailureMonitor:
         if self._path is None or (failures, pending) == (self.failures, self._pending):
             return
         self.failures, self._pending = failures, pending
-        stored = failures if pending is None else (*recent(failures, pending.at), pending)
+        stored = failures if pending is None else (*filter_recent_failures(failures, pending.at), pending)
         with suppress(OSError):
             if stored:
                 temporary = self._path.with_suffix(".new")
@@ -210,8 +220,8 @@ class FailureMonitor:
             else:
                 self._path.unlink(missing_ok=True)
 
-    def _read(self) -> tuple[Failure, ...]:
+    def _read(self) -> tuple[DispatcherFailure, ...]:
         with suppress(OSError, msgspec.DecodeError):
             if self._path is not None:
-                return msgspec.json.decode(self._path.read_bytes(), type=tuple[Failure, ...])
+                return msgspec.json.decode(self._path.read_bytes(), type=tuple[DispatcherFailure, ...])
         return ()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from swarmbus.dispatcher.core.sessions.image_resolution import choose_engine, resolved_image
+from swarmbus.dispatcher.core.sessions.image_resolution import choose_resolver_node, parse_resolved_image
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
@@ -15,7 +15,7 @@ from swarmbus.kit.messages.images import ImageQuestion, ImageResult, RegistryIma
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId, QuestionId
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 RESPONSE_TIMEOUT_S = 8.5
 """The timeout for a node's response. The engine's timeout is slightly shorter, so that the node reports the cause."""
@@ -23,8 +23,8 @@ LOOKUPS_MAX = 256
 """The maximum number of concurrent lookups. Further lookups are rejected."""
 
 
-class Images:
-    def __init__(self, state: View, ids: IdSource, agents: AgentStreams) -> None:
+class ImageLookupBroker:
+    def __init__(self, state: StoreView, ids: IdSource, agents: AgentStreams) -> None:
         self._state = state
         self._ids = ids
         self._agents = agents
@@ -34,7 +34,7 @@ class Images:
         """Resolve an image name in its registry. Raises FailedPrecondition with the reason if the lookup fails."""
         if len(self._pending) >= LOOKUPS_MAX:
             raise ResourceExhausted(f"too many concurrent image lookups: the limit is {LOOKUPS_MAX}")
-        node = choose_engine(self._state, self._agents.image_query_nodes())
+        node = choose_resolver_node(self._state, self._agents.image_query_nodes())
         question = QuestionId(self._ids.new("question"))
         reply_future: asyncio.Future[ImageResult] = asyncio.get_running_loop().create_future()
         self._pending[question] = node, reply_future
@@ -50,7 +50,7 @@ class Images:
             ) from None
         finally:
             del self._pending[question]
-        return resolved_image(reply)
+        return parse_resolved_image(reply)
 
     async def receive_reply(self, context: Context, reply: ImageResult) -> Empty:
         """Process a node's lookup result. Raises NotFound if the lookup wasn't sent to that node or has timed out."""

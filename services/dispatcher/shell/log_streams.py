@@ -11,23 +11,23 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 
 from swarmbus.dispatcher.core.sessions.logs import LogBroker, NodeLogRequest
 from swarmbus.dispatcher.shell.agents import AgentStreams
-from swarmbus.dispatcher.shell.wake_ups import WakeUp, WakeUps, wait_for_buffer_space
+from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages.logs import LogBatch, LogLine, LogRequest, PublishLogs, SubscribeLogs
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId, SubscriptionId
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import StoreView
 
 LINES_MAX = 4096
 """The number of lines buffered per user. A node that sends more is blocked until the user reads some."""
 
 
-class _Outbox:
+class _LogLineBuffer:
     """The buffered lines for one user."""
 
-    def __init__(self, wake_up: WakeUp) -> None:
+    def __init__(self, wake_up: StreamSignal) -> None:
         self.wake_up = wake_up
         self.lines: deque[LogLine] = deque()
         self.has_space = asyncio.Event()
@@ -49,25 +49,25 @@ class _Outbox:
 class LogStreams:
     """All log subscriptions of one leadership term."""
 
-    def __init__(self, state: View, ids: IdSource, agents: AgentStreams) -> None:
+    def __init__(self, state: StoreView, ids: IdSource, agents: AgentStreams) -> None:
         self._state = state
         self._ids = ids
         self._agents = agents
         self._broker = LogBroker()
-        self.wake_ups = WakeUps()
-        self._outboxes: dict[SubscriptionId, _Outbox] = {}
+        self.wake_ups = StreamSignalGroup()
+        self._outboxes: dict[SubscriptionId, _LogLineBuffer] = {}
 
     async def subscribe(self, context: Context, request: SubscribeLogs) -> AsyncIterator[LogBatch]:
         """Yield log lines to a user until the subscription finishes."""
         broker = self._broker
         subscription = SubscriptionId(self._ids.new("subscription"))
-        outbox = _Outbox(self.wake_ups.add())
+        outbox = _LogLineBuffer(self.wake_ups.add())
         try:
             requests = broker.subscribe(self._state, subscription, request)
             self._outboxes[subscription] = outbox
             self._send_requests(requests)
             while True:
-                lines, missing = outbox.pop_all(), broker.pop_missing(self._state, subscription)
+                lines, missing = outbox.pop_all(), broker.pop_unavailable_nodes(self._state, subscription)
                 if lines or missing:
                     yield LogBatch(lines=lines, missing=missing)
                     continue
@@ -89,21 +89,21 @@ class LogStreams:
             outbox.put(lines)
         return Empty()
 
-    def joined(self, node: NodeId) -> list[LogRequest]:
+    def on_node_connected(self, node: NodeId) -> list[LogRequest]:
         """Return the requests to send to a node that has opened a session."""
-        return self._broker.joined(node)
+        return self._broker.on_node_connected(node)
 
-    def absorb(self, events: Sequence[Event]) -> None:
+    def on_store_events(self, events: Sequence[ObjectChangeEvent]) -> None:
         """Process store events, so that ``follow`` subscriptions get the logs of new tasks."""
         if self._outboxes:
             for event in events:
-                self._send_requests(self._broker.notice(event))
-            self._notify()
+                self._send_requests(self._broker.on_store_event(event))
+            self._wake_subscribers()
 
     def _send_requests(self, requests: Iterable[NodeLogRequest]) -> None:
         for node, request in requests:
             self._agents.send_request(node, request)
 
-    def _notify(self) -> None:
+    def _wake_subscribers(self) -> None:
         for outbox in self._outboxes.values():
             outbox.wake_up.notify()

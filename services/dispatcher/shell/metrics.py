@@ -12,9 +12,9 @@ from collections.abc import Callable
 from swarmbus.kit.model.objects import Node, Object, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.runtime.telemetry import metrics
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.store.replica import Batch
+from swarmbus.kit.store.replica import ChangeBatch
 
 _TOTAL_GAUGES = {
     Table.SERVICE: metrics.MANAGER_SERVICES,
@@ -37,7 +37,7 @@ class StoreMetrics:
         for gauge in (*_TOTAL_GAUGES.values(), metrics.MANAGER_LEADER, metrics.NODES_ARCHIVED):
             gauge.set(0)
 
-    def absorb(self, batch: Batch, *, is_leader: bool) -> None:
+    def on_store_changes(self, batch: ChangeBatch, *, is_leader: bool) -> None:
         """Process a batch of changes. The leader also measures how long tasks take to start running."""
         tables = set()
         for event in batch.events:
@@ -50,9 +50,9 @@ class StoreMetrics:
                 _update_counts(self._nodes, event, _node_state)
             elif event.table in _TOTAL_GAUGES:
                 self._others[event.table] += (event.new is not None) - (event.old is not None)
-        self._publish(tables)
+        self._update_gauges(tables)
 
-    def _publish(self, tables: set[Table]) -> None:
+    def _update_gauges(self, tables: set[Table]) -> None:
         if Table.TASK in tables:
             for state in TaskState:
                 metrics.MANAGER_TASKS.set(self._tasks[state], state.name.lower())
@@ -64,7 +64,7 @@ class StoreMetrics:
             _TOTAL_GAUGES[table].set(self._others[table])
 
 
-def _update_counts(counts: Counter, event: Event, state_of: Callable[[Object], object]) -> None:  # type: ignore[type-arg]
+def _update_counts(counts: Counter, event: ObjectChangeEvent, state_of: Callable[[Object], object]) -> None:  # type: ignore[type-arg]
     if event.old is not None:
         counts[state_of(event.old)] -= 1
     if event.new is not None:
@@ -81,7 +81,7 @@ def _node_state(obj: Object) -> NodeState | None:
     return None if obj.status.archived else obj.status.state
 
 
-def _observe_scheduling_delay(event: Event) -> None:
+def _observe_scheduling_delay(event: ObjectChangeEvent) -> None:
     """Record the time from a task's creation until it was first observed running."""
     old, new = event.old, event.new
     if not isinstance(old, Task) or not isinstance(new, Task):

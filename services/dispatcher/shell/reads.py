@@ -12,16 +12,16 @@ from swarmbus.kit.errors import DeadlineExceeded, Details, Unavailable
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.telemetry.metrics import STORE_READ
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.store.replica import StoreReplica
 
 INITIAL_SYNC_TIMEOUT_S = 1.0
 """How long a stale read waits for the replica to load its initial state. After that, the client retries."""
 
 
-class Reads:
+class ReadBarrier:
     """Waits until the replica is current enough for a read."""
 
-    def __init__(self, store: StoreClient, replica: Replica, tasks: TaskOwner, timeout_s: float) -> None:
+    def __init__(self, store: StoreClient, replica: StoreReplica, tasks: TaskOwner, timeout_s: float) -> None:
         self._store = store
         self._replica = replica
         self._tasks = tasks
@@ -36,12 +36,12 @@ class Reads:
         waited_for = self._next
         if not self._running:
             self._running = True
-            self._tasks.spawn("barriers", self._run())
+            self._tasks.spawn("barriers", self._run_barrier_requests())
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._replica.wait_version(await asyncio.shield(waited_for))
+                await self._replica.wait_for_version(await asyncio.shield(waited_for))
         except TimeoutError:
             raise DeadlineExceeded(
                 "timed out waiting for the Raft store to confirm that the read is up to date"
@@ -50,14 +50,14 @@ class Reads:
             STORE_READ.observe(loop.time() - started_at)
 
     async def wait_for_initial_sync(self, remaining_s: float | None = None) -> None:
-        """Wait until the replica has its initial state. Raises Unavailable before ``remaining_s`` expires."""
+        """Wait until the replica has its initial state. Raises Unavailable before ``seconds_until_deadline`` expires."""
         if self._replica.synced:
             return
         try:
             async with asyncio.timeout(
                 INITIAL_SYNC_TIMEOUT_S if remaining_s is None else min(INITIAL_SYNC_TIMEOUT_S, remaining_s / 2)
             ):
-                await self._replica.wait_version(0)
+                await self._replica.wait_for_version(0)
         except TimeoutError:
             message = "this manager has just started and has not caught up with the cluster state yet"
             raise Unavailable(message, Details(retry_ms=200)) from None
@@ -66,14 +66,14 @@ class Reads:
         """Wait until the replica includes a transaction that this process proposed."""
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._replica.wait_version(version)
+                await self._replica.wait_for_version(version)
         except TimeoutError:
             message = (
                 "the store processed the request, but this manager's replica is too far behind to report the result"
             )
             raise DeadlineExceeded(message, Details(maybe_executed=True)) from None
 
-    async def _run(self) -> None:
+    async def _run_barrier_requests(self) -> None:
         """Request read barriers one at a time while readers are waiting.
 
         Each barrier serves the readers that arrived before it was requested.
@@ -82,7 +82,7 @@ class Reads:
             while self._next is not None:
                 served, self._next = self._next, None
                 try:
-                    version = await self._store.barrier(timeout_s=self._timeout_s)
+                    version = await self._store.read_barrier(timeout_s=self._timeout_s)
                 except Exception as error:  # noqa: BLE001 - the error is passed to every reader
                     if not served.done():
                         served.set_exception(error)

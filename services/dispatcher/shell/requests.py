@@ -20,17 +20,17 @@ from typing import Any, Protocol, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
-from swarmbus.dispatcher.core.control.quotas import check_write, is_subject_to_quota
-from swarmbus.dispatcher.core.control.results import RequestResult, conflict_error
+from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
+from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.planning.loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.shell.reads import Reads
+from swarmbus.dispatcher.shell.reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import backup, control, diagnosis, issues, secrets_configs, volumes
 from swarmbus.kit.messages.idempotency import ATTEMPTS_MAX, Identity, OutcomeReply, OutcomeRequest
 from swarmbus.kit.messages.method import Call, Empty
@@ -40,7 +40,7 @@ from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Object
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, with_meta
 from swarmbus.kit.state.transaction import CONCURRENT_WRITE_CONFLICTS, TxResult
 from swarmbus.kit.store.client import StoreClient
@@ -67,7 +67,7 @@ _SERIALIZED_METHODS = frozenset({control.UPDATE_NODE.name, control.REMOVE_NODE.n
 _EXPLAINING_SAFE_MODE = frozenset({diagnosis.WHY.name, issues.NEEDS.name})
 
 
-class Leader(Protocol):
+class LeaderStateProvider(Protocol):
     """The leadership state that request handlers need."""
 
     @property
@@ -78,7 +78,7 @@ class Leader(Protocol):
         """Return as soon as this manager is the leader.
 
         Raises Unavailable, which names the leader, if another manager is the leader. If there is no leader, it raises
-        before ``remaining_s`` expires.
+        before ``seconds_until_deadline`` expires.
         """
 
     def safe_mode(self) -> SafeModeStatus | None:
@@ -103,13 +103,19 @@ class Leader(Protocol):
         """Return the nodes' disk space. Only the leader has it."""
 
 
-def done(_: object) -> Empty:
+def empty_reply(_: object) -> Empty:
     return Empty()
 
 
-class Requests:
+class RequestProcessor:
     def __init__(
-        self, table: Table, runtime: Runtime, store: StoreClient, state: State, reads: Reads, leader: Leader
+        self,
+        table: Table,
+        runtime: AppDependencies,
+        store: StoreClient,
+        state: StoreState,
+        reads: ReadBarrier,
+        leader: LeaderStateProvider,
     ) -> None:
         self.table = table
         self.runtime = runtime
@@ -210,8 +216,8 @@ class Requests:
 
     async def change(self, context: Context, evaluate: Callable[[], RequestResult]) -> Object:
         """Commit a request's writes and return the resulting object."""
-        async with self._serialized(context.method):
-            return await self._write(context, evaluate)
+        async with self._lock_conflicting_requests(context.method):
+            return await self._commit_with_retries(context, evaluate)
 
     async def change_with_result(
         self, context: Context, evaluate: Callable[[], tuple[RequestResult, ExtraT]]
@@ -226,17 +232,17 @@ class Requests:
 
         return await self.change(context, evaluate_and_capture), extras[0]
 
-    async def outcome(self, context: Context, request: OutcomeRequest) -> OutcomeReply:
+    async def get_write_outcome(self, context: Context, request: OutcomeRequest) -> OutcomeReply:
         """Report whether a write request was applied, for a client that lost the reply."""
         await self.leader.ensure_leader(context.remaining_s)
         tried = (request.order_id.identity(attempt) for attempt in range(ATTEMPTS_MAX))
         version = await self._store.settle(tried, within_s=request.within_s)
         return OutcomeReply(is_done=None if version is None else version > 0, version=version or 0)
 
-    async def _write(self, context: Context, evaluate: Callable[[], RequestResult]) -> Object:
+    async def _commit_with_retries(self, context: Context, evaluate: Callable[[], RequestResult]) -> Object:
         for attempt in range(ATTEMPTS_MAX):
             await self.leader.ensure_leader(context.remaining_s)
-            outcome = await self._evaluate(evaluate)
+            outcome = await self._compute_writes(evaluate)
             assert outcome.obj is not None
             if not outcome.ops:
                 return outcome.obj
@@ -248,15 +254,19 @@ class Requests:
             else:
                 result = await self._propose(context, outcome, identity)
             if result.conflict is None:
-                return self._as_written(outcome.obj, result.version)
+                return self._get_object_as_written(outcome.obj, result.version)
             if result.conflict.reason not in CONCURRENT_WRITE_CONFLICTS:
-                raise conflict_error(result.conflict)
+                raise conflict_to_user_error(result.conflict)
         raise FailedPrecondition("the update conflicted with other writes because the object keeps changing: try again")
 
     async def _propose(self, context: Context, outcome: RequestResult, identity: Identity | None) -> TxResult:
         """Store the writes, and wait until the state reflects the result."""
         result = await self._store.propose(
-            outcome.ops, raise_conflict=False, actor=actor_of(context.caller), cause=context.method, identity=identity
+            outcome.ops,
+            raise_conflict=False,
+            actor=describe_caller(context.caller),
+            cause=context.method,
+            identity=identity,
         )
         await self._reads.reached(result.version)
         return result
@@ -274,13 +284,13 @@ class Requests:
                 await self._store.settle((self._unsettled,), within_s=0.0)
                 self._unsettled = None
             await self._reads.fresh()
-            check_write(self.state, outcome)
+            check_write_within_quota(self.state, outcome)
             self._unsettled = identity or Identity(client=f"quota/{self.runtime.ids.new('request')}", sequence=0)
             result = await self._propose(context, outcome, self._unsettled)
             self._unsettled = None
             return result
 
-    async def _evaluate(self, evaluate: Callable[[], RequestResult]) -> RequestResult:
+    async def _compute_writes(self, evaluate: Callable[[], RequestResult]) -> RequestResult:
         """Return a request's writes.
 
         If the request is rejected or changes nothing, evaluate it again after a linearizable read. Such a result never
@@ -296,7 +306,7 @@ class Requests:
             outcome = evaluate()
         return outcome
 
-    def _as_written(self, obj: Object, version: int) -> Object:
+    def _get_object_as_written(self, obj: Object, version: int) -> Object:
         """Return an object as this request wrote it, ignoring later changes."""
         stored = self.state.get(TABLE_OF[type(obj)], obj.id)
         if stored is None or stored.meta.version <= version:
@@ -304,7 +314,7 @@ class Requests:
         return with_meta(obj, replace(stored.meta, version=version))
 
     @asynccontextmanager
-    async def _serialized(self, method: str) -> AsyncIterator[None]:
+    async def _lock_conflicting_requests(self, method: str) -> AsyncIterator[None]:
         """Wait until a request can be evaluated, and block conflicting requests until its writes are stored."""
         if method in _EXCLUSIVE_METHODS:
             async with self._exclusive_lock:
@@ -327,7 +337,7 @@ class Requests:
             yield
 
 
-def actor_of(caller: Caller) -> str:
+def describe_caller(caller: Caller) -> str:
     """Describe the caller, for the event log."""
     if caller.addr.startswith("uid:"):
         return f"user {caller.addr.removeprefix('uid:')} on {caller.node_id or 'this node'}"

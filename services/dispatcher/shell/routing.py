@@ -17,8 +17,8 @@ from msgspec import Struct, field
 
 from swarmbus.dispatcher.core.sessions.connection_draining import ConnectionDraining
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, for_node, split_large_routes
-from swarmbus.dispatcher.shell.wake_ups import WakeUp, WakeUps
+from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node, split_large_routes
+from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.method import Empty
@@ -28,22 +28,22 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Object, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import View
-from swarmbus.kit.wire.chunking import stream_parts
+from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.wire.chunking import split_stream_message
 
 BuilderT = TypeVar("BuilderT", RouteTableBuilder, OverlayTableBuilder)
 CHANGES_MAX = 64
 """A reader that falls this many changes behind gets the full table again."""
 
 
-class Routing:
+class RoutingTablePublisher:
     """The route and overlay tables of one leadership term, and the tasks whose shutdown waits for nodes to apply them."""
 
     def __init__(
         self,
-        state: View,
+        state: StoreView,
         clock: Clock,
         interval_s: float,
         *,
@@ -67,33 +67,35 @@ class Routing:
 
     # -- inputs
 
-    def await_nodes(self, nodes: Sequence[NodeId], now: float) -> None:
+    def expect_acks_from_nodes(self, nodes: Sequence[NodeId], now: float) -> None:
         """Wait for acknowledgments from these nodes, because they may still use an earlier leader's tables."""
-        self._gateways.await_nodes(nodes, now)
-        self._overlay_nodes.await_nodes([node for node in nodes if self._overlays.builder.networks_of(node)], now)
+        self._gateways.expect_gateways(nodes, now)
+        self._overlay_nodes.expect_gateways(
+            [node for node in nodes if self._overlays.builder.get_node_networks(node)], now
+        )
 
-    def absorb(self, event: Event) -> None:
+    def on_store_event(self, event: ObjectChangeEvent) -> None:
         if event.table is Table.TASK:
-            self.hold_back(event.old, event.new)
+            self.defer_task_shutdown(event.old, event.new)
         elif event.table is Table.NODE and event.new is None:
             self.remove_node(NodeId(event.object.id))
-        self._routes.builder.notice(self._state, event)
-        self._overlays.builder.notice(event)
+        self._routes.builder.on_store_event(self._state, event)
+        self._overlays.builder.on_store_event(event)
 
     def remove_node(self, node: NodeId) -> None:
         self._gateways.remove_gateway(node)
         self._overlay_nodes.remove_gateway(node)
 
-    def hold_back(self, old: Object | None, new: Object | None) -> None:
+    def defer_task_shutdown(self, old: Object | None, new: Object | None) -> None:
         """Withhold a task's shutdown from its node while traffic may still be routed to it."""
         is_newly_stopping = not isinstance(old, Task) or old.desired_state <= TaskState.COMPLETE
         routes = self._routes.builder
         for draining, builder in ((self._gateways, routes), (self._overlay_nodes, self._overlays.builder)):
             if isinstance(new, Task) and new.desired_state > TaskState.COMPLETE and builder.routes_to(new):
                 if is_newly_stopping:
-                    draining.hold(new.id, self._clock.wall(), routes.drain_s(new.service_id))
+                    draining.defer_task_shutdown(new.id, self._clock.wall(), routes.get_drain_timeout_s(new.service_id))
             elif isinstance(old, Task):
-                draining.drop(old.id)
+                draining.remove_task(old.id)
 
     # -- outputs
 
@@ -106,42 +108,44 @@ class Routing:
         if not self._overlays.builder.is_stale:
             self._overlay_nodes.published(self._overlays.builder.epoch)
             for node, epoch in self._overlays.acknowledged_epochs():
-                self._overlay_nodes.acknowledge(node, AckRoutes(epoch=epoch))
-        for task_id in (*self._gateways.released(now), *self._overlay_nodes.released(now)):
+                self._overlay_nodes.record_route_table_ack(node, AckRoutes(epoch=epoch))
+        for task_id in (*self._gateways.release_drained_tasks(now), *self._overlay_nodes.release_drained_tasks(now)):
             if task_id in self._gateway_waiters:
                 self._gateway_waiters.pop(task_id).set()
             task = self._state.tasks.get(task_id)
-            if task is not None and not (self._gateways.holds(task_id) or self._overlay_nodes.holds(task_id)):
+            if task is not None and not (
+                self._gateways.is_shutdown_deferred(task_id) or self._overlay_nodes.is_shutdown_deferred(task_id)
+            ):
                 self._release(task)
 
     async def wait_for_gateways(self, node: NodeId) -> None:
         """Wait until every gateway has applied the current state of a node's tasks, or has timed out."""
         waiter_id = TaskId(f"tasks of {node}")
         done = self._gateway_waiters.setdefault(waiter_id, asyncio.Event())
-        self._gateways.hold(waiter_id, self._clock.wall())
+        self._gateways.defer_task_shutdown(waiter_id, self._clock.wall())
         self._wake()
         await done.wait()
 
-    def flush_delays(self, now: float, loop_now: float) -> Iterator[float]:
+    def iter_next_flush_delays(self, now: float, loop_now: float) -> Iterator[float]:
         """Yield the delays in seconds until ``flush`` has work, assuming no further input."""
         for draining in (self._gateways, self._overlay_nodes):
-            if (end := draining.deadline()) is not None:
+            if (end := draining.next_release_time()) is not None:
                 yield end - now
         for streams in (self._routes, self._overlays):
-            if (flush := streams.flush_in(loop_now)) is not None:
+            if (flush := streams.seconds_until_flush(loop_now)) is not None:
                 yield flush
 
-    def agent_view(self, task: Task) -> Task:
-        return self._overlay_nodes.agent_view(self._gateways.agent_view(task))
+    def get_task_for_agent(self, task: Task) -> Task:
+        return self._overlay_nodes.get_task_for_agent(self._gateways.get_task_for_agent(task))
 
-    def problems(self, leader: NodeId) -> Mapping[NodeId, Sequence[PortProblem]]:
+    def get_port_problems(self, leader: NodeId) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems by node. Ports that were omitted from the table are listed under the leader."""
-        found: dict[NodeId, Sequence[PortProblem]] = self._gateways.problems()
-        if omitted := self._routes.builder.problems():
+        found: dict[NodeId, Sequence[PortProblem]] = self._gateways.get_port_problems()
+        if omitted := self._routes.builder.get_port_problems():
             found[leader] = (*omitted, *found.get(leader, ()))
         return found
 
-    def fail(self, error: SwarmError) -> None:
+    def fail_streams(self, error: SwarmError) -> None:
         self._routes.wake_ups.fail(error)
         self._overlays.wake_ups.fail(error)
 
@@ -153,15 +157,17 @@ class Routing:
         From now on, connection draining waits for this gateway's acknowledgments.
         """
         node = NodeId(context.caller.node_id)
-        self._gateways.joined(node)
+        self._gateways.on_gateway_connected(node)
         if request.mesh_port:
-            self._routes.builder.mesh_opened(self._state, node, request.mesh_port)
+            self._routes.builder.record_gateway_mesh_port(self._state, node, request.mesh_port)
             self._wake()
         try:
             async with aclosing(self._routes.watch()) as tables:
                 async for table in tables:
-                    node_table = for_node(table, node)
-                    for part in stream_parts(split_large_routes(node_table)) if request.in_parts else (node_table,):
+                    node_table = filter_table_for_node(table, node)
+                    for part in (
+                        split_stream_message(split_large_routes(node_table)) if request.in_parts else (node_table,)
+                    ):
                         yield part
         finally:
             self._gateways.left(node, self._clock.wall())
@@ -169,7 +175,7 @@ class Routing:
 
     async def acknowledge_routes(self, context: Context, ack: AckRoutes) -> Empty:
         """Record that a gateway has applied a table."""
-        self._gateways.acknowledge(NodeId(context.caller.node_id), ack)
+        self._gateways.record_route_table_ack(NodeId(context.caller.node_id), ack)
         self._wake()
         return Empty()
 
@@ -181,12 +187,12 @@ class Routing:
         From now on, connection draining waits for this node's acknowledgments.
         """
         node = NodeId(context.caller.node_id)
-        self._overlay_nodes.joined(node)
+        self._overlay_nodes.on_gateway_connected(node)
         try:
             async with aclosing(self._overlays.watch(self._state, node, request)) as tables:
                 self._wake()
                 async for table in tables:
-                    for part in stream_parts(table) if request.in_parts else (table,):
+                    for part in split_stream_message(table) if request.in_parts else (table,):
                         yield part
         finally:
             self._overlay_nodes.left(node, self._clock.wall())
@@ -194,43 +200,43 @@ class Routing:
 
     async def acknowledge_overlays(self, context: Context, ack: AckOverlays) -> Empty:
         """Record that a node has applied an overlay table to its kernel."""
-        self._overlays.confirmed(NodeId(context.caller.node_id), ack.epoch)
+        self._overlays.record_ack(NodeId(context.caller.node_id), ack.epoch)
         self._wake()
         return Empty()
 
 
-class _Streams(Generic[BuilderT]):
+class _TableStreams(Generic[BuilderT]):
     """The streams that send one table, either routes or overlays, to its readers."""
 
     def __init__(self, builder: BuilderT, interval_s: float) -> None:
         self.builder: BuilderT = builder
-        self.wake_ups = WakeUps()
+        self.wake_ups = StreamSignalGroup()
         self._interval_s = interval_s
         self._flushed_at = float("-inf")
 
-    def flush_in(self, loop_now: float) -> float | None:
+    def seconds_until_flush(self, loop_now: float) -> float | None:
         """Return the seconds until the next flush, or None if nothing has changed."""
         return max(0.0, self._flushed_at + self._interval_s - loop_now) if self.builder.is_stale else None
 
     def _start_flush(self, loop_now: float) -> bool:
         """Start a flush and return True, if there are changes and the minimum interval has passed."""
-        if self.flush_in(loop_now) != 0:
+        if self.seconds_until_flush(loop_now) != 0:
             return False
         self._flushed_at = loop_now
         return True
 
 
-class _RouteStreams(_Streams[RouteTableBuilder]):
+class _RouteStreams(_TableStreams[RouteTableBuilder]):
     """The route table streams of all gateways."""
 
     def __init__(self, builder: RouteTableBuilder, interval_s: float) -> None:
         super().__init__(builder, interval_s)
-        self._queues: dict[WakeUp, deque[RouteTable]] = {}
+        self._queues: dict[StreamSignal, deque[RouteTable]] = {}
 
     async def watch(self) -> AsyncGenerator[RouteTable, None]:
         """Yield the route table and its changes for as long as this manager is the leader."""
         wake_up = self.wake_ups.add()
-        queue = self._queues[wake_up] = deque([self.builder.full()])
+        queue = self._queues[wake_up] = deque([self.builder.build_full_table()])
         try:
             while True:
                 while queue:
@@ -240,7 +246,7 @@ class _RouteStreams(_Streams[RouteTableBuilder]):
             self.wake_ups.remove(wake_up)
             del self._queues[wake_up]
 
-    def flush(self, view: View, loop_now: float) -> None:
+    def flush(self, view: StoreView, loop_now: float) -> None:
         table = self.builder.refresh(view) if self._start_flush(loop_now) else None
         if table is None:
             return
@@ -248,11 +254,11 @@ class _RouteStreams(_Streams[RouteTableBuilder]):
             queue.append(table)
             if len(queue) > CHANGES_MAX:
                 queue.clear()
-                queue.append(self.builder.full())
+                queue.append(self.builder.build_full_table())
         self.wake_ups.notify()
 
 
-class _Watcher(Struct):
+class _OverlaySubscriber(Struct):
     node: NodeId
     networks: frozenset[NetworkId]
     queue: deque[OverlayTable] = field(default_factory=deque)
@@ -262,19 +268,19 @@ class _Watcher(Struct):
     """The table version that the node last acknowledged."""
 
 
-class _OverlayStreams(_Streams[OverlayTableBuilder]):
+class _OverlayStreams(_TableStreams[OverlayTableBuilder]):
     """The overlay table streams of all nodes."""
 
     def __init__(self, builder: OverlayTableBuilder, interval_s: float) -> None:
         super().__init__(builder, interval_s)
-        self._watchers: dict[WakeUp, _Watcher] = {}
+        self._watchers: dict[StreamSignal, _OverlaySubscriber] = {}
 
-    async def watch(self, view: View, node: NodeId, request: WatchOverlays) -> AsyncGenerator[OverlayTable, None]:
+    async def watch(self, view: StoreView, node: NodeId, request: WatchOverlays) -> AsyncGenerator[OverlayTable, None]:
         """Yield a node's overlay table and its changes for as long as this manager is the leader."""
         self.builder.set_tunnel_endpoint(view, node, request)
         wake_up = self.wake_ups.add()
-        watcher = self._watchers[wake_up] = _Watcher(node, self.builder.networks_of(node))
-        self._send(watcher, self.builder.full(watcher.networks))
+        watcher = self._watchers[wake_up] = _OverlaySubscriber(node, self.builder.get_node_networks(node))
+        self._send(watcher, self.builder.build_full_table(watcher.networks))
         try:
             while True:
                 while watcher.queue:
@@ -284,20 +290,20 @@ class _OverlayStreams(_Streams[OverlayTableBuilder]):
             self.wake_ups.remove(wake_up)
             del self._watchers[wake_up]
 
-    def flush(self, view: View, loop_now: float) -> None:
+    def flush(self, view: StoreView, loop_now: float) -> None:
         """Send each node the changes that affect it."""
         if not self._start_flush(loop_now) or not self.builder.refresh(view):
             return
         for watcher in self._watchers.values():
-            networks = self.builder.networks_of(watcher.node)
+            networks = self.builder.get_node_networks(watcher.node)
             if networks != watcher.networks:
                 watcher.networks = networks
-                self._send(watcher, self.builder.full(networks))
-            elif (table := self.builder.change(networks)) is not None:
+                self._send(watcher, self.builder.build_full_table(networks))
+            elif (table := self.builder.build_incremental_update(networks)) is not None:
                 self._send(watcher, table)
         self.wake_ups.notify()
 
-    def confirmed(self, node: NodeId, epoch: int) -> None:
+    def record_ack(self, node: NodeId, epoch: int) -> None:
         """Record that a node has applied this version of the overlay table to its kernel."""
         for watcher in self._watchers.values():
             if watcher.node == node:
@@ -312,9 +318,9 @@ class _OverlayStreams(_Streams[OverlayTableBuilder]):
         for watcher in self._watchers.values():
             yield watcher.node, self.builder.epoch if watcher.acked_epoch >= watcher.sent_epoch else watcher.acked_epoch
 
-    def _send(self, watcher: _Watcher, table: OverlayTable) -> None:
+    def _send(self, watcher: _OverlaySubscriber, table: OverlayTable) -> None:
         if len(watcher.queue) >= CHANGES_MAX:
             watcher.queue.clear()
-            table = self.builder.full(watcher.networks)
+            table = self.builder.build_full_table(watcher.networks)
         watcher.queue.append(table)
         watcher.sent_epoch = table.epoch

@@ -6,17 +6,22 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from swarmbus.dispatcher.core.safe_mode import SafeModeStatus, leftover_removals, may_be_repaired, remaining_pause_s
+from swarmbus.dispatcher.core.safe_mode import (
+    SafeModeStatus,
+    may_be_repaired,
+    plan_removed_service_cleanup,
+    remaining_pause_s,
+)
 from swarmbus.dispatcher.shell.failure_monitor import FailureMonitor
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
-from swarmbus.kit.state.view import node_name
+from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.state.view import get_node_name
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Batch, Replica
+from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
 
 LOOPS_ACTOR = "dispatcher"
 """The actor name that the event log shows for transactions that the control loops write."""
@@ -29,7 +34,7 @@ class SafeMode:
     """Tracks whether this dispatcher is in safe mode, and acts as the leader while it is."""
 
     def __init__(
-        self, monitor: FailureMonitor, replica: Replica, store: StoreClient, clock: Clock, node: NodeId
+        self, monitor: FailureMonitor, replica: StoreReplica, store: StoreClient, clock: Clock, node: NodeId
     ) -> None:
         self._monitor = monitor
         self._replica = replica
@@ -72,10 +77,10 @@ class SafeMode:
         """Return the notice for users, or None outside safe mode."""
         if not self.is_active:
             return None
-        name = node_name(self._replica.state, self._node)
+        name = get_node_name(self._replica.state, self._node)
         return SafeModeStatus(manager=name, failures=self._failures, remaining_s=max(0.0, self._remaining_s()))
 
-    def absorb(self, batch: Batch) -> None:
+    def on_store_changes(self, batch: ChangeBatch) -> None:
         """Shorten safe mode if a change may have removed its cause."""
         if not self.is_active:
             return
@@ -84,7 +89,7 @@ class SafeMode:
         if (events or batch.reset) and may_be_repaired(self._replica.state, self._failures[-1], events):
             self._until = self._clock.monotonic() + RESUME_DELAY_S
 
-    async def lead(self, is_leader: Callable[[], bool], changes: Changes) -> None:
+    async def run_as_leader(self, is_leader: Callable[[], bool], changes: ChangeNotifier) -> None:
         """Act as the leader until safe mode ends or leadership is lost.
 
         ``changes`` signals when either may have happened.
@@ -92,10 +97,10 @@ class SafeMode:
         state = self._replica.state
         self._removed.update({task.service_id for task in state.tasks.values()} - {"", *state.services})
         self.is_leading = True
-        changes.announce()
+        changes.notify_all()
         try:
             while is_leader():
-                if await self._remove_leftovers():
+                if await self._purge_removed_services():
                     continue
                 if self._remaining_s() <= 0:
                     self._log.info("dispatcher left safe mode")
@@ -106,15 +111,15 @@ class SafeMode:
         finally:
             self.is_leading = False
 
-    async def _remove_leftovers(self) -> bool:
+    async def _purge_removed_services(self) -> bool:
         """Delete a batch of tasks and spec versions of removed services. Return whether anything was deleted."""
-        ops = leftover_removals(self._replica.state, self._removed)
+        ops = plan_removed_service_cleanup(self._replica.state, self._removed)
         if not ops:
             return False
         try:
             result = await self._store.propose(ops, actor="safe mode", cause="service removed")
             async with asyncio.timeout(RETRY_S):
-                await self._replica.wait_version(result.version)
+                await self._replica.wait_for_version(result.version)
         except (SwarmError, TimeoutError) as error:
             self._log.warning("failed to delete tasks of removed services", reason=str(error))
             return False

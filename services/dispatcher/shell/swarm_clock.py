@@ -37,7 +37,7 @@ class ClusterClock:
         self._now = min(max(self._clock.wall(), slowest), fastest)
         return self._now
 
-    def apply_stamp(self, stamp: float) -> None:
+    def observe_leader_timestamp(self, stamp: float) -> None:
         """Observe a timestamp that the current leader wrote to the store."""
         if 0.0 < stamp - self.wall() <= AHEAD_MAX_S:
             self._now = stamp

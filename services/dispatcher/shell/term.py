@@ -15,44 +15,44 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinning
-from swarmbus.dispatcher.core.loops import all_loops
-from swarmbus.dispatcher.core.orchestrator.roles import Roles
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.loops import create_control_loops
+from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
-from swarmbus.dispatcher.core.planning.passes import Planning
-from swarmbus.dispatcher.core.planning.pending_state import Proposal
+from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner
+from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.rejected_writes import blame_largest_write
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.sessions.leadership import Leadership
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
-from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, Sessions
+from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
 from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
 from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
-from swarmbus.dispatcher.shell.images import Images
+from swarmbus.dispatcher.shell.images import ImageLookupBroker
 from swarmbus.dispatcher.shell.log_streams import LogStreams
-from swarmbus.dispatcher.shell.members import Members
-from swarmbus.dispatcher.shell.reads import Reads
-from swarmbus.dispatcher.shell.routing import Routing
-from swarmbus.dispatcher.shell.volumes import VolumeWork
+from swarmbus.dispatcher.shell.members import RaftMemberRemover
+from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
+from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.reconnect import local
 from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.session import AwayNotice, ReportVolumes, UpdateTaskStatus, UpdateVolumes
 from swarmbus.kit.model.ids import NodeId, SessionId, TaskId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.model.status.node_status_messages import NOT_BACK, STOPPED, expected_by, restarting
-from swarmbus.kit.runtime.drivers.volume_driver import VolumeDrivers
+from swarmbus.kit.model.status.node_status_messages import NOT_BACK, STOPPED, expected_by, format_restarting_message
+from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.telemetry.metrics import STORE_DROPPED
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import ConflictReason, TxResult
 from swarmbus.kit.store.client import StoreClient
-from swarmbus.kit.store.replica import Batch, Replica
+from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
 
 PAUSE_S = 0.1
 """The minimum delay before retrying a write to a busy store."""
@@ -65,16 +65,16 @@ KeyT = TypeVar("KeyT", NodeId, TaskId)
 ResultT = TypeVar("ResultT")
 
 
-class Term:
+class LeaderTerm:
     def __init__(
         self,
         settings: DispatcherSettings,
-        runtime: Runtime,
+        runtime: AppDependencies,
         store: StoreClient,
-        reads: Reads,
-        replica: Replica,
-        leadership: Leadership,
-        volume_drivers: VolumeDrivers,
+        reads: ReadBarrier,
+        replica: StoreReplica,
+        leadership: DispatcherLeadership,
+        volume_drivers: VolumeDriverRegistry,
     ) -> None:
         self._settings = settings
         self.runtime = runtime
@@ -92,22 +92,28 @@ class Term:
         node_id = runtime.node.facts.node_id
         self.statuses = TaskStatusLoop(node_id)
         self.presence = NodeStatusLoop()
-        self.roles = Roles()
-        loops = all_loops(lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles))
-        self.planning = Planning(state, loops)
-        self.sessions = Sessions(runtime.rng)
+        self.roles = NodeRoleLoop()
+        loops = create_control_loops(
+            lambda: TaskId(runtime.ids.new("task")), (self.presence, self.statuses, self.roles)
+        )
+        self.planning = ControlLoopRunner(state, loops)
+        self.sessions = AgentSessions(runtime.rng)
         self.agents = AgentStreams(state, runtime.clock, runtime.ids, reads, self.sessions, leadership, self)
-        self.routing = Routing(
-            state, runtime.clock, settings.routes_interval_s, wake=self.nudge, release=self.agents.released
+        self.routing = RoutingTablePublisher(
+            state,
+            runtime.clock,
+            settings.routes_interval_s,
+            wake=self.on_deadline_changed,
+            release=self.agents.on_task_drained,
         )
         self.logs = LogStreams(state, runtime.ids, self.agents)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents)
-        self.images = Images(state, runtime.ids, self.agents)
-        self.volumes = VolumeWork(state, store, reads, volume_drivers, on_lost=self.fail)
-        self.members = Members(
-            local(runtime.bus, settings.socket("raft")), self.roles, state, node_id, self._replan_roles
+        self.images = ImageLookupBroker(state, runtime.ids, self.agents)
+        self.volumes = VolumeOperationRunner(state, store, reads, volume_drivers, on_lost=self.fail)
+        self.members = RaftMemberRemover(
+            local(runtime.bus, settings.socket("raft")), self.roles, state, node_id, self._schedule_role_reconciliation
         )
-        self._apply_period(state.cluster)
+        self._apply_heartbeat_period(state.cluster)
 
     # -- lifecycle
 
@@ -120,20 +126,20 @@ class Term:
 
     def _load(self) -> Slices[None]:
         yield from self.planning.load()
-        for batch in batches(self.state.tasks.values()):
+        for batch in iter_batches(self.state.tasks.values()):
             yield
             for task in batch:
-                self.routing.hold_back(None, task)
-        for nodes in batches(self.state.nodes.values()):
-            yield from self._await_nodes(nodes)
+                self.routing.defer_task_shutdown(None, task)
+        for nodes in iter_batches(self.state.nodes.values()):
+            yield from self._mark_ready_nodes_unknown(nodes)
 
     async def run(self) -> SwarmError:
         """Run until the term must close, and return the reason."""
         self._log.info("dispatcher started acting as leader", version=self.state.version, tasks=len(self.state.tasks))
-        self.sync_members()
-        self._tasks.spawn("passes", self._passes())
+        self.sync_raft_members()
+        self._tasks.spawn("passes", self._run_control_loops())
         self._tasks.spawn("members", self.members.run())
-        self._tasks.spawn("volumes", self._work_on_volumes())
+        self._tasks.spawn("volumes", self._run_volume_operations())
         failed = self._tasks.spawn("failed", self._tasks.failed())
         await asyncio.wait((failed, self._failure), return_when=asyncio.FIRST_COMPLETED)
         if failed.done():
@@ -147,7 +153,7 @@ class Term:
     async def close(self, why: SwarmError) -> None:
         """Close every stream and discard all state. Idempotent."""
         self.agents.wake_ups.fail(why)
-        self.routing.fail(why)
+        self.routing.fail_streams(why)
         self.logs.wake_ups.fail(why)
         self.exec_streams.wake_ups.fail(why)
         self.images.close(why)
@@ -159,138 +165,142 @@ class Term:
 
     # -- inputs
 
-    def absorb(self, batch: Batch) -> None:
+    def absorb(self, batch: ChangeBatch) -> None:
         """Process changes that the store applied."""
         now = self.runtime.clock.wall()
-        self.planning.absorb(batch.events, now)
+        self.planning.on_events_applied(batch.events, now)
         for event in batch.events:
             if event.table is Table.TASK:
-                self._settle(self._task_waiters, self.statuses.stored(event))
+                self._notify_write_waiters(self._task_waiters, self.statuses.on_task_stored(event))
             elif event.table is Table.NODE:
-                self.members.notify()
-                self._settle(self._node_waiters, self.presence.stored(event))
+                self.members.on_membership_change()
+                self._notify_write_waiters(self._node_waiters, self.presence.on_node_stored(event))
                 if event.new is None:
                     self.sessions.remove(NodeId(event.object.id))
             elif event.table is Table.CLUSTER and isinstance(event.new, Cluster):
-                self._apply_period(event.new)
-            self.routing.absorb(event)
-        self.agents.absorb(batch.events)
-        self.logs.absorb(batch.events)
-        self.volumes.absorb(batch.events)
+                self._apply_heartbeat_period(event.new)
+            self.routing.on_store_event(event)
+        self.agents.on_store_events(batch.events)
+        self.logs.on_store_events(batch.events)
+        self.volumes.on_store_events(batch.events)
         self._wake.set()
 
-    def sync_members(self) -> None:
+    def sync_raft_members(self) -> None:
         """Pass the Raft members from the latest status to the roles loop."""
         status = self.leadership.status
         if status is not None:
-            self.roles.apply_members(member.node_id for member in status.members)
-            self.members.notify()
+            self.roles.set_raft_members(member.node_id for member in status.members)
+            self.members.on_membership_change()
 
-    def _replan_roles(self, nodes: Sequence[NodeId]) -> None:
-        self.planning.mark_due(self.roles, nodes)
+    def _schedule_role_reconciliation(self, nodes: Sequence[NodeId]) -> None:
+        self.planning.enqueue_keys(self.roles, nodes)
         self._wake.set()
 
-    async def store_update(self, node: NodeId, node_update: NodeUpdate) -> None:
+    async def store_node_update(self, node: NodeId, node_update: NodeUpdate) -> None:
         if self._apply_node_update(node, node_update):
             await self._stored(self._node_waiters, [node])
 
     def _apply_node_update(self, node: NodeId, node_update: NodeUpdate) -> bool:
-        if not self.presence.apply_update(self.state, node, node_update):
+        if not self.presence.queue_node_update(self.state, node, node_update):
             return False
-        self.planning.mark_due(self.presence, (node,))
+        self.planning.enqueue_keys(self.presence, (node,))
         self._wake.set()
         return True
 
     # -- agent calls
 
-    def _node_in_session(self, context: Context, session: SessionId) -> NodeId:
+    def _validate_node_session(self, context: Context, session: SessionId) -> NodeId:
         node = NodeId(context.caller.node_id)
         self.sessions.check_session(node, session)
         return node
 
-    async def receive_statuses(self, context: Context, request: UpdateTaskStatus) -> Empty:
+    async def handle_task_statuses(self, context: Context, request: UpdateTaskStatus) -> Empty:
         """Process a node's task statuses, and return when they are stored."""
-        node = self._node_in_session(context, request.session_id)
-        tasks = self.statuses.offer(self.planning.pending, node, request.updates)
-        self.planning.mark_due(self.statuses, tasks)
+        node = self._validate_node_session(context, request.session_id)
+        tasks = self.statuses.queue_status_updates(self.planning.pending, node, request.updates)
+        self.planning.enqueue_keys(self.statuses, tasks)
         self._wake.set()
         await self._stored(self._task_waiters, tasks)
         return Empty()
 
-    async def receive_away(self, context: Context, notice: AwayNotice) -> Empty:
+    async def handle_node_shutdown_notice(self, context: Context, notice: AwayNotice) -> Empty:
         """Process a node's shutdown notice. Return when gateways have switched to other backends, where any exist."""
         node = NodeId(context.caller.node_id)
         until = self.sessions.end(node, notice.session_id, notice.back_within_s, self.runtime.clock.wall())
         self._log.info("node is stopping", stopping=node, back_within_s=notice.back_within_s)
         self.agents.ended(node)
         self.left(node)
-        message = restarting(until) if notice.back_within_s else STOPPED
-        await self.store_update(node, NodeUpdate(state=NodeState.DISCONNECTED, message=message))
+        message = format_restarting_message(until) if notice.back_within_s else STOPPED
+        await self.store_node_update(node, NodeUpdate(state=NodeState.DISCONNECTED, message=message))
         await self.routing.wait_for_gateways(node)
         return Empty()
 
-    async def receive_unpublished(self, context: Context, request: UpdateVolumes) -> Empty:
+    async def handle_volumes_unpublished(self, context: Context, request: UpdateVolumes) -> Empty:
         """Process a node's confirmation that it unpublished volumes, and return when it is stored."""
-        await self.volumes.unpublished(self._node_in_session(context, request.session_id), request.unpublished)
+        await self.volumes.record_unpublished(
+            self._validate_node_session(context, request.session_id), request.unpublished
+        )
         return Empty()
 
-    async def receive_volumes(self, context: Context, request: ReportVolumes) -> Empty:
+    async def handle_local_volume_report(self, context: Context, request: ReportVolumes) -> Empty:
         """Process a node's report of its local volumes. The report is stored asynchronously."""
-        node, pinning = self._node_in_session(context, request.session_id), self.planning.loop(VolumePinning)
-        self.planning.mark_due(pinning, pinning.apply_report(node, request))
+        node, pinning = self._validate_node_session(context, request.session_id), self.planning.loop(VolumePinningLoop)
+        self.planning.enqueue_keys(pinning, pinning.apply_volume_report(node, request))
         self._wake.set()
         return Empty()
 
     # -- callbacks for agent streams
 
-    def joined(self, node: NodeId) -> Sequence[NodeRequest]:
-        return self.logs.joined(node)
+    def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
+        return self.logs.on_node_connected(node)
 
-    def apply_clock(self, node: NodeId, ahead_s: float) -> None:
-        self.planning.loop(StackExpiryLoop).apply_clock(node, ahead_s)
+    def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
+        self.planning.loop(StackExpiryLoop).record_node_clock_offset(node, ahead_s)
 
-    def agent_view(self, task: Task) -> Task:
-        return self.routing.agent_view(task)
+    def get_task_for_agent(self, task: Task) -> Task:
+        return self.routing.get_task_for_agent(task)
 
     def left(self, node: NodeId) -> None:
         self.exec_streams.left(node)
         self.images.left(node)
 
-    def nudge(self) -> None:
+    def on_deadline_changed(self) -> None:
         self._wake.set()
 
     # -- sessions
 
-    def _await_nodes(self, nodes: Sequence[Node]) -> Slices[None]:
+    def _mark_ready_nodes_unknown(self, nodes: Sequence[Node]) -> Slices[None]:
         """Mark ready nodes as unknown until they register, because a new leader has no sessions."""
         yield
         now = self.runtime.clock.wall()
-        awaited = self.sessions.await_nodes(nodes, now)
-        self.routing.await_nodes(awaited, now)
+        awaited = self.sessions.start_heartbeat_deadlines(nodes, now)
+        self.routing.expect_acks_from_nodes(awaited, now)
         unknown_status = NodeUpdate(state=NodeState.UNKNOWN, message=LEADER_CHANGED)
         for node in awaited:
             yield
             if self.state.nodes[node].status.state is NodeState.READY:
                 self._apply_node_update(node, unknown_status)
 
-    def _apply_period(self, cluster: Cluster | None) -> None:
+    def _apply_heartbeat_period(self, cluster: Cluster | None) -> None:
         if cluster is not None:
             self.sessions.period_s = cluster.spec.dispatcher.heartbeat_period_s
 
     # -- control loop passes
 
-    async def _passes(self) -> None:
+    async def _run_control_loops(self) -> None:
         """Run the control loops whenever they have work, and propose the resulting transactions."""
         loop = asyncio.get_running_loop()
         last_pass = 0.0
         while True:
             self._wake.clear()
             now = self.runtime.clock.wall()
-            self._expire(now)
+            self._expire_agent_sessions(now)
             self.routing.flush(now, loop.time())
-            due = self.planning.due()
+            due = self.planning.next_pass_time()
             delay_s = (
-                last_pass + self._settings.pass_interval_s - loop.time() if self.planning.pending.proposals else 0.0
+                last_pass + self._settings.pass_interval_s - loop.time()
+                if self.planning.pending.in_flight_count
+                else 0.0
             )
             if due is not None and due <= now and delay_s <= 0:
                 last_pass = loop.time()
@@ -303,17 +313,17 @@ class Term:
                     self._tasks.spawn(f"proposal-{proposal.number}", self._propose(proposal))
                 await asyncio.sleep(0)
                 continue
-            await self._sleep(self._next_wake(due, now, max(delay_s, 0.0), loop.time()))
+            await self._sleep(self._compute_sleep_time(due, now, max(delay_s, 0.0), loop.time()))
 
-    def _next_wake(self, due: float | None, now: float, delay_s: float, loop_now: float) -> float:
+    def _compute_sleep_time(self, due: float | None, now: float, delay_s: float, loop_now: float) -> float:
         """Return the time to sleep, unless input arrives first."""
         waits = [self.sessions.sleep_max_s]
         if due is not None:
             waits.append(max(due - now, delay_s))
-        expiry = self.sessions.deadline()
+        expiry = self.sessions.next_heartbeat_deadline()
         if expiry is not None:
             waits.append(expiry - now)
-        waits += self.routing.flush_delays(now, loop_now)
+        waits += self.routing.iter_next_flush_delays(now, loop_now)
         return max(0.0, min(waits))
 
     async def _sleep(self, seconds: float) -> None:
@@ -323,10 +333,10 @@ class Term:
         except TimeoutError:
             pass
 
-    def _expire(self, now: float) -> None:
-        if self.sessions.record_awake(now):
+    def _expire_agent_sessions(self, now: float) -> None:
+        if self.sessions.detect_leader_pause(now):
             self._log.warning("leader was paused, resetting heartbeat timers")
-        for node in self.sessions.expired(now):
+        for node in self.sessions.close_expired_sessions(now):
             self._log.warning("node heartbeat expired", silent=node)
             known = self.state.nodes.get(node)
             why = NOT_BACK if known is not None and expected_by(known) else HEARTBEAT_FAILURE
@@ -335,25 +345,27 @@ class Term:
             self.routing.remove_node(node)
             self.left(node)
 
-    async def _work_on_volumes(self) -> None:
+    async def _run_volume_operations(self) -> None:
         self.volumes.start()
         raise await self.volumes.failed()
 
-    async def _propose(self, proposal: Proposal) -> None:
+    async def _propose(self, proposal: TransactionProposal) -> None:
         """Propose a transaction and process its result.
 
         If leadership is lost or the outcome is unknown, close the leadership term.
         """
         try:
-            result = await self._outcome(proposal, self.planning.cause(proposal), self.state.version)
+            result = await self._submit_proposal(
+                proposal, self.planning.describe_contributing_loops(proposal), self.state.version
+            )
         except (Unavailable, DeadlineExceeded) as error:
             self.fail(error)
             return
         async with self._state_lock:
-            self.planning.handle_result(proposal.number, result, self.runtime.clock.wall())
+            self.planning.handle_proposal_result(proposal.number, result, self.runtime.clock.wall())
         self._wake.set()
 
-    async def _outcome(self, proposal: Proposal, cause: str, version: int) -> TxResult:
+    async def _submit_proposal(self, proposal: TransactionProposal, cause: str, version: int) -> TxResult:
         """Return a transaction's result. ``version`` is the state version that the transaction was planned on.
 
         If the store rejects the transaction permanently, return that as a conflict instead of raising an error. Its
@@ -374,7 +386,7 @@ class Term:
                     return self._reject_proposal(proposal, cause, version, error)
                 self._log.info("cluster store is too busy to accept a write", reason=str(error), loops=cause)
                 if asyncio.get_running_loop().time() >= started_at + BUSY_REPORT_S:
-                    self.planning.record_delay(proposal, str(error), self.runtime.clock.wall())
+                    self.planning.record_proposal_delay(proposal, str(error), self.runtime.clock.wall())
                 await asyncio.sleep(max(PAUSE_S, error.details.retry_ms / 1000))
                 continue
             except SwarmError as error:
@@ -384,7 +396,7 @@ class Term:
                 log("transaction rejected", reason=result.conflict.reason, cause=result.conflict.message)
             return result
 
-    def _reject_proposal(self, proposal: Proposal, cause: str, version: int, error: SwarmError) -> TxResult:
+    def _reject_proposal(self, proposal: TransactionProposal, cause: str, version: int, error: SwarmError) -> TxResult:
         STORE_DROPPED.add()
         result = blame_largest_write(proposal.ops, version, str(error))
         assert result.conflict is not None, "a rejection always has a conflict"
@@ -404,7 +416,7 @@ class Term:
             waiters.setdefault(key, []).append(waiter)
         await waiter.future
 
-    def _settle(self, waiters: dict[KeyT, list[_WriteWaiter]], key: KeyT | None) -> None:
+    def _notify_write_waiters(self, waiters: dict[KeyT, list[_WriteWaiter]], key: KeyT | None) -> None:
         if key is not None:
             for waiter in waiters.pop(key, ()):
                 waiter.settle()
@@ -430,7 +442,7 @@ class _WriteWaiter:
 
 async def run_cooperatively(work: Slices[ResultT]) -> ResultT:
     """Run long work in time slices, so that other tasks on the event loop, especially heartbeats, can run."""
-    turns = time_sliced(work, asyncio.get_running_loop().time)
+    turns = run_in_time_slices(work, asyncio.get_running_loop().time)
     while True:
         try:
             next(turns)
@@ -440,7 +452,7 @@ async def run_cooperatively(work: Slices[ResultT]) -> ResultT:
         await asyncio.sleep(0)
 
 
-def time_sliced(work: Slices[ResultT], clock: Callable[[], float]) -> Slices[ResultT]:
+def run_in_time_slices(work: Slices[ResultT], clock: Callable[[], float]) -> Slices[ResultT]:
     """Run the work, and pause only at the end of each time slice.
 
     Before each pause, run a garbage collection of the young generations. A large table is then scanned while it is

@@ -14,9 +14,9 @@ from functools import partial
 
 from swarmbus.dispatcher.core.allocator import volume_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import with_node_unpublished
-from swarmbus.dispatcher.shell.reads import Reads
+from swarmbus.dispatcher.shell.reads import ReadBarrier
 from swarmbus.kit.errors import SwarmError, Unavailable
-from swarmbus.kit.messages.input_limits import TEXT_MAX, fitted
+from swarmbus.kit.messages.input_limits import TEXT_MAX, truncate_to_size_limit
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import NodeId, VolumeId
 from swarmbus.kit.model.objects import Volume
@@ -25,31 +25,31 @@ from swarmbus.kit.runtime.drivers.volume_driver import (
     RETRY_FIRST_S,
     RETRY_MAX_S,
     DriverInfo,
-    StepRequest,
     VolumeDriver,
-    VolumeDrivers,
+    VolumeDriverRegistry,
+    VolumeDriverRequest,
 )
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import Op, remove, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op
+from swarmbus.kit.state.view import StoreView
 from swarmbus.kit.store.client import StoreClient
 
 CONCURRENT_STEPS_MAX = 4
 ATTEMPTS_MAX = 20
 
 
-class VolumeWork:
+class VolumeOperationRunner:
     """Runs volume driver operations while this manager is the leader."""
 
     def __init__(
         self,
-        state: View,
+        state: StoreView,
         store: StoreClient,
-        reads: Reads,
-        drivers: VolumeDrivers,
+        reads: ReadBarrier,
+        drivers: VolumeDriverRegistry,
         *,
         on_lost: Callable[[SwarmError], None],
     ) -> None:
@@ -66,10 +66,10 @@ class VolumeWork:
         """The volumes that are being processed. Each event is set if its volume changes in the meantime."""
 
     def start(self) -> None:
-        self._refresh(list(self._state.volumes))
+        self._start_or_wake_operations(list(self._state.volumes))
 
-    def absorb(self, events: Iterable[Event]) -> None:
-        self._refresh([VolumeId(each.object.id) for each in events if each.table is Table.VOLUME])
+    def on_store_events(self, events: Iterable[ObjectChangeEvent]) -> None:
+        self._start_or_wake_operations([VolumeId(each.object.id) for each in events if each.table is Table.VOLUME])
 
     async def failed(self) -> BaseException:
         """Wait for an unexpected exception in a volume task, and return it."""
@@ -79,25 +79,25 @@ class VolumeWork:
         """Cancel all operations in progress and kill running drivers."""
         await self._owner.close()
 
-    async def unpublished(self, node: NodeId, volumes: Iterable[VolumeId]) -> None:
+    async def record_unpublished(self, node: NodeId, volumes: Iterable[VolumeId]) -> None:
         """Record that an agent has unpublished volumes, and return when that is stored."""
         for volume_id in volumes:
-            await self._write(volume_id, lambda volume: with_node_unpublished(volume, node))
+            await self._update_stored_volume(volume_id, lambda volume: with_node_unpublished(volume, node))
 
-    def _refresh(self, volumes: Iterable[VolumeId]) -> None:
+    def _start_or_wake_operations(self, volumes: Iterable[VolumeId]) -> None:
         for volume_id in volumes:
             changed = self._busy.get(volume_id)
             if changed is not None:
                 changed.set()
-            elif (volume := self._state.volumes.get(volume_id)) is not None and steps.next_step(volume):
+            elif (volume := self._state.volumes.get(volume_id)) is not None and steps.next_driver_operation(volume):
                 self._busy[volume_id] = asyncio.Event()
-                self._owner.spawn(volume_id, self._work(volume_id))
+                self._owner.spawn(volume_id, self._run_volume_steps(volume_id))
 
-    async def _work(self, volume_id: VolumeId) -> None:
+    async def _run_volume_steps(self, volume_id: VolumeId) -> None:
         """Run a volume's steps in sequence until none are left."""
         changed, failures = self._busy[volume_id], 0
         try:
-            while (volume := self._state.volumes.get(volume_id)) and (step := steps.next_step(volume)):
+            while (volume := self._state.volumes.get(volume_id)) and (step := steps.next_driver_operation(volume)):
                 changed.clear()
                 try:
                     async with self._semaphore:
@@ -114,7 +114,9 @@ class VolumeWork:
                     )
                     # Ignore a failure to record the error. The next attempt gets another chance to record it.
                     with suppress(SwarmError):
-                        await self._write(volume_id, partial(steps.failed, step=step, reason=reason))
+                        await self._update_stored_volume(
+                            volume_id, partial(steps.record_operation_failure, step=step, reason=reason)
+                        )
                 # Clear the event that recording the error has set, so that only a user's change triggers an immediate
                 # retry.
                 changed.clear()
@@ -133,26 +135,28 @@ class VolumeWork:
         info = await driver.info()
         match step:
             case steps.Create():
-                found = await self._create(driver, info, volume)
-                await self._write(volume.id, lambda each: steps.created(each, found))
+                found = await self._create_volume(driver, info, volume)
+                await self._update_stored_volume(volume.id, lambda each: steps.mark_volume_created(each, found))
             case steps.Attach(node):
                 context = (
-                    fitted(await driver.step("attach", self._request(volume, node))).context if info.attaches else {}
+                    truncate_to_size_limit(await driver.run_operation("attach", self._request(volume, node))).context
+                    if info.attaches
+                    else {}
                 )
-                await self._write(volume.id, lambda v: steps.attached(v, node, context))
+                await self._update_stored_volume(volume.id, lambda v: steps.mark_volume_attached(v, node, context))
             case steps.Detach(node):
                 if info.attaches:
-                    await driver.step("detach", self._request(volume, node))
-                await self._write(volume.id, lambda v: steps.detached(v, node))
+                    await driver.run_operation("detach", self._request(volume, node))
+                await self._update_stored_volume(volume.id, lambda v: steps.mark_volume_detached(v, node))
             case steps.Delete():
                 if info.controller and volume.info is not None:
-                    await driver.step("delete", self._request(volume))
-                await self._propose(volume.id, lambda each: remove(each) if each.pending_delete else None)
+                    await driver.run_operation("delete", self._request(volume))
+                await self._propose(volume.id, lambda each: build_remove_op(each) if each.pending_delete else None)
 
-    async def _create(self, driver: VolumeDriver, info: DriverInfo, volume: Volume) -> VolumeInfo:
+    async def _create_volume(self, driver: VolumeDriver, info: DriverInfo, volume: Volume) -> VolumeInfo:
         if not info.controller:
             return VolumeInfo(volume_id=volume.name)
-        result = fitted(await driver.step("create", self._request(volume)))
+        result = truncate_to_size_limit(await driver.run_operation("create", self._request(volume)))
         return VolumeInfo(
             volume_id=result.volume_id or volume.name,
             capacity_bytes=result.capacity_bytes,
@@ -160,23 +164,23 @@ class VolumeWork:
             accessible_topology=result.accessible_topology,
         )
 
-    def _request(self, volume: Volume, node: NodeId | None = None) -> StepRequest:
+    def _request(self, volume: Volume, node: NodeId | None = None) -> VolumeDriverRequest:
         spec, info = volume.spec, volume.info
         publication = next((each for each in volume.publications if each.node_id == node), None)
-        return StepRequest(
+        return VolumeDriverRequest(
             name=spec.annotations.name,
             volume_id="" if info is None else info.volume_id,
             options=spec.driver.options,
             access_mode=spec.access_mode,
             capacity=spec.capacity,
             accessibility=spec.accessibility,
-            secrets=self._secrets(volume),
+            secrets=self._encode_volume_secrets(volume),
             node_id="" if publication is None else publication.driver_node_id or publication.node_id,
             volume_context={} if info is None else info.context,
             publish_context={} if publication is None else publication.context,
         )
 
-    def _secrets(self, volume: Volume) -> dict[str, str]:
+    def _encode_volume_secrets(self, volume: Volume) -> dict[str, str]:
         found = self._state.secrets
         return {
             each.key: base64.b64encode(found[each.secret_id].spec.data).decode()
@@ -186,12 +190,12 @@ class VolumeWork:
 
     # -- cluster store access
 
-    async def _write(self, volume_id: VolumeId, change: Callable[[Volume], Volume | None]) -> None:
-        def op(volume: Volume) -> Op | None:
+    async def _update_stored_volume(self, volume_id: VolumeId, change: Callable[[Volume], Volume | None]) -> None:
+        def build_update_op(volume: Volume) -> Op | None:
             fresh = change(volume)
-            return None if fresh is None or fresh == volume else update(fresh)
+            return None if fresh is None or fresh == volume else build_update_op(fresh)
 
-        await self._propose(volume_id, op)
+        await self._propose(volume_id, build_update_op)
 
     async def _propose(self, volume_id: VolumeId, build_op: Callable[[Volume], Op | None]) -> None:
         """Write a change to the current version of a volume, and rebuild it after a conflict."""

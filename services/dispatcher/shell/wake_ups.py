@@ -13,7 +13,7 @@ from swarmbus.kit.errors import Details, ResourceExhausted, SwarmError
 BACKPRESSURE_TIMEOUT_S = 5.0
 
 
-class WakeUp:
+class StreamSignal:
     """Wakes one stream, or raises an error in it after ``fail`` is called."""
 
     def __init__(self) -> None:
@@ -29,15 +29,15 @@ class WakeUp:
             self._failure = error
         self._woken.set()
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         if self._failure is not None:
             raise type(self._failure)(self._failure.message, self._failure.details)
 
     async def wait(self) -> None:
-        self.check()
+        self.raise_if_failed()
         await self._woken.wait()
         self._woken.clear()
-        self.check()
+        self.raise_if_failed()
 
 
 async def wait_for_buffer_space(has_space: asyncio.Event, context: Context, retry_ms: int) -> None:
@@ -55,18 +55,18 @@ async def wait_for_buffer_space(has_space: asyncio.Event, context: Context, retr
         ) from None
 
 
-class WakeUps:
+class StreamSignalGroup:
     """The wake-ups of all streams of one kind."""
 
     def __init__(self) -> None:
-        self._all: dict[WakeUp, None] = {}
+        self._all: dict[StreamSignal, None] = {}
 
-    def add(self) -> WakeUp:
-        wake_up = WakeUp()
+    def add(self) -> StreamSignal:
+        wake_up = StreamSignal()
         self._all[wake_up] = None
         return wake_up
 
-    def remove(self, wake_up: WakeUp) -> None:
+    def remove(self, wake_up: StreamSignal) -> None:
         self._all.pop(wake_up, None)
 
     def notify(self) -> None:

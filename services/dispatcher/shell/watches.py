@@ -14,16 +14,16 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.shell.audit import AuditReader, Page
-from swarmbus.dispatcher.shell.wake_ups import WakeUps
+from swarmbus.dispatcher.shell.audit import AuditLogPage, AuditReader
+from swarmbus.dispatcher.shell.wake_ups import StreamSignalGroup
 from swarmbus.kit.errors import FailedPrecondition, Problem, Unavailable, reject
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents, WatchObjects
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.state.redaction import without_secrets
-from swarmbus.kit.state.state import Event, State
-from swarmbus.kit.state.tables import Table, encode_object, name_of
-from swarmbus.kit.store.replica import Batch
-from swarmbus.kit.wire.chunking import PART_BYTES, Packer
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
+from swarmbus.kit.state.tables import Table, encode_object, get_unique_name
+from swarmbus.kit.store.replica import ChangeBatch
+from swarmbus.kit.wire.chunking import PART_BYTES, MessageChunker
 
 BATCHES_MAX = 4096
 """The maximum number of transactions to keep in memory for watchers."""
@@ -31,17 +31,17 @@ EVENTS_MAX = 10_000
 """The maximum number of object changes to keep in memory, across all transactions."""
 
 
-class Watches:
+class WatchStreams:
     """The latest store transactions, and the watch streams that read them."""
 
-    def __init__(self, state: State, audit: AuditReader) -> None:
+    def __init__(self, state: StoreState, audit: AuditReader) -> None:
         self._state = state
         self._audit = audit
-        self._recent: deque[Batch] = deque()
+        self._recent: deque[ChangeBatch] = deque()
         self._events = 0
-        self.wake_ups = WakeUps()
+        self.wake_ups = StreamSignalGroup()
 
-    def absorb(self, batch: Batch) -> None:
+    def on_store_changes(self, batch: ChangeBatch) -> None:
         if batch.reset:
             self._recent.clear()
             self._events = 0
@@ -53,51 +53,51 @@ class Watches:
         self.wake_ups.notify()
 
     @property
-    def _since(self) -> int:
+    def _buffer_start_version(self) -> int:
         """The version after which all transactions are in memory."""
         return self._recent[0].version - 1 if self._recent else self._state.version
 
     async def find_deleted_id(self, ref: str) -> str | None:
         """Return the ID of a deleted object by its ID or name, or None if it isn't in the history."""
-        async with aclosing(self._newest_first((ref,))) as pages:
+        async with aclosing(self._iter_history_newest_first((ref,))) as pages:
             async for page in pages:
                 for batch in page.batches:
                     for event in batch.events:
-                        if event.new is None and ref.lower() in {event.object.id, name_of(event.object)}:
+                        if event.new is None and ref.lower() in {event.object.id, get_unique_name(event.object)}:
                             return event.object.id
         return None
 
-    async def history(
-        self, object_id: str, wanted: Callable[[Event], bool], limit: int
+    async def get_object_history(
+        self, object_id: str, wanted: Callable[[ObjectChangeEvent], bool], limit: int
     ) -> tuple[tuple[ObjectEvents, ...], int]:
         """Return the newest transactions with matching changes to an object.
 
         Also returns the store version after which the history is complete.
         """
         found: list[ObjectEvents] = []
-        since = self._since
-        async with aclosing(self._newest_first((object_id,))) as pages:
+        since = self._buffer_start_version
+        async with aclosing(self._iter_history_newest_first((object_id,))) as pages:
             async for page in pages:
                 since = page.since
                 for batch in page.batches:
                     events = tuple(_redacted_event(event, with_old=True) for event in batch.events if wanted(event))
                     if events:
-                        found.append(_events_message(batch, events))
+                        found.append(_build_events_message(batch, events))
                 if len(found) >= limit:
                     break
         return tuple(part for step in reversed(found[:limit]) for part in _split_message(step)), since
 
-    async def _newest_first(self, search_terms: tuple[str, ...]) -> AsyncGenerator[Page, None]:
+    async def _iter_history_newest_first(self, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage, None]:
         """Yield all transactions that may mention these IDs or names, newest first."""
-        since = self._since
-        yield Page(since, tuple(reversed(self._recent)))
+        since = self._buffer_start_version
+        yield AuditLogPage(since, tuple(reversed(self._recent)))
         async with aclosing(self._audit.read_before(since, search_terms)) as pages:
             async for page in pages:
                 yield page
 
     async def watch(self, request: WatchObjects) -> AsyncIterator[ObjectEvents]:
         """Yield the starting version, then each transaction with the changes that the request selects."""
-        tables = _tables(request)
+        tables = _parse_requested_tables(request)
         newest = self._state.version
         if not newest or request.version > newest:
             # The client saw the requested version on another manager. It retries after this error, and this manager
@@ -105,8 +105,8 @@ class Watches:
             raise Unavailable(
                 f"cannot watch from the requested version: this manager's store has only reached version {newest}"
             )
-        version = request.version or (await self._version_before(request.since) if request.since else newest)
-        async with aclosing(self._follow_after(version)) as pages:
+        version = request.version or (await self._find_version_before_time(request.since) if request.since else newest)
+        async with aclosing(self._stream_transactions_after(version)) as pages:
             batches = await anext(pages)
             yield ObjectEvents(version=version)
             while request.follow or version < newest:
@@ -115,10 +115,10 @@ class Watches:
                     events = tuple(
                         _redacted_event(event, with_old=request.with_old)
                         for event in batch.events
-                        if event.table in tables and _matches(event, request)
+                        if event.table in tables and _event_matches_request(event, request)
                     )
                     if events:
-                        *parts, last = _split_message(_events_message(batch, events))
+                        *parts, last = _split_message(_build_events_message(batch, events))
                         # Label all parts but the last with the previous version. A client that reconnects in between
                         # then receives the whole transaction again.
                         for part in parts:
@@ -127,7 +127,7 @@ class Watches:
                 if request.follow or version < newest:
                     batches = await anext(pages)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait until a condition on the state holds."""
         wake_up = self.wake_ups.add()
         try:
@@ -136,10 +136,10 @@ class Watches:
         finally:
             self.wake_ups.remove(wake_up)
 
-    async def _version_before(self, timestamp: float) -> int:
+    async def _find_version_before_time(self, timestamp: float) -> int:
         """Return the last version before a timestamp, as far back as the history goes."""
         version = self._state.version
-        async with aclosing(self._newest_first(())) as pages:
+        async with aclosing(self._iter_history_newest_first(())) as pages:
             async for page in pages:
                 for batch in page.batches:
                     if batch.origin.at < timestamp:
@@ -147,7 +147,7 @@ class Watches:
                     version = batch.version - 1
         return version
 
-    async def _follow_after(self, version: int) -> AsyncGenerator[Sequence[Batch], None]:
+    async def _stream_transactions_after(self, version: int) -> AsyncGenerator[Sequence[ChangeBatch], None]:
         """Yield the transactions after a version indefinitely.
 
         Raises FailedPrecondition if they are no longer retained.
@@ -172,12 +172,12 @@ class Watches:
         finally:
             self.wake_ups.remove(wake_up)
 
-    async def _next_batches_after(self, version: int) -> AsyncGenerator[Sequence[Batch], None]:
+    async def _next_batches_after(self, version: int) -> AsyncGenerator[Sequence[ChangeBatch], None]:
         """Yield the next transactions after a version, from memory or the audit log.
 
         Yields nothing if those transactions are no longer retained.
         """
-        recent, since = self._recent, self._since
+        recent, since = self._recent, self._buffer_start_version
         if since <= version < self._state.version:
             missing = recent[-1].version - version
             yield [recent[index] for index in range(len(recent) - missing, len(recent))]
@@ -196,7 +196,7 @@ Local volumes are excluded, because older clients can't decode them.
 """
 
 
-def _tables(request: WatchObjects) -> frozenset[Table]:
+def _parse_requested_tables(request: WatchObjects) -> frozenset[Table]:
     reject(
         Problem(path=f"tables[{index}]", reason="is not an object type", value=name, hint=", ".join(Table))
         for index, name in enumerate(request.tables)
@@ -205,7 +205,7 @@ def _tables(request: WatchObjects) -> frozenset[Table]:
     return frozenset(Table(name) for name in request.tables) or _DEFAULT_TABLES
 
 
-def _matches(event: Event, request: WatchObjects) -> bool:
+def _event_matches_request(event: ObjectChangeEvent, request: WatchObjects) -> bool:
     if request.ids and event.object.id not in request.ids:
         return False
     if not request.service_ids:
@@ -217,7 +217,7 @@ def _matches(event: Event, request: WatchObjects) -> bool:
             return False
 
 
-def _events_message(batch: Batch, events: tuple[ObjectEvent, ...]) -> ObjectEvents:
+def _build_events_message(batch: ChangeBatch, events: tuple[ObjectEvent, ...]) -> ObjectEvents:
     origin = batch.origin
     return ObjectEvents(version=batch.version, events=events, actor=origin.actor, cause=origin.cause, at=origin.at)
 
@@ -226,11 +226,11 @@ def _split_message(message: ObjectEvents) -> Sequence[ObjectEvents]:
     """Split a transaction into messages that fit the size limit."""
     if sum(len(event.object) + len(event.old) for event in message.events) <= PART_BYTES:
         return (message,)
-    packer: Packer[ObjectEvents] = Packer()
+    packer: MessageChunker[ObjectEvents] = MessageChunker()
     return (*packer.add(message), *packer.finish())
 
 
-def _redacted_event(event: Event, *, with_old: bool) -> ObjectEvent:
+def _redacted_event(event: ObjectChangeEvent, *, with_old: bool) -> ObjectEvent:
     obj = without_secrets(event.object)
     old = encode_object(without_secrets(event.old)) if with_old and event.old is not None else b""
     return ObjectEvent(action=event.action, table=event.table, object=encode_object(obj), old=old)

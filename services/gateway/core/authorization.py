@@ -45,7 +45,7 @@ class Principal(Struct, frozen=True, kw_only=True):
     public_key: bytes = b""
 
 
-class Policy(Struct, frozen=True, kw_only=True):
+class AuthorizationState(Struct, frozen=True, kw_only=True):
     """The state that authorization depends on, in addition to the request."""
 
     me: Principal
@@ -80,7 +80,7 @@ class Denied(Struct, frozen=True, kw_only=True):
     error: SwarmError
 
 
-def decide(
+def authorize_call(
     name: str,
     roles: frozenset[str],
     *,
@@ -88,7 +88,7 @@ def decide(
     peer: Principal,
     stamp: Principal | None,
     forwarded: bool,
-    policy: Policy,
+    policy: AuthorizationState,
 ) -> Allowed | Denied:
     """Return whether a method with these roles can be called, and on whose behalf.
 
@@ -97,9 +97,9 @@ def decide(
     if not roles:
         return Denied(error=PermissionDenied(f"{name} is only available to the processes of this node"))
     if listener is ListenerKind.LOCAL:
-        return _decide_local(name, roles, stamp, policy)
+        return _authorize_control_socket_call(name, roles, stamp, policy)
     if peer.role == USER:
-        return _decide_user(name, peer, policy, is_on_behalf_of_another=stamp is not None or forwarded)
+        return _authorize_user_call(name, peer, policy, is_on_behalf_of_another=stamp is not None or forwarded)
     denial = _check_identity(peer, policy)
     if denial is not None:
         return denial
@@ -121,7 +121,9 @@ def decide(
     return Denied(error=PermissionDenied(f"{name} is not available to a {principal.role}"))
 
 
-def _decide_local(name: str, roles: frozenset[str], stamp: Principal | None, policy: Policy) -> Allowed | Denied:
+def _authorize_control_socket_call(
+    name: str, roles: frozenset[str], stamp: Principal | None, policy: AuthorizationState
+) -> Allowed | Denied:
     """Authorize a call on the control socket.
 
     The caller is the node's operator. It gets the manager's identity but not its key, so it can't request a certificate
@@ -131,7 +133,7 @@ def _decide_local(name: str, roles: frozenset[str], stamp: Principal | None, pol
     it only reduces the permissions.
     """
     if stamp is not None and stamp.role == USER:
-        return _decide_user(name, stamp, policy, is_on_behalf_of_another=False)
+        return _authorize_user_call(name, stamp, policy, is_on_behalf_of_another=False)
     if MANAGER not in roles:
         return Denied(
             error=PermissionDenied(f"{name} is not available on the control socket: it requires the caller's own key")
@@ -139,24 +141,26 @@ def _decide_local(name: str, roles: frozenset[str], stamp: Principal | None, pol
     return Allowed(principal=replace(policy.me, public_key=b""))
 
 
-def _decide_user(name: str, peer: Principal, policy: Policy, *, is_on_behalf_of_another: bool) -> Allowed | Denied:
+def _authorize_user_call(
+    name: str, peer: Principal, policy: AuthorizationState, *, is_on_behalf_of_another: bool
+) -> Allowed | Denied:
     if is_on_behalf_of_another:
         return Denied(error=PermissionDenied(_NOT_FORWARDER_ERROR))
     if policy.users is None:
         return Denied(error=Unavailable("this manager cannot reach a leader, so it cannot authenticate users"))
     user = policy.users.get(peer.public_key)
-    error = role_permissions.authorization_error(name, user, policy.now)
+    error = role_permissions.find_authorization_error(name, user, policy.now)
     return Allowed(principal=replace(policy.me, public_key=b""), user=user) if error is None else Denied(error=error)
 
 
-def _with_current_role(principal: Principal, policy: Policy) -> Principal:
+def _with_current_role(principal: Principal, policy: AuthorizationState) -> Principal:
     """Return a caller with its current role. A demoted manager still presents its old certificate."""
     if principal.role == MANAGER and policy.managers and principal.node_id not in policy.managers:
         return replace(principal, role=WORKER)
     return principal
 
 
-def _check_identity(principal: Principal, policy: Policy) -> Denied | None:
+def _check_identity(principal: Principal, policy: AuthorizationState) -> Denied | None:
     if principal.public_key in policy.revoked:
         return Denied(
             error=PermissionDenied(f"node {principal.node_id or 'with this key'} was removed from the cluster")

@@ -24,37 +24,37 @@ class InvalidClientHello(Exception):
     """The data is not a valid TLS ClientHello."""
 
 
-def server_name(data: bytes) -> str | None:
+def parse_server_name(data: bytes) -> str | None:
     """Return the requested server name, "" if there is none, or None if more data is needed.
 
     Raises InvalidClientHello for malformed data.
     """
-    hello = _handshake(data)
+    hello = _reassemble_client_hello(data)
     if hello is None:
         if len(data) >= HELLO_BYTES_MAX:
             raise InvalidClientHello("the TLS ClientHello is too long")
         return None
     try:
-        return _name_in(_extension(hello, _SERVER_NAME))
+        return _parse_sni_extension(_find_extension(hello, _SERVER_NAME))
     except (IndexError, UnicodeDecodeError) as error:
         raise InvalidClientHello(str(error)) from None
 
 
-def protocols(data: bytes) -> list[bytes]:
+def parse_alpn_protocols(data: bytes) -> list[bytes]:
     """Return the offered ALPN protocols, or an empty list if more data is needed. Raises InvalidClientHello."""
-    hello = _handshake(data)
+    hello = _reassemble_client_hello(data)
     offered: list[bytes] = []
     try:
-        names = _Reader(_extension(hello or b"", _PROTOCOLS))
-        names = _Reader(b"" if names.is_empty() else names.block(2))
+        names = _ByteReader(_find_extension(hello or b"", _PROTOCOLS))
+        names = _ByteReader(b"" if names.is_empty() else names.read_length_prefixed(2))
         while not names.is_empty():
-            offered.append(names.block(1))
+            offered.append(names.read_length_prefixed(1))
     except IndexError as error:
         raise InvalidClientHello(str(error)) from None
     return offered
 
 
-def _handshake(data: bytes) -> bytes | None:
+def _reassemble_client_hello(data: bytes) -> bytes | None:
     """Reassemble the ClientHello body from its records. Return None if it is incomplete."""
     message = b""
     offset = 0
@@ -80,7 +80,7 @@ def _handshake(data: bytes) -> bytes | None:
     return None
 
 
-class _Reader:
+class _ByteReader:
     """Reads bytes sequentially. Raises IndexError if there aren't enough."""
 
     def __init__(self, data: bytes) -> None:
@@ -99,35 +99,35 @@ class _Reader:
     def number(self, width: int) -> int:
         return int.from_bytes(self.read(width), "big")
 
-    def block(self, width: int) -> bytes:
+    def read_length_prefixed(self, width: int) -> bytes:
         """Read a block that is prefixed with a length of ``width`` bytes."""
         return self.read(self.number(width))
 
 
-def _extension(hello: bytes, wanted: int) -> bytes:
+def _find_extension(hello: bytes, wanted: int) -> bytes:
     """Return an extension's data, or empty bytes if it is absent. Raises IndexError."""
-    reader = _Reader(hello)
+    reader = _ByteReader(hello)
     if reader.is_empty():
         return b""
     reader.read(2 + 32)  # Skip the version and the random bytes.
-    reader.block(1)  # Skip the session ID.
-    reader.block(2)  # Skip the cipher suites.
-    reader.block(1)  # Skip the compression methods.
+    reader.read_length_prefixed(1)  # Skip the session ID.
+    reader.read_length_prefixed(2)  # Skip the cipher suites.
+    reader.read_length_prefixed(1)  # Skip the compression methods.
     if reader.is_empty():
         return b""
-    extensions = _Reader(reader.block(2))
+    extensions = _ByteReader(reader.read_length_prefixed(2))
     while not extensions.is_empty():
-        kind, content = extensions.number(2), extensions.block(2)
+        kind, content = extensions.number(2), extensions.read_length_prefixed(2)
         if kind == wanted:
             return content
     return b""
 
 
-def _name_in(extension: bytes) -> str:
-    names = _Reader(extension)
-    names = _Reader(b"" if names.is_empty() else names.block(2))
+def _parse_sni_extension(extension: bytes) -> str:
+    names = _ByteReader(extension)
+    names = _ByteReader(b"" if names.is_empty() else names.read_length_prefixed(2))
     while not names.is_empty():
         if names.number(1) == _HOST_NAME:
-            return names.block(2).decode("ascii").lower()
-        names.block(2)
+            return names.read_length_prefixed(2).decode("ascii").lower()
+        names.read_length_prefixed(2)
     return ""

@@ -12,7 +12,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmbus.gateway.core.traefik import authority, open_backends, traefik_config
+from swarmbus.gateway.core.traefik import build_traefik_config, format_backend_address, list_non_draining_backends
 from swarmbus.kit.messages.routes import IngressStatus, LatencyCounts, Route
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.model.ids import TaskId
@@ -23,10 +23,10 @@ TASK_LABELS = ("service", "port", "task")
 _ESCAPED = re.compile("[\x7f-\uffff]")
 
 
-def prometheus_targets(routes: Iterable[Route]) -> bytes:
+def render_prometheus_targets(routes: Iterable[Route]) -> bytes:
     groups = [
         {
-            "targets": [authority(backend) for backend in open_backends(route)],
+            "targets": [format_backend_address(backend) for backend in list_non_draining_backends(route)],
             "labels": {
                 "__meta_swarmbus_service": route.service_name,
                 "__meta_swarmbus_service_id": str(route.service_id),
@@ -36,22 +36,24 @@ def prometheus_targets(routes: Iterable[Route]) -> bytes:
         for route in _sorted(routes)
         if route.protocol is Protocol.TCP
     ]
-    return _json(groups)
+    return _encode_yaml_safe_json(groups)
 
 
-def traefik_document(routes: Iterable[Route]) -> bytes:
-    return _json(traefik_config(routes))
+def render_traefik_config(routes: Iterable[Route]) -> bytes:
+    return _encode_yaml_safe_json(build_traefik_config(routes))
 
 
-def families(status: IngressStatus, routes: Iterable[Route]) -> list[MetricFamily]:
+def build_metric_families(status: IngressStatus, routes: Iterable[Route]) -> list[MetricFamily]:
     services = {backend.task_id: route.service_name for route in routes for backend in route.backends}
     owners = [(services.get(TaskId(task.task_id), ""), task.port, task.task_id) for task in status.tasks]
 
-    def family(name: str, kind: str, text: str, samples: Iterable[MetricSample], *labels: str) -> MetricFamily:
+    def build_metric_family(
+        name: str, kind: str, text: str, samples: Iterable[MetricSample], *labels: str
+    ) -> MetricFamily:
         return MetricFamily(name=f"{PREFIX}_{name}", text=text, kind=kind, labels=labels, samples=tuple(samples))
 
     found = [
-        family(name, kind, text, [MetricSample(value=value)])
+        build_metric_family(name, kind, text, [MetricSample(value=value)])
         for name, kind, text, value in (
             ("epoch", "gauge", "Epoch of the applied route table", status.epoch),
             ("workers", "gauge", "Data plane processes; 0 until a port is published", status.workers),
@@ -70,7 +72,9 @@ def families(status: IngressStatus, routes: Iterable[Route]) -> list[MetricFamil
             status.kernel_ports,
         ),
     ):
-        found.append(family(name, "gauge", text, [MetricSample(value=1, labels=(port,)) for port in ports], "port"))
+        found.append(
+            build_metric_family(name, "gauge", text, [MetricSample(value=1, labels=(port,)) for port in ports], "port")
+        )
     for name, attribute, kind, text in (
         ("open", "open", "gauge", "Currently open connections to the task"),
         ("connections_total", "connections", "counter", "Connections to the task"),
@@ -83,7 +87,7 @@ def families(status: IngressStatus, routes: Iterable[Route]) -> list[MetricFamil
             MetricSample(value=getattr(task, attribute), labels=owner)
             for task, owner in zip(status.tasks, owners, strict=True)
         )
-        found.append(family(f"task_{name}", kind, text, numbers, *TASK_LABELS))
+        found.append(build_metric_family(f"task_{name}", kind, text, numbers, *TASK_LABELS))
     for name, attribute, text in (
         ("connect", "connects", "Time to connect to the task"),
         ("answer", "answers", "Time from a complete HTTP request to the start of the task's response"),
@@ -91,13 +95,15 @@ def families(status: IngressStatus, routes: Iterable[Route]) -> list[MetricFamil
         times = (
             sample
             for task, owner in zip(status.tasks, owners, strict=True)
-            for sample in _histogram(getattr(task, attribute), status.latency_bounds_s, owner)
+            for sample in _iter_histogram_samples(getattr(task, attribute), status.latency_bounds_s, owner)
         )
-        found.append(family(f"task_{name}_seconds", "histogram", text, times, *TASK_LABELS))
+        found.append(build_metric_family(f"task_{name}_seconds", "histogram", text, times, *TASK_LABELS))
     return found
 
 
-def _histogram(latency: LatencyCounts, bounds_s: Sequence[float], labels: tuple[str, ...]) -> Iterator[MetricSample]:
+def _iter_histogram_samples(
+    latency: LatencyCounts, bounds_s: Sequence[float], labels: tuple[str, ...]
+) -> Iterator[MetricSample]:
     """Yield the samples of one histogram, or none if it has no observations."""
     if not latency.counts:
         return
@@ -113,7 +119,7 @@ def _sorted(routes: Iterable[Route]) -> list[Route]:
     return sorted(routes, key=lambda route: (route.service_name, route.published_port, route.protocol))
 
 
-def _json(document: object) -> bytes:
+def _encode_yaml_safe_json(document: object) -> bytes:
     """Encode a document as JSON that is also valid YAML, because Traefik parses it as YAML.
 
     YAML doesn't support the surrogate pair escapes that JSON uses for characters above U+FFFF, so those aren't escaped.

@@ -40,14 +40,14 @@ ZONE = ("swarm",)
 Shuffle = Callable[[list[Backend]], None]
 
 
-def respond(query: bytes, zone: Zone, shuffle: Shuffle, *, is_stream: bool = False) -> bytes | None:
+def build_dns_response(query: bytes, zone: Zone, shuffle: Shuffle, *, is_stream: bool = False) -> bytes | None:
     """Return the response to a query, or None if the query should be ignored."""
     if not dns.is_query(query):
         return None
     try:
-        question = dns.parse(query)
+        question = dns.parse_query(query)
     except MalformedQuery:
-        return dns.error_response(query)
+        return dns.encode_error_response(query)
     if question.error_code:
         return dns.reply(question, question.error_code)
     if question.klass not in {IN, ANY} or question.name[-len(ZONE) :] != ZONE:
@@ -57,7 +57,7 @@ def respond(query: bytes, zone: Zone, shuffle: Shuffle, *, is_stream: bool = Fal
         return dns.reply(question, NXDOMAIN, zone=ZONE)
     backends = list(found.backends)
     shuffle(backends)
-    records = list(_records(question, found, backends))
+    records = list(_build_answer_records(question, found, backends))
     return dns.reply(question, NOERROR, records, zone=ZONE, is_stream=is_stream)
 
 
@@ -104,12 +104,12 @@ def _unique_by_address(backends: Iterable[Backend]) -> list[Backend]:
     return list({backend.addr: backend for backend in backends}.values())
 
 
-def _records(question: Question, found: LookupResult, backends: Sequence[Backend]) -> Iterable[bytes]:
+def _build_answer_records(question: Question, found: LookupResult, backends: Sequence[Backend]) -> Iterable[bytes]:
     if found.is_port:
         if question.kind in {SRV, ANY}:
             for backend in backends:
                 host = dns.pack_name((backend.task_id.lower(), "tasks", found.service, *ZONE))
-                yield dns.record(SRV, struct.pack("!3H", 0, 1, backend.port) + host)
+                yield dns.encode_record(SRV, struct.pack("!3H", 0, 1, backend.port) + host)
         return
     for backend in backends:
         try:
@@ -118,4 +118,4 @@ def _records(question: Question, found: LookupResult, backends: Sequence[Backend
             continue  # Skip a task whose address is a hostname, because it has no IP address to return.
         kind = A if address.version == 4 else AAAA
         if question.kind in {kind, ANY}:
-            yield dns.record(kind, address.packed)
+            yield dns.encode_record(kind, address.packed)

@@ -23,7 +23,7 @@ PAUSE_FIRST_S = 0.05
 PAUSE_LONGEST_S = 1.0
 
 
-class Origin(Enum):
+class RequestOrigin(Enum):
     NODE = auto()
     """An agent or gateway in the cluster, which reconnects to the leader itself."""
     USER = auto()
@@ -34,7 +34,7 @@ class Origin(Enum):
     """Another manager's gateway, which has already forwarded the call once."""
 
 
-class Attempt(Struct, frozen=True, kw_only=True):
+class FailedAttempt(Struct, frozen=True, kw_only=True):
     """One failed attempt."""
 
     number: int
@@ -53,19 +53,19 @@ class ForwardToLeader(Struct, frozen=True, kw_only=True):
     addr: str
 
 
-class AwaitChange(Struct, frozen=True, kw_only=True):
+class WaitForLeaderChange(Struct, frozen=True, kw_only=True):
     """Retry the call locally when leadership changes, or after ``at_most_s`` seconds."""
 
     at_most_s: float
 
 
-Next = ReturnError | ForwardToLeader | AwaitChange
+Next = ReturnError | ForwardToLeader | WaitForLeaderChange
 
 
-def next_action(attempt: Attempt, *, origin: Origin, may_repeat: bool, local_id: str) -> Next:
+def decide_retry_action(attempt: FailedAttempt, *, origin: RequestOrigin, may_repeat: bool, local_id: str) -> Next:
     """Return the next action after a failed attempt. ``may_repeat`` means that the call is safe to repeat."""
     error = attempt.error
-    if not isinstance(error, Unavailable) or origin in {Origin.NODE, Origin.MANAGER_GATEWAY}:
+    if not isinstance(error, Unavailable) or origin in {RequestOrigin.NODE, RequestOrigin.MANAGER_GATEWAY}:
         return ReturnError()
     if error.details.maybe_executed and not may_repeat:
         return ReturnError()
@@ -73,4 +73,4 @@ def next_action(attempt: Attempt, *, origin: Origin, may_repeat: bool, local_id:
     if not attempt.forwarded_to and leader and leader != local_id:
         return ForwardToLeader(node_id=leader, addr=error.details.leader_addr)
     pause_s = back_off_s(attempt.number, first_s=PAUSE_FIRST_S, max_s=PAUSE_LONGEST_S)
-    return AwaitChange(at_most_s=max(pause_s, error.details.retry_ms / 1000))
+    return WaitForLeaderChange(at_most_s=max(pause_s, error.details.retry_ms / 1000))

@@ -22,9 +22,9 @@ from typing import NamedTuple, Protocol
 from swarmbus.gateway.core.http_headers import (
     BadRequest,
     ForwardingHeaders,
-    LocalResponse,
+    GatewayResponse,
     error_page,
-    requested_upgrade,
+    parse_allowed_upgrades,
     with_hsts,
 )
 from swarmbus.gateway.core.http_messages import (
@@ -33,13 +33,13 @@ from swarmbus.gateway.core.http_messages import (
     MalformedMessage,
     Request,
     Response,
-    chunk,
+    encode_chunk,
     local_response_bytes,
-    request_bytes,
-    response_bytes,
+    serialize_request_headers,
+    serialize_response_headers,
 )
-from swarmbus.gateway.core.http_peer import HttpPeer
-from swarmbus.gateway.core.load_balancer import Pool, Target
+from swarmbus.gateway.core.http_peer import HttpPeerBuffers
+from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget
 
 IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE", b"PUT", b"DELETE"})
 """Requests with these methods can be retried if they have no body (RFC 9110, section 9.2.2)."""
@@ -54,11 +54,11 @@ CLIENT_CLOSED_REQUEST = 499
 """The nginx status for a client that disconnected before the response. It appears only in the access log."""
 
 
-class State(Enum):
+class HttpConnectionState(Enum):
     AWAITING_REQUEST = auto()
     """The next request's headers haven't arrived completely."""
     ADMITTING = auto()
-    """The request's headers have arrived. The caller must route ``request``, and then call ``admit`` or ``reject``."""
+    """The request's headers have arrived. The caller must route ``request``, and then call ``forward_request`` or ``reject``."""
     DIALING = auto()
     """A connection to a task is being established."""
     AWAITING_RESPONSE = auto()
@@ -78,18 +78,18 @@ class State(Enum):
 
 
 AWAITING_REQUEST, ADMITTING, DIALING, AWAITING_RESPONSE, FORWARDING_RESPONSE, CLOSING, SWITCHED, LINGERING, CLOSED = (
-    State
+    HttpConnectionState
 )
 """The states are copied to module-level names, which are faster to look up. Each request checks them many times."""
 TERMINAL_STATES = SWITCHED, LINGERING, CLOSED
 """The states in which this state machine has no more work."""
 
 
-class Act(IntEnum):
+class HttpProxyAction(IntEnum):
     """An action for the caller to perform. The values are integers, so that the caller can look them up quickly."""
 
     TIME_HEAD = auto()
-    """Start a timer, unless it is running, that calls ``time_out_head`` if the request head takes too long."""
+    """Start a timer, unless it is running, that calls ``on_header_timeout`` if the request head takes too long."""
     REQUIRE_RECEIPT = auto()
     """Update the task's socket to match ``needs_ack``, which sets whether the task must acknowledge sent data in time."""
     CLOSE_TASK = auto()
@@ -101,24 +101,24 @@ class Act(IntEnum):
     """Close the connection after the client has finished sending."""
 
 
-class Dial(NamedTuple):
-    """An action: connect to a task for the request, then call ``task_connected`` or ``task_unavailable``."""
+class DialBackendAction(NamedTuple):
+    """An action: connect to a task for the request, then call ``on_task_connected`` or ``on_task_unavailable``."""
 
-    first: Target | None = None
+    first: BackendTarget | None = None
     """The task that handled the previous request, which is tried first."""
     is_repeat: bool = False
 
 
-class Switch(NamedTuple):
+class SwitchProtocolAction(NamedTuple):
     """An action: after a protocol upgrade, hand both connections and their buffered data to another handler.
 
     That handler must decrement the target's count of open connections when it closes them.
     """
 
-    target: Target
+    target: BackendTarget
 
 
-class Log(NamedTuple):
+class WriteAccessLogAction(NamedTuple):
     """An action: write an access log entry, if access logging is enabled."""
 
     status: int
@@ -128,7 +128,7 @@ class Log(NamedTuple):
     broke_off: bool = False
 
 
-class Settings(Protocol):
+class HttpProxySettings(Protocol):
     """The settings for a service's requests. See ``PortSettings`` in ``plane/messages``."""
 
     @property
@@ -143,7 +143,7 @@ class Settings(Protocol):
     def upgrades(self) -> list[str]: ...
 
 
-class HttpExchanges:
+class HttpProxyStateMachine:
     __slots__ = (
         "_body_bytes",
         "_body_left",
@@ -166,17 +166,23 @@ class HttpExchanges:
     )
 
     def __init__(
-        self, client: HttpPeer, requester: ForwardingHeaders, settings: Settings, pool: Pool, *, is_encrypted: bool
+        self,
+        client: HttpPeerBuffers,
+        requester: ForwardingHeaders,
+        settings: HttpProxySettings,
+        pool: BackendPool,
+        *,
+        is_encrypted: bool,
     ) -> None:
         """``settings`` and ``pool`` are those of the published port. They apply until a request is routed to a service.
 
         ``is_encrypted`` means that the client uses HTTPS.
         """
         self.state = AWAITING_REQUEST
-        self.acts: list[Act | Dial | Switch | Log] = []
+        self.acts: list[HttpProxyAction | DialBackendAction | SwitchProtocolAction | WriteAccessLogAction] = []
         self.client = client
-        self.task: HttpPeer | None = None
-        self.target: Target | None = None
+        self.task: HttpPeerBuffers | None = None
+        self.target: BackendTarget | None = None
         """The backend that ``task`` is connected to."""
         self.request: Request | None = None
         """The request that is being handled."""
@@ -218,7 +224,7 @@ class HttpExchanges:
     def wants_client_data(self) -> bool:
         """Return whether more client data can be processed now."""
         task, state = self.task, self.state
-        if task is not None and task.is_full():
+        if task is not None and task.is_output_full():
             return False
         if state is AWAITING_REQUEST:
             return True
@@ -234,7 +240,7 @@ class HttpExchanges:
             if self.state is AWAITING_REQUEST:
                 request = client.reader.request()
                 if request is None:
-                    return self._await_head()
+                    return self._wait_for_request_headers()
                 self.request = request
                 self.state = ADMITTING
                 return True
@@ -244,7 +250,7 @@ class HttpExchanges:
                 return self._forward_request_body()
             if client.at_eof:  # The client has closed its sending side, but can still receive the response.
                 self._is_stopping = True
-        except LocalResponse as response:
+        except GatewayResponse as response:
             self.reject(response)
             return True
         except MalformedMessage as error:
@@ -252,17 +258,17 @@ class HttpExchanges:
             return True
         return False
 
-    def _await_head(self) -> bool:
+    def _wait_for_request_headers(self) -> bool:
         client = self.client
         if client.at_eof:
             if client.reader.data:
                 raise BadRequest(400, "incomplete HTTP request headers")
             self.state = CLOSING
         elif client.reader.data:
-            self.acts.append(Act.TIME_HEAD)
+            self.acts.append(HttpProxyAction.TIME_HEAD)
         return False
 
-    def admit(self, settings: Settings, pool: Pool, now: float) -> None:
+    def forward_request(self, settings: HttpProxySettings, pool: BackendPool, now: float) -> None:
         """Forward the request to a task in this pool."""
         request = self.request
         assert request is not None, "there is a request to admit"
@@ -272,26 +278,26 @@ class HttpExchanges:
         self._settings, self._pool = settings, pool
         self._body_left = settings.http_body_bytes_max or _ANY_LENGTH
         if request.length > self._body_left:
-            self.reject(_too_long())
-        elif not self._is_reusable():
-            self._dial(Dial())
+            self.reject(_body_too_large_error())
+        elif not self._is_task_connection_reusable():
+            self._queue_dial_action(DialBackendAction())
         elif was_idle and (request.length or not self._may_repeat):
-            self._dial(Dial(first=self.target))
+            self._queue_dial_action(DialBackendAction(first=self.target))
         else:
             self._send_request()
 
-    def reject(self, response: LocalResponse) -> None:
+    def reject(self, response: GatewayResponse) -> None:
         """Send an error response and close. If a response has already started, close the connection instead."""
         if self._response is not None or self.state in TERMINAL_STATES:
-            self._end()
+            self._finish_connection()
             return
         request = self.request
-        self._log(response.status)
-        self._release_task()
+        self._queue_access_log_entry(response.status)
+        self._release_task_connection()
         self.request = None
         with_body = request is None or request.method != b"HEAD"
         own = response.http2_frames or local_response_bytes(
-            response.status, response.lines, response.text.encode(), with_body=with_body
+            response.status, response.encoded_headers, response.text.encode(), with_body=with_body
         )
         self.client.send(own)
         self.state = CLOSING
@@ -305,11 +311,11 @@ class HttpExchanges:
             if request.length == CHUNKED:
                 self._body_left -= len(content)
                 if self._body_left < 0:
-                    raise _too_long()
-                task.send(chunk(content))
+                    raise _body_too_large_error()
+                task.send(encode_chunk(content))
             else:
                 task.send(content)
-            self._count(len(content), 0)
+            self._count_transferred_bytes(len(content), 0)
         elif not reader.is_complete:
             if client.at_eof:
                 raise BadRequest(400, "incomplete HTTP request body")
@@ -321,15 +327,15 @@ class HttpExchanges:
 
     # -- task side of the connection
 
-    def task_connected(self, task: HttpPeer, target: Target) -> None:
+    def on_task_connected(self, task: HttpPeerBuffers, target: BackendTarget) -> None:
         self.task, self.target = task, target
         self._send_request()
 
-    def task_unavailable(self) -> None:
+    def on_task_unavailable(self) -> None:
         self.reject(error_page(503))
 
-    def _dial(self, dial: Dial) -> None:
-        self._release_task()
+    def _queue_dial_action(self, dial: DialBackendAction) -> None:
+        self._release_task_connection()
         self.state = DIALING
         self.acts.append(dial)
 
@@ -337,25 +343,25 @@ class HttpExchanges:
         request, task = self.request, self.task
         assert request is not None, "there is a request to send"
         assert task is not None, "there is a task to send it to"
-        upgrade = self._requested_upgrade(request) if b"upgrade" in request.known else b""
+        upgrade = self._get_allowed_upgrade(request) if b"upgrade" in request.known else b""
         # Require timely TCP acknowledgments only for a request without a body or upgrade. Otherwise, a task that reads
         # slowly would appear to be unreachable.
         needs_receipt = not upgrade and not request.length
         if task.needs_ack is not needs_receipt:
             task.needs_ack = needs_receipt
-            self.acts.append(Act.REQUIRE_RECEIPT)
-        head = request_bytes(request, self._requester.header_lines(request.known), upgrade)
-        self._count(len(head), 0)
+            self.acts.append(HttpProxyAction.REQUIRE_RECEIPT)
+        head = serialize_request_headers(request, self._requester.header_lines(request.known), upgrade)
+        self._count_transferred_bytes(len(head), 0)
         task.send(head)
         self.state = AWAITING_RESPONSE
 
-    def _requested_upgrade(self, request: Request) -> bytes:
+    def _get_allowed_upgrade(self, request: Request) -> bytes:
         taken = [protocol.encode() for protocol in self._settings.upgrades]
-        return b"" if request.version == b"1.0" else requested_upgrade(request.known, taken)
+        return b"" if request.version == b"1.0" else parse_allowed_upgrades(request.known, taken)
 
     def wants_task_data(self) -> bool:
         """Return whether more task data can be processed now."""
-        return not self.client.is_full()
+        return not self.client.is_output_full()
 
     def apply_task_data(self, now: float) -> bool:
         """Process the task's buffered data. Return False if more data is needed to continue."""
@@ -369,30 +375,30 @@ class HttpExchanges:
                 return self._process_response(request, task, now)
         except MalformedMessage:
             pass
-        self.task_lost()  # The task disconnected, or sent unsolicited or invalid data.
+        self.on_task_connection_lost()  # The task disconnected, or sent unsolicited or invalid data.
         return True
 
-    def _process_response(self, request: Request, task: HttpPeer, now: float) -> bool:
+    def _process_response(self, request: Request, task: HttpPeerBuffers, now: float) -> bool:
         closes_or_changes = self._is_stopping or request.is_last or (self._is_encrypted and self._settings.hsts_s)
         if not closes_or_changes and request.method != b"HEAD" and self.client.reader.is_complete:
-            raw_response = task.reader.simple_response()
+            raw_response = task.reader.read_passthrough_response()
             if raw_response:
                 self._forward_complete_response(raw_response, now)
                 return True
-        response = task.reader.response(request.method)
+        response = task.reader.read_response(request.method)
         if response is None:
             if task.at_eof:
-                self.task_lost()
+                self.on_task_connection_lost()
             return task.at_eof
         if response.status == SWITCHING:
-            self._switch(response, request)
+            self._switch_protocols(response, request)
             return True
         if response.status >= 200:
             self._start_response(response, request, now)
             return self._forward_response_body(response, request, task)
         # Skip 1xx responses for HTTP/1.0 clients, which would treat them as final (RFC 9110, section 15.2).
         if request.version != b"1.0":
-            self.client.send(response_bytes(response, chunked=False))
+            self.client.send(serialize_response_headers(response, chunked=False))
         return True
 
     def _forward_complete_response(self, raw_response: bytes, now: float) -> None:
@@ -400,14 +406,16 @@ class HttpExchanges:
         target = self.target
         assert target is not None, "a task has responded"
         target.response_latency.record(now - self._requested_at)
-        self._count(0, len(raw_response))
+        self._count_transferred_bytes(0, len(raw_response))
         self.client.send(raw_response)
         if self._settings.logged_as:
-            self._log(int(raw_response[9:12]), len(raw_response) - raw_response.index(b"\r\n\r\n") - 4)
+            self._queue_access_log_entry(
+                int(raw_response[9:12]), len(raw_response) - raw_response.index(b"\r\n\r\n") - 4
+            )
         self.request = None
         self.state = AWAITING_REQUEST
-        if not self._is_reusable():
-            self._release_task()
+        if not self._is_task_connection_reusable():
+            self._release_task_connection()
 
     def _start_response(self, response: Response, request: Request, now: float) -> None:
         client, target = self.client, self.target
@@ -420,16 +428,16 @@ class HttpExchanges:
         self.state = FORWARDING_RESPONSE
         target.response_latency.record(now - self._requested_at)
         self._is_last = self._is_stopping or request.is_last or not client.reader.is_complete
-        client.send(response_bytes(response, chunked=request.version != b"1.0", closes=self._is_last))
+        client.send(serialize_response_headers(response, chunked=request.version != b"1.0", closes=self._is_last))
 
-    def _forward_response_body(self, response: Response, request: Request, task: HttpPeer) -> bool:
+    def _forward_response_body(self, response: Response, request: Request, task: HttpPeerBuffers) -> bool:
         client, reader = self.client, task.reader
         in_chunks = response.length < 0 and request.version != b"1.0"
         content = b"" if reader.is_complete else reader.body()
         if content:
-            self._count(0, len(content))
+            self._count_transferred_bytes(0, len(content))
             self._body_bytes += len(content)
-            client.send(chunk(content) if in_chunks else content)
+            client.send(encode_chunk(content) if in_chunks else content)
         if reader.is_complete:
             if in_chunks:
                 client.send(LAST_CHUNK)
@@ -442,47 +450,47 @@ class HttpExchanges:
     def _finish_response(self, response: Response) -> None:
         client = self.client
         if self._settings.logged_as:
-            self._log(response.status, self._body_bytes)
+            self._queue_access_log_entry(response.status, self._body_bytes)
         self.request = self._response = None
         is_last = self._is_last or client.at_eof or not client.reader.is_complete
         self.state = CLOSING if is_last else AWAITING_REQUEST
-        if is_last or response.is_last or not self._is_reusable():
-            self._release_task()
+        if is_last or response.is_last or not self._is_task_connection_reusable():
+            self._release_task_connection()
 
-    def _switch(self, response: Response, request: Request) -> None:
-        chosen = requested_upgrade(response.known, [protocol.encode() for protocol in self._settings.upgrades])
-        if not chosen or not self._requested_upgrade(request) or not self.client.reader.is_complete:
+    def _switch_protocols(self, response: Response, request: Request) -> None:
+        chosen = parse_allowed_upgrades(response.known, [protocol.encode() for protocol in self._settings.upgrades])
+        if not chosen or not self._get_allowed_upgrade(request) or not self.client.reader.is_complete:
             raise MalformedMessage("the task switched protocols, but the client did not request an upgrade")
-        self.client.send(response_bytes(response, chunked=False, upgrade=chosen))
-        self._log(response.status)
+        self.client.send(serialize_response_headers(response, chunked=False, upgrade=chosen))
+        self._queue_access_log_entry(response.status)
         assert self.target is not None, "a task has responded"
-        self.acts.append(Switch(self.target))
+        self.acts.append(SwitchProtocolAction(self.target))
         self.task = self.target = None
         self.state = SWITCHED
 
-    def task_lost(self) -> None:
+    def on_task_connection_lost(self) -> None:
         """Handle a closed task connection: abort the response, retry the request, or send an error."""
-        self._release_task()
+        self._release_task_connection()
         if self._response is not None:
             self._abort_response()
         elif self.request is None:
             return
         elif self._may_repeat:
             self._may_repeat = False
-            self._dial(Dial(is_repeat=True))
+            self._queue_dial_action(DialBackendAction(is_repeat=True))
         else:
             self.reject(error_page(502))
 
     def _abort_response(self) -> None:
         """Close the client connection after it has received the available part of a truncated response."""
         if self._is_close_delimited:
-            self._end()
+            self._finish_connection()
         else:
             self.state = CLOSING
 
     # -- closing
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Mark the next response as the last on this connection."""
         self._is_stopping = True
 
@@ -490,45 +498,45 @@ class HttpExchanges:
         """Close gracefully: immediately if no request is in progress, otherwise after the response."""
         self._is_stopping = True
         if self.request is None:
-            self._end()
+            self._finish_connection()
 
     def time_out(self) -> None:
         """Handle an idle timeout. Close the connection, and send an error if a request is in progress."""
         self._is_stopping = True
         if self.request is None:
-            self._end()
+            self._finish_connection()
         else:
             is_late = self.client.reader.is_complete
             self.reject(error_page(504) if is_late else BadRequest(408, "timed out waiting for the request body"))
 
-    def time_out_head(self) -> None:
+    def on_header_timeout(self) -> None:
         if self.state is AWAITING_REQUEST:
             self.reject(BadRequest(408, "timed out waiting for the request head"))
 
-    def client_flushed(self) -> None:
+    def on_client_flushed(self) -> None:
         """Record that all buffered data has been sent to the client."""
         if self.state is CLOSING:
             client = self.client
-            self._end(lingers=bool(client.reader.data) or not client.reader.is_complete)
+            self._finish_connection(lingers=bool(client.reader.data) or not client.reader.is_complete)
 
     def abort(self) -> None:
         """Close immediately, because the client disconnected or must be disconnected."""
-        self._end()
+        self._finish_connection()
 
-    def _end(self, *, lingers: bool = False) -> None:
+    def _finish_connection(self, *, lingers: bool = False) -> None:
         if self.state in TERMINAL_STATES:
             return
         if self._response is not None:
-            self._log(self._response.status, self._body_bytes, broke_off=True)
+            self._queue_access_log_entry(self._response.status, self._body_bytes, broke_off=True)
         elif self.request is not None:
-            self._log(CLIENT_CLOSED_REQUEST, broke_off=True)
-        self._release_task()
+            self._queue_access_log_entry(CLIENT_CLOSED_REQUEST, broke_off=True)
+        self._release_task_connection()
         if lingers:
             self.state = LINGERING
-            self.acts.append(Act.LINGER)
+            self.acts.append(HttpProxyAction.LINGER)
         else:
             self.state = CLOSED
-            self.acts.append(Act.RESET_CLIENT if self._is_close_delimited else Act.CLOSE_CLIENT)
+            self.acts.append(HttpProxyAction.RESET_CLIENT if self._is_close_delimited else HttpProxyAction.CLOSE_CLIENT)
 
     @property
     def _is_close_delimited(self) -> bool:
@@ -536,36 +544,36 @@ class HttpExchanges:
         response, request = self._response, self.request
         return response is not None and response.length < 0 and request is not None and request.version == b"1.0"
 
-    def _is_reusable(self) -> bool:
+    def _is_task_connection_reusable(self) -> bool:
         """Return whether the previous request's task connection can be reused."""
         target, task = self.target, self.task
         return (
             target is not None
             and task is not None
-            and self._pool.has(target)
+            and self._pool.is_eligible(target)
             and not task.at_eof
             and not task.reader.data
             and not task.is_leaving
         )
 
-    def _release_task(self) -> None:
+    def _release_task_connection(self) -> None:
         if self.task is not None or self.state is DIALING:
-            self.acts.append(Act.CLOSE_TASK)
+            self.acts.append(HttpProxyAction.CLOSE_TASK)
             self.task = None
         if self.target is not None:
             self.target.open -= 1
             self.target = None
 
-    def _log(self, status: int, body_bytes: int = 0, *, broke_off: bool = False) -> None:
+    def _queue_access_log_entry(self, status: int, body_bytes: int = 0, *, broke_off: bool = False) -> None:
         task_id = "" if self.target is None else self.target.task_id
-        self.acts.append(Log(status, task_id, body_bytes, broke_off=broke_off))
+        self.acts.append(WriteAccessLogAction(status, task_id, body_bytes, broke_off=broke_off))
 
-    def _count(self, bytes_in: int, bytes_out: int) -> None:
+    def _count_transferred_bytes(self, bytes_in: int, bytes_out: int) -> None:
         self.moved += bytes_in + bytes_out
         if self.target is not None:
             self.target.bytes_in += bytes_in
             self.target.bytes_out += bytes_out
 
 
-def _too_long() -> BadRequest:
+def _body_too_large_error() -> BadRequest:
     return BadRequest(413, "request body too large")

@@ -65,7 +65,7 @@ _HOST = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-
 _ABSOLUTE = re.compile(rb"(?:[Hh][Tt][Tt][Pp][Ss]?)://(?=[^/?:])(" + _HOST.pattern + rb")((?:[/?].*)?)")
 
 
-class LocalResponse(Exception):
+class GatewayResponse(Exception):
     """A response that the gateway sends itself instead of forwarding the request."""
 
     http2_frames = b""
@@ -83,7 +83,7 @@ class LocalResponse(Exception):
         """The value of the Retry-After header, or 0 to omit the header."""
 
     @property
-    def lines(self) -> bytes:
+    def encoded_headers(self) -> bytes:
         lines = b"\r\ncontent-type: " + self.kind.encode()
         if self.location:
             lines += b"\r\nlocation: " + self.location.encode("latin-1")
@@ -92,37 +92,37 @@ class LocalResponse(Exception):
         return lines
 
 
-class BadRequest(LocalResponse):
+class BadRequest(GatewayResponse):
     """A response to an invalid request. The body describes the error."""
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(status, f"{reason}\n")
 
 
-def error_page(status: int) -> LocalResponse:
+def error_page(status: int) -> GatewayResponse:
     """Return the error page for requests that no task can serve. The page reveals no internal details."""
     name = HTTPStatus(status).phrase
     page = f"<!doctype html>\n<title>{name}</title>\n<h1>{name}</h1>\n<p>Please try again in a moment.</p>\n"
-    return LocalResponse(status, page, kind="text/html")
+    return GatewayResponse(status, page, kind="text/html")
 
 
-def too_many_requests(wait_s: float) -> LocalResponse:
+def too_many_requests_response(wait_s: float) -> GatewayResponse:
     seconds = math.ceil(wait_s)
-    return LocalResponse(429, f"too many requests, retry in {seconds} s\n", retry_after_s=seconds)
+    return GatewayResponse(429, f"too many requests, retry in {seconds} s\n", retry_after_s=seconds)
 
 
-def certificate_pending_response(name: str) -> LocalResponse:
+def certificate_pending_response(name: str) -> GatewayResponse:
     text = f"{name or 'this site'} has no HTTPS certificate yet: try again in a minute\n"
-    return LocalResponse(503, text, retry_after_s=60)
+    return GatewayResponse(503, text, retry_after_s=60)
 
 
-def https_redirect(name: str, port: int, target: str) -> LocalResponse:
+def https_redirect(name: str, port: int, target: str) -> GatewayResponse:
     """Return a redirect to the same URL over HTTPS."""
     if not name:
         return BadRequest(400, "HTTPS is required, and the request has no Host header to redirect to")
     authority = f"[{name}]" if ":" in name else name
     location = f"https://{authority}{'' if port == HTTPS_PORT else f':{port}'}{target}"
-    return LocalResponse(308, f"redirecting to {location}\n", location)
+    return GatewayResponse(308, f"redirecting to {location}\n", location)
 
 
 def check_headers(version: bytes, known: KnownHeaders) -> None:
@@ -131,7 +131,7 @@ def check_headers(version: bytes, known: KnownHeaders) -> None:
         rejection = BadRequest(
             505, "this port only supports HTTP/1.1; to use other versions, publish it without the http option"
         )
-        rejection.http2_frames = goaway_frames(rejection.text) if version == b"2.0" else b""
+        rejection.http2_frames = build_http2_goaway_frames(rejection.text) if version == b"2.0" else b""
         raise rejection
     host = known.get(b"host")
     if host is None:
@@ -139,24 +139,24 @@ def check_headers(version: bytes, known: KnownHeaders) -> None:
             raise BadRequest(400, "the request must have exactly one Host header")
     elif not _HOST.fullmatch(host):  # This also rejects duplicate Host headers, which the parser joins with a comma.
         raise BadRequest(400, "invalid Host header")
-    _check_body(version, known.get(b"content-length"), known.get(b"transfer-encoding"))
+    _check_body_framing(version, known.get(b"content-length"), known.get(b"transfer-encoding"))
 
 
-def goaway_frames(text: str) -> bytes:
+def build_http2_goaway_frames(text: str) -> bytes:
     """Return the frames that close an HTTP/2 connection.
 
     They are the mandatory SETTINGS frame and a GOAWAY frame with HTTP_1_1_REQUIRED. gRPC clients display ``text`` (RFC
     9113, sections 6.5 and 6.8).
     """
     payload = struct.pack("!II", 0, 13) + text.strip().encode()
-    return _frame(4, b"") + _frame(7, payload)
+    return _encode_http2_frame(4, b"") + _encode_http2_frame(7, payload)
 
 
-def _frame(kind: int, payload: bytes) -> bytes:
+def _encode_http2_frame(kind: int, payload: bytes) -> bytes:
     return struct.pack("!I", len(payload))[1:] + struct.pack("!BBI", kind, 0, 0) + payload
 
 
-def check_target(method: bytes, target: bytes) -> None:
+def check_request_target(method: bytes, target: bytes) -> None:
     """Raise BadRequest for a CONNECT request or an invalid request target."""
     if method == b"CONNECT":
         raise BadRequest(405, "CONNECT is not supported: this is not a forward proxy")
@@ -164,8 +164,8 @@ def check_target(method: bytes, target: bytes) -> None:
         raise BadRequest(400, "invalid request target")
 
 
-def _check_body(version: bytes, length: bytes | None, coding: bytes | None) -> None:
-    if length is not None and not is_length(length):
+def _check_body_framing(version: bytes, length: bytes | None, coding: bytes | None) -> None:
+    if length is not None and not is_valid_content_length(length):
         raise BadRequest(400, "Content-Length must be a number")
     if coding is not None:
         if length is not None:
@@ -174,11 +174,11 @@ def _check_body(version: bytes, length: bytes | None, coding: bytes | None) -> N
             raise BadRequest(400, "unsupported Transfer-Encoding")
 
 
-def is_length(value: bytes) -> bool:
+def is_valid_content_length(value: bytes) -> bool:
     return value.isdigit() and len(value) <= LENGTH_DIGITS_MAX
 
 
-def as_origin(method: bytes, target: bytes, host: bytes | None) -> tuple[bytes, bytes | None]:
+def to_origin_form(method: bytes, target: bytes, host: bytes | None) -> tuple[bytes, bytes | None]:
     """Return the origin-form target and the host. The host in an absolute target overrides the Host header."""
     match = _ABSOLUTE.fullmatch(target)
     if match is None:
@@ -233,11 +233,11 @@ class ForwardingHeaders:
         """Return the Host header and the forwarding headers to send to the task."""
         before, lines = self._cached
         if known is not before:
-            lines = self._build_lines(known)
+            lines = self._build_header_lines(known)
             self._cached = known, lines
         return lines
 
-    def _build_lines(self, known: KnownHeaders) -> bytes:
+    def _build_header_lines(self, known: KnownHeaders) -> bytes:
         host = known.get(b"host")
         if host is None:
             host = self._default_host
@@ -260,7 +260,7 @@ class ForwardingHeaders:
         forwarding |= {name: received.get(name, own) for name, own in facts.items() if name in received or own}
         before = received.get(b"x-forwarded-for", b"").rpartition(b",")[2].strip()
         claims = {name: value for name, value in received.items() if name not in HOP_BY_HOP}
-        return _lines({b"x-real-ip": before or self._client, **claims, **forwarding, b"host": host})
+        return _serialize_headers({b"x-real-ip": before or self._client, **claims, **forwarding, b"host": host})
 
 
 def with_hsts(lines: bytes, seconds: int) -> bytes:
@@ -270,13 +270,13 @@ def with_hsts(lines: bytes, seconds: int) -> bytes:
     return lines + b"\r\nstrict-transport-security: max-age=%d" % seconds
 
 
-def requested_upgrade(known: KnownHeaders, allowed: Collection[bytes]) -> bytes:
+def parse_allowed_upgrades(known: KnownHeaders, allowed: Collection[bytes]) -> bytes:
     """Return the protocols in a message's Upgrade header that are in ``allowed`` (lowercase names), or empty bytes.
 
     Upgrades are restricted because, after an upgrade to HTTP/2, later requests would bypass all of the gateway's
     checks.
     """
-    if b"upgrade" not in known or b"upgrade" not in _connection_tokens(known):
+    if b"upgrade" not in known or b"upgrade" not in _parse_connection_header(known):
         return b""
     requested = [protocol.strip(b" \t") for protocol in known[b"upgrade"].split(b",")]
     return b", ".join(protocol for protocol in requested if protocol.lower() in allowed)
@@ -284,13 +284,17 @@ def requested_upgrade(known: KnownHeaders, allowed: Collection[bytes]) -> bytes:
 
 def named_by_connection(known: KnownHeaders) -> frozenset[bytes]:
     """Return the hop-by-hop headers that Connection lists, except for those that are never forwarded anyway."""
-    return _NO_HEADERS if known.get(b"connection") in _KEEP_ALIVE_VALUES else _connection_tokens(known) - _COMMON_TOKENS
+    return (
+        _NO_HEADERS
+        if known.get(b"connection") in _KEEP_ALIVE_VALUES
+        else _parse_connection_header(known) - _COMMON_TOKENS
+    )
 
 
 def is_last(version: bytes, known: KnownHeaders) -> bool:
     """Return whether the connection closes after this request and response."""
     return version < b"1.1" or (
-        known.get(b"connection") not in _KEEP_ALIVE_VALUES and b"close" in _connection_tokens(known)
+        known.get(b"connection") not in _KEEP_ALIVE_VALUES and b"close" in _parse_connection_header(known)
     )
 
 
@@ -299,10 +303,10 @@ def without_headers(lines: bytes, names: frozenset[bytes]) -> bytes:
     return b"\r\n".join(remaining)
 
 
-def _connection_tokens(known: KnownHeaders) -> frozenset[bytes]:
+def _parse_connection_header(known: KnownHeaders) -> frozenset[bytes]:
     """Return the tokens of the Connection header."""
     return frozenset(token.strip() for token in known.get(b"connection", b"").lower().split(b","))
 
 
-def _lines(headers: KnownHeaders) -> bytes:
+def _serialize_headers(headers: KnownHeaders) -> bytes:
     return b"".join([b"\r\n%b: %b" % header for header in headers.items()])

@@ -22,12 +22,12 @@ from swarmbus.gateway.core.http_headers import (
     HOP_BY_HOP,
     BadRequest,
     KnownHeaders,
-    as_origin,
     check_headers,
-    check_target,
+    check_request_target,
     is_last,
-    is_length,
+    is_valid_content_length,
     named_by_connection,
+    to_origin_form,
     without_headers,
 )
 
@@ -104,7 +104,7 @@ class MalformedMessage(Exception):
     """The peer sent data that is not valid HTTP."""
 
 
-class Reader:
+class HttpMessageParser:
     """Parses the messages from one side of a connection. Read the headers, then call ``body`` until ``is_complete``."""
 
     __slots__ = (
@@ -166,13 +166,13 @@ class Reader:
             self._previous_head = raw_head
         known, lines, length, is_last = self._parsed
         if not target.startswith(b"/") or method == b"CONNECT":
-            check_target(method, target)
-            target, host = as_origin(method, target, known.get(b"host"))
+            check_request_target(method, target)
+            target, host = to_origin_form(method, target, known.get(b"host"))
             known = known if host is None else {**known, b"host": host}
         self._start_body(data[end + 4 :], length)
         return Request(method, target, version, known, lines, length, is_last)
 
-    def simple_response(self) -> bytes:
+    def read_passthrough_response(self) -> bytes:
         """Consume and return a response that can be forwarded unchanged. Otherwise, return empty bytes and consume
         nothing.
 
@@ -186,7 +186,7 @@ class Reader:
         self.data = b""
         return data
 
-    def response(self, method: bytes) -> Response | None:
+    def read_response(self, method: bytes) -> Response | None:
         """Return the next response to a ``method`` request, or None if its headers are incomplete.
 
         Raises MalformedMessage for invalid data.
@@ -220,7 +220,7 @@ class Reader:
         """Return the part of the body that has been received. Raises MalformedMessage for invalid data."""
         data = self.data
         if self._length == CHUNKED:
-            return self._chunks()
+            return self._read_chunked_body()
         if self._length == UNTIL_CLOSE or len(data) < self._left:
             self.data = b""
             self._left -= len(data)
@@ -241,7 +241,7 @@ class Reader:
         if length < 0:
             self._left, self._stage = 0, _SIZE
 
-    def _chunks(self) -> bytes:
+    def _read_chunked_body(self) -> bytes:
         data, offset, found = self.data, 0, []
         while not self.is_complete:
             if self._stage == _CONTENT:
@@ -250,18 +250,18 @@ class Reader:
                 self._left -= after - offset
                 self._stage = _CONTENT if self._left else _CONTENT_END
             elif self._stage == _CONTENT_END:
-                after = self._after_content(data, offset)
+                after = self._consume_chunk_terminator(data, offset)
             elif self._stage == _SIZE:
-                after = self._after_size(data, offset)
+                after = self._parse_chunk_size(data, offset)
             else:
-                after = self._after_trailer(data, offset)
+                after = self._skip_trailers(data, offset)
             if after == offset:
                 break
             offset = after
         self.data = data[offset:]
         return b"".join(found)
 
-    def _after_content(self, data: bytes, offset: int) -> int:
+    def _consume_chunk_terminator(self, data: bytes, offset: int) -> int:
         end = data[offset : offset + 2]
         if end == b"\r\n":
             self._stage = _SIZE
@@ -270,7 +270,7 @@ class Reader:
             raise MalformedMessage("HTTP body chunk is longer than its declared size")
         return offset
 
-    def _after_size(self, data: bytes, offset: int) -> int:
+    def _parse_chunk_size(self, data: bytes, offset: int) -> int:
         end = self._find(b"\r\n", data, offset)
         if end < 0:
             return offset
@@ -282,7 +282,7 @@ class Reader:
         # After the last chunk, don't consume the CRLF, because it may be the first half of the final CRLF CRLF.
         return end + 2 if self._left else end
 
-    def _after_trailer(self, data: bytes, offset: int) -> int:
+    def _skip_trailers(self, data: bytes, offset: int) -> int:
         """Skip the trailers, which a proxy may drop (RFC 9110, section 6.5.1)."""
         end = self._find(b"\r\n\r\n", data, offset)
         if end < 0:
@@ -299,22 +299,24 @@ class Reader:
         return end
 
 
-def request_bytes(request: Request, forwarding_lines: bytes, upgrade: bytes) -> bytes:
+def serialize_request_headers(request: Request, forwarding_lines: bytes, upgrade: bytes) -> bytes:
     """Serialize a request's headers for a task, adding ``forwarding_lines`` and the requested ``upgrade``, if any."""
     method, target, _, known, lines, length, _ = request
     return b"%b %b HTTP/1.1%b%b%b\r\n\r\n" % (
-        method, target, lines, forwarding_lines, _framing(known, length, chunked=True, upgrade=upgrade),
+        method, target, lines, forwarding_lines, _build_framing_headers(known, length, chunked=True, upgrade=upgrade),
     )  # fmt: skip
 
 
-def response_bytes(response: Response, *, chunked: bool, closes: bool = False, upgrade: bytes = b"") -> bytes:
+def serialize_response_headers(
+    response: Response, *, chunked: bool, closes: bool = False, upgrade: bytes = b""
+) -> bytes:
     """Serialize a response's headers for a client.
 
     ``chunked`` means that the client supports chunked encoding. ``closes`` adds ``Connection: close``.
     """
     status, reason, known, lines, length, _ = response
     return b"HTTP/1.1 %d %b%b%b%b\r\n\r\n" % (
-        status, reason, lines, _framing(known, length, chunked=chunked, upgrade=upgrade), _CLOSE if closes else b"",
+        status, reason, lines, _build_framing_headers(known, length, chunked=chunked, upgrade=upgrade), _CLOSE if closes else b"",
     )  # fmt: skip
 
 
@@ -322,14 +324,14 @@ def local_response_bytes(status: int, lines: bytes, body: bytes, *, with_body: b
     """Serialize a response from the gateway itself, which closes the connection. A HEAD request gets no body."""
     known = {b"content-length": b"%d" % len(body)}
     response = Response(status, _REASONS.get(status, b""), known, lines, len(body), is_last=True)
-    return response_bytes(response, chunked=False, closes=True) + body * with_body
+    return serialize_response_headers(response, chunked=False, closes=True) + body * with_body
 
 
-def chunk(content: bytes) -> bytes:
+def encode_chunk(content: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(content), content)
 
 
-def _framing(known: KnownHeaders, length: int, *, chunked: bool, upgrade: bytes) -> bytes:
+def _build_framing_headers(known: KnownHeaders, length: int, *, chunked: bool, upgrade: bytes) -> bytes:
     """Return the headers that define the message framing."""
     line = b""
     if length < 0:
@@ -379,11 +381,11 @@ def _response_body_length(method: bytes, status: int, known: dict[bytes, bytes])
         known.pop(b"content-length", None)
         return 0
     coding, length = known.get(b"transfer-encoding"), known.get(b"content-length")
-    if length is not None and not is_length(length):
+    if length is not None and not is_valid_content_length(length):
         # Accept identical values, because some servers repeat the header.
         lengths = {number.strip() for number in length.split(b",")}
         known[b"content-length"] = length = lengths.pop()
-        if lengths or not is_length(length):
+        if lengths or not is_valid_content_length(length):
             raise MalformedMessage("invalid Content-Length in response")
     if method == b"HEAD" or status == 304:
         return 0

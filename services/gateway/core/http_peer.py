@@ -7,15 +7,15 @@ Invariant: while more than ``BUFFERED_BYTES_MAX`` bytes are queued for a peer, n
 
 from __future__ import annotations
 
-from swarmbus.gateway.core.http_messages import Reader
+from swarmbus.gateway.core.http_messages import HttpMessageParser
 
 BUFFERED_BYTES_MAX = 1 << 18
 
 
-class HttpPeer:
+class HttpPeerBuffers:
     __slots__ = ("at_eof", "needs_ack", "outbox", "reader")
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: HttpMessageParser) -> None:
         self.reader = reader
         self.outbox = b""
         self.at_eof = False
@@ -32,6 +32,6 @@ class HttpPeer:
         """Queue data for sending."""
         self.outbox = self.outbox + data if self.outbox else data
 
-    def is_full(self) -> bool:
+    def is_output_full(self) -> bool:
         """Return whether the output buffer is full, so that no more data should be read for this peer."""
         return len(self.outbox) > BUFFERED_BYTES_MAX

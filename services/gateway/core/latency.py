@@ -9,7 +9,7 @@ BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5
 """Upper bounds of the buckets. One additional bucket counts longer durations."""
 
 
-class Latency:
+class LatencyHistogram:
     __slots__ = ("counts", "sum_s")
 
     def __init__(self) -> None:
@@ -26,6 +26,6 @@ class Latency:
         self.counts = [mine + int(theirs) for mine, theirs in zip(self.counts, numbers[1:], strict=True)]
 
     @property
-    def numbers(self) -> list[float]:
+    def sum_and_bucket_counts(self) -> list[float]:
         """The sum, followed by the count of each bucket."""
         return [round(self.sum_s, 6), *self.counts]

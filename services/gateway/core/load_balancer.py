@@ -20,7 +20,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from swarmbus.gateway.core import maglev
-from swarmbus.gateway.core.latency import Latency
+from swarmbus.gateway.core.latency import LatencyHistogram
 
 P2C = "p2c"
 LEAST_CONN = "least_conn"
@@ -59,18 +59,18 @@ class RandomSource:
         self._state = (self._state * _MULTIPLIER + _INCREMENT) & _MASK
         return (self._state >> 33) % bound
 
-    def fraction(self) -> float:
+    def random_fraction(self) -> float:
         """Return a number in the range [0, 1)."""
         return self.below(1 << 30) / (1 << 30)
 
 
-class Rules(NamedTuple):
+class LoadBalancingPolicy(NamedTuple):
     algorithm: str = P2C
     slow_start_s: float = 0.0
     local_first: bool = False
 
 
-class Target:
+class BackendTarget:
     """One backend task of a published port, with the state that this proxy worker tracks for it."""
 
     __slots__ = (
@@ -155,9 +155,9 @@ class Target:
         self.ejections = 0
         self.bytes_in = 0
         self.bytes_out = 0
-        self.connect_latency = Latency()
+        self.connect_latency = LatencyHistogram()
         """The time to establish a connection to the task."""
-        self.response_latency = Latency()
+        self.response_latency = LatencyHistogram()
         """The time to the first byte of a response, on HTTP ports."""
         self.own_address_until = 0.0
         """Until this time, connections to the task use the gateway's own source address instead of the client's.
@@ -169,13 +169,13 @@ class Target:
         self.ejected_until = 0.0
         """0 if the task is in service. Otherwise, the time after which one connection may probe it."""
 
-    def switch_address(self) -> None:
+    def switch_to_alternate_address(self) -> None:
         """Switch to the task's other address, if it has one, because nothing listens on the current one."""
         if self.loopback:
             self.dial_at = self.loopback if self.dial_at == self.addr else self.addr
 
 
-class Pool:
+class BackendPool:
     """The tasks of one published port."""
 
     __slots__ = (
@@ -192,9 +192,9 @@ class Pool:
 
     def __init__(self, rng: RandomSource, now: float = float("-inf")) -> None:
         self._random = rng
-        self._rules = Rules()
+        self._rules = LoadBalancingPolicy()
         self._ejected = 0
-        self._usable: list[Target] = []
+        self._usable: list[BackendTarget] = []
         self._fast_path_from = float("-inf")
         """The time after which all tasks have equal weight, so that the unweighted power-of-two-choices fast path
         applies.
@@ -203,11 +203,13 @@ class Pool:
         """The cumulative weights of the usable tasks, ignoring slow start, for weighted random selection."""
         self._lookup_table: list[int] = []
         """The Maglev lookup table, which is built on first use."""
-        self.targets: dict[str, Target] = {}
+        self.targets: dict[str, BackendTarget] = {}
         self.changed_at = now
         """The time when the set of tasks that accept new connections last changed."""
 
-    def replace(self, wanted: list[Target], now: float = 0.0, rules: Rules | None = None) -> list[Target]:
+    def replace(
+        self, wanted: list[BackendTarget], now: float = 0.0, rules: LoadBalancingPolicy | None = None
+    ) -> list[BackendTarget]:
         """Replace the set of tasks, preserving the state of those that remain. Return the removed tasks."""
         before = self.targets
         self.targets = {}
@@ -234,11 +236,13 @@ class Pool:
         retained = set(map(id, self.targets.values()))
         return [target for target in before.values() if id(target) not in retained]
 
-    def choose(self, now: float, tried: Collection[Target] = (), client: str = "") -> Target | None:
+    def choose_target(
+        self, now: float, tried: Collection[BackendTarget] = (), client: str = ""
+    ) -> BackendTarget | None:
         """Return a task for a new connection, excluding the tasks in ``tried``."""
         usable = self._usable
         if self._ejected or tried:
-            usable = self._in_service(now, tried)
+            usable = self._list_available_targets(now, tried)
         count = len(usable)
         if count <= 1:
             chosen = usable[0] if count else None
@@ -249,16 +253,16 @@ class Pool:
             one, other = usable[first], usable[second + (second >= first)]
             chosen = one if one.open <= other.open else other
         else:
-            chosen = self._choose_by_rules(usable, now, client)
+            chosen = self._choose_by_policy(usable, now, client)
         if chosen is not None and chosen.ejected_until:
             chosen.ejected_until = max(chosen.ejected_until, now + PROBE_S)
         return chosen
 
-    def has(self, target: Target) -> bool:
+    def is_eligible(self, target: BackendTarget) -> bool:
         """Return whether a task is eligible for new connections."""
         return not target.draining and self.targets.get(target.task_id) is target
 
-    def succeeded(self, target: Target) -> None:
+    def record_success(self, target: BackendTarget) -> None:
         """Record a successful connection, which returns the task to service."""
         target.strikes = 0
         if target.ejected_until:
@@ -266,7 +270,7 @@ class Pool:
             target.level = 0
             self._ejected = sum(1 for usable in self._usable if usable.ejected_until)
 
-    def failed(self, target: Target, now: float, *, timed_out: bool) -> None:
+    def record_failure(self, target: BackendTarget, now: float, *, timed_out: bool) -> None:
         """Record a connection attempt that failed or timed out.
 
         A single timeout is enough to eject the task, because it delays the client much more than an immediate failure.
@@ -291,11 +295,11 @@ class Pool:
         return all(target.strikes for target in self.targets.values())
 
     @property
-    def ejected(self) -> int:
+    def ejected_count(self) -> int:
         """The number of tasks that this worker has ejected."""
         return self._ejected
 
-    def _in_service(self, now: float, tried: Collection[Target]) -> list[Target]:
+    def _list_available_targets(self, now: float, tried: Collection[BackendTarget]) -> list[BackendTarget]:
         left = [target for target in self._usable if target not in tried]
         return [target for target in left if target.ejected_until <= now] or left
 
@@ -310,58 +314,64 @@ class Pool:
         newest = max((target.since for target in self._usable), default=float("-inf"))
         return newest + rules.slow_start_s if rules.slow_start_s else float("-inf")
 
-    def _choose_by_rules(self, usable: list[Target], now: float, client: str) -> Target:
+    def _choose_by_policy(self, usable: list[BackendTarget], now: float, client: str) -> BackendTarget:
         if self._rules.algorithm == MAGLEV:
             return self._choose_by_hash(usable, client)
         local = [target for target in usable if target.local] if self._rules.local_first else []
         if not local or len(local) == len(usable):
-            return self._by_load(usable, now)
-        near = self._by_load(local, now)
-        far = self._by_load([target for target in usable if not target.local], now)
+            return self._choose_by_load(usable, now)
+        near = self._choose_by_load(local, now)
+        far = self._choose_by_load([target for target in usable if not target.local], now)
         return near if near.open <= 2 * far.open + LOCAL_LEEWAY else far
 
-    def _by_load(self, usable: list[Target], now: float) -> Target:
+    def _choose_by_load(self, usable: list[BackendTarget], now: float) -> BackendTarget:
         if len(usable) == 1:
             return usable[0]
         algorithm = self._rules.algorithm
         if algorithm == LEAST_CONN:
-            return self._least_busy(usable, now)
+            return self._choose_least_connections(usable, now)
         if algorithm == ROUND_ROBIN:
             return self._next_in_turn(usable, now)
         shares = self._shares
         if usable is not self._usable or self._rules.slow_start_s:
-            shares = list(accumulate(self._weight(target, now) for target in usable))
+            shares = list(accumulate(self._effective_weight(target, now) for target in usable))
         one, other = self._pick_weighted(usable, shares), self._pick_weighted(usable, shares)
-        return one if one.open * self._weight(other, now) <= other.open * self._weight(one, now) else other
+        return (
+            one
+            if one.open * self._effective_weight(other, now) <= other.open * self._effective_weight(one, now)
+            else other
+        )
 
-    def _pick_weighted(self, usable: list[Target], shares: list[float]) -> Target:
-        return usable[bisect(shares, self._random.fraction() * shares[-1], 0, len(shares) - 1)]
+    def _pick_weighted(self, usable: list[BackendTarget], shares: list[float]) -> BackendTarget:
+        return usable[bisect(shares, self._random.random_fraction() * shares[-1], 0, len(shares) - 1)]
 
-    def _least_busy(self, usable: list[Target], now: float) -> Target:
+    def _choose_least_connections(self, usable: list[BackendTarget], now: float) -> BackendTarget:
         """Return the task with the fewest connections relative to its weight. Ties are broken at random."""
-        load = [target.open / self._weight(target, now) for target in usable]
+        load = [target.open / self._effective_weight(target, now) for target in usable]
         least = min(load)
         tied = [target for target, busy in zip(usable, load, strict=True) if busy == least]
         return tied[self._random.below(len(tied))]
 
-    def _next_in_turn(self, usable: list[Target], now: float) -> Target:
+    def _next_in_turn(self, usable: list[BackendTarget], now: float) -> BackendTarget:
         """Return the next task by smooth weighted round robin."""
         total = 0.0
         for target in usable:
-            weight = self._weight(target, now)
+            weight = self._effective_weight(target, now)
             target.credit += weight
             total += weight
         chosen = max(usable, key=lambda target: target.credit)
         chosen.credit -= total
         return chosen
 
-    def _choose_by_hash(self, usable: list[Target], client: str) -> Target:
+    def _choose_by_hash(self, usable: list[BackendTarget], client: str) -> BackendTarget:
         """Return the task that the client hashes to, or the next usable task in the lookup table."""
         all_usable = self._usable
         if not self._lookup_table:
-            self._lookup_table = maglev.build([t.task_id for t in all_usable], [t.weight for t in all_usable])
+            self._lookup_table = maglev.build_lookup_table(
+                [t.task_id for t in all_usable], [t.weight for t in all_usable]
+            )
         table, size = self._lookup_table, len(self._lookup_table)
-        first = maglev.entry_for_client(client, size)
+        first = maglev.hash_client_to_index(client, size)
         if usable is all_usable:
             return all_usable[table[first]]
         allowed = {id(target) for target in usable}
@@ -371,7 +381,7 @@ class Pool:
                 return target
         return usable[0]
 
-    def _weight(self, target: Target, now: float) -> float:
+    def _effective_weight(self, target: BackendTarget, now: float) -> float:
         slow_start_s = self._rules.slow_start_s
         if slow_start_s and now < target.since + slow_start_s:
             return target.weight * max(SLOW_START_MIN_FRACTION, (now - target.since) / slow_start_s)

@@ -15,7 +15,7 @@ SIZES = (1021, 8191, 65537)
 ENTRIES_PER_TASK = 20
 
 
-def build(names: Sequence[str], weights: Sequence[float]) -> list[int]:
+def build_lookup_table(names: Sequence[str], weights: Sequence[float]) -> list[int]:
     """Return the lookup table, in which each entry is the index of a task. Requires at least one task."""
     size = next((size for size in SIZES if size >= ENTRIES_PER_TASK * len(names)), SIZES[-1])
     heaviest = max(weights)
@@ -41,5 +41,5 @@ def build(names: Sequence[str], weights: Sequence[float]) -> list[int]:
                 return table
 
 
-def entry_for_client(client: str, size: int) -> int:
+def hash_client_to_index(client: str, size: int) -> int:
     return crc32(client.encode()) % size

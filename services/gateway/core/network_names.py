@@ -24,11 +24,11 @@ from typing import NamedTuple
 
 from swarmbus.gateway.core.stack_scope import StackScope
 from swarmbus.kit.errors import Problem
-from swarmbus.kit.model.languages.template_reader import Action, BadTemplate, Budget, Call, read
+from swarmbus.kit.model.languages.template_reader import Action, BadTemplate, Budget, Call, parse_template
 from swarmbus.kit.model.networking.network_drivers import is_overlay
-from swarmbus.kit.model.objects import Network, Service, stack_of
+from swarmbus.kit.model.objects import Network, Service, get_stack_name
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack, shared_with
+from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 
 HOSTNAME_CHARACTERS_MAX = 1024
@@ -40,40 +40,41 @@ _RESERVED = re.compile(r"localhost|[0-9a-f]{12}")
 """Matches the names that no service can use: ``localhost``, and short container IDs, which resolve to their containers."""
 
 
-class _Name(NamedTuple):
+class _DnsName(NamedTuple):
     text: str
     """The name in lowercase, with 1 substituted for the slot number."""
     has_slot: bool = False
 
 
-class _NameSet:
+class _DnsNameSet:
     """The DNS names of other services.
 
     A name that contains ``{{.Task.Slot}}`` matches every name that differs from it only in numbers or node IDs.
     """
 
-    def __init__(self, names: set[_Name]) -> None:
+    def __init__(self, names: set[_DnsName]) -> None:
         self._texts = {name.text for name in names}
         self._shapes = {_SLOT.sub("1", name.text) for name in names}
         self._slot_shapes = {_SLOT.sub("1", name.text) for name in names if name.has_slot}
 
-    def __contains__(self, name: _Name) -> bool:
+    def __contains__(self, name: _DnsName) -> bool:
         shapes = self._shapes if name.has_slot else self._slot_shapes
         return name.text in self._texts or _SLOT.sub("1", name.text) in shapes
 
 
-def name_problems(
+def find_dns_name_conflicts(
     bounds: StackScope, network: Network, spec: ServiceSpec, before: ServiceSpec | None
 ) -> Iterator[Problem]:
     """Yield a problem for each new DNS name of a service that could misdirect other stacks' traffic on a network."""
-    neighbors = [each for each in bounds.others if _is_on(each.spec, network)]
+    neighbors = [each for each in bounds.others if _is_attached_to_network(each.spec, network)]
     is_offered = not all(
-        matches_any_stack(each, bounds.user.stacks) for each in shared_with(network.spec.annotations.labels)
+        matches_any_stack(each, bounds.user.stacks)
+        for each in get_allowed_stack_patterns(network.spec.annotations.labels)
     )
     if bounds.owns(network) and not neighbors and not is_offered:
         return
-    if _hostname(spec) is None and not (
-        before is not None and _is_on(before, network) and _same_hostname(spec, before)
+    if _expand_hostname_template(spec) is None and not (
+        before is not None and _is_attached_to_network(before, network) and _is_hostname_unchanged(spec, before)
     ):
         yield Problem(
             path="task.container.hostname",
@@ -81,11 +82,13 @@ def name_problems(
             value=spec.task.container.hostname[:HOSTNAME_CHARACTERS_MAX],
             hint="use only {{.Service.Name}}, {{.Service.Labels.KEY}}, and {{.Task.Slot}} in it, or ask an admin",
         )
-    new = _names_on(spec, network) - (set() if before is None else _names_on(before, network))
+    new = _get_dns_names_on_network(spec, network) - (
+        set() if before is None else _get_dns_names_on_network(before, network)
+    )
     if not new:
         return
-    taken = _NameSet({name for each in neighbors for name in _names_on(each.spec, network)})
-    shadowed = _NameSet(_shadowed_names(bounds, network, neighbors))
+    taken = _DnsNameSet({name for each in neighbors for name in _get_dns_names_on_network(each.spec, network)})
+    shadowed = _DnsNameSet(_find_neighbor_dns_names(bounds, network, neighbors))
     stack = spec.annotations.labels.get(STACK_LABEL, "")
     for name in sorted(new):
         hint = "rename the service, or change its alias or hostname"
@@ -109,7 +112,7 @@ def name_problems(
         yield Problem(path="task.networks", reason=reason, value=name.text, hint=hint)
 
 
-def _shadowed_names(bounds: StackScope, shared: Network, neighbors: list[Service]) -> set[_Name]:
+def _find_neighbor_dns_names(bounds: StackScope, shared: Network, neighbors: list[Service]) -> set[_DnsName]:
     """Return the names that neighboring services resolve on their other networks.
 
     A service with one of these names on the shared network could receive those services' traffic instead.
@@ -117,23 +120,23 @@ def _shadowed_names(bounds: StackScope, shared: Network, neighbors: list[Service
     networks = {ref: each for each in bounds.inventory.networks for ref in (each.name, each.id)}
     members: defaultdict[str, list[Service]] = defaultdict(list)
     for service in bounds.others:
-        for network in _networks_of(service, networks):
+        for network in _get_service_networks(service, networks):
             members[network.id].append(service)
     # Each entry is a network ID and the stack whose names on that network can't be shadowed.
     exposed: set[tuple[str, str]] = set()
     for neighbor in neighbors:
-        attached = _networks_of(neighbor, networks)
-        preferred = stack_of(neighbor) if all(map(is_overlay, attached)) else ""
+        attached = _get_service_networks(neighbor, networks)
+        preferred = get_stack_name(neighbor) if all(map(is_overlay, attached)) else ""
         for network in attached:
-            is_searched_first = bool(preferred) and stack_of(network) == preferred != stack_of(shared)
+            is_searched_first = bool(preferred) and get_stack_name(network) == preferred != get_stack_name(shared)
             if network.id != shared.id and not is_searched_first:
                 exposed.add((network.id, preferred))
     return {
         name
         for network_id, preferred in exposed
         for service in members[network_id]
-        if not preferred or stack_of(service) != preferred
-        for name in _names_on(service.spec, networks[network_id])
+        if not preferred or get_stack_name(service) != preferred
+        for name in _get_dns_names_on_network(service.spec, networks[network_id])
     }
 
 
@@ -155,31 +158,33 @@ def _has_listed_prefix(bounds: StackScope, stack: str, network: Network, name: s
     """
     if name.startswith(f"{stack.lower()}_"):
         return False
-    listed = [each.lower() for each in shared_with(network.spec.annotations.labels) if each[0] not in "*?"]
+    listed = [
+        each.lower() for each in get_allowed_stack_patterns(network.spec.annotations.labels) if each[0] not in "*?"
+    ]
     own = [each.lower() for each in bounds.user.stacks]
     prefixes = (name[:end] for end, letter in enumerate(name[:NAME_LENGTH_MAX]) if letter == "_")
     return any(matches_any_stack(prefix, listed) and not matches_any_stack(prefix, own) for prefix in prefixes)
 
 
-def _networks_of(service: Service, networks: dict[str, Network]) -> list[Network]:
+def _get_service_networks(service: Service, networks: dict[str, Network]) -> list[Network]:
     return [networks[each.target] for each in service.spec.task.networks if each.target in networks]
 
 
-def _is_on(spec: ServiceSpec, network: Network) -> bool:
+def _is_attached_to_network(spec: ServiceSpec, network: Network) -> bool:
     return any(each.target in {network.id, network.name} for each in spec.task.networks)
 
 
-def _names_on(spec: ServiceSpec, network: Network) -> set[_Name]:
+def _get_dns_names_on_network(spec: ServiceSpec, network: Network) -> set[_DnsName]:
     """Return the names of a service and its tasks on a network. All other names, like ``tasks.db``, derive from these."""
     attachments = [each for each in spec.task.networks if each.target in {network.id, network.name}]
     if not attachments:
         return set()
     texts = (spec.annotations.name, *(alias for each in attachments for alias in each.aliases))
-    names = (*(_Name(text.lower()) for text in texts), _hostname(spec))
+    names = (*(_DnsName(text.lower()) for text in texts), _expand_hostname_template(spec))
     return {name for name in names if name is not None and name.text}
 
 
-def _hostname(spec: ServiceSpec) -> _Name | None:
+def _expand_hostname_template(spec: ServiceSpec) -> _DnsName | None:
     """Return a service's hostname with its template expanded, or None if the result isn't known before deployment.
 
     The template can contain only text, the service's name and labels, and the slot. Conditions and functions aren't
@@ -189,7 +194,7 @@ def _hostname(spec: ServiceSpec) -> _Name | None:
     if len(template) > HOSTNAME_CHARACTERS_MAX:
         return None
     try:
-        nodes = read(template, Budget())
+        nodes = parse_template(template, Budget())
     except BadTemplate:
         return None
     text, has_slot = "", False
@@ -207,10 +212,10 @@ def _hostname(spec: ServiceSpec) -> _Name | None:
                 return None
         if len(text) > HOSTNAME_CHARACTERS_MAX:
             return None
-    return _Name(text.lower(), has_slot)
+    return _DnsName(text.lower(), has_slot)
 
 
-def _same_hostname(spec: ServiceSpec, before: ServiceSpec) -> bool:
+def _is_hostname_unchanged(spec: ServiceSpec, before: ServiceSpec) -> bool:
     """Return whether an update leaves a hostname template and its inputs unchanged."""
     template = spec.task.container.hostname
     has_same_inputs = "Labels" not in template or spec.annotations.labels == before.annotations.labels

@@ -33,7 +33,7 @@ def table_name(node_id: str) -> str:
     return "swarmbus_" + re.sub(r"[^a-zA-Z0-9]", "_", node_id)
 
 
-def nftables_routes(routes: Iterable[Route]) -> list[Route]:
+def filter_nftables_routes(routes: Iterable[Route]) -> list[Route]:
     """Return the routes that use the nftables data plane."""
     found = [route for route in routes if route.ingress.plane is DataPlane.NFT and route.protocol is Protocol.TCP]
     return sorted(found, key=lambda route: route.published_port)
@@ -42,10 +42,10 @@ def nftables_routes(routes: Iterable[Route]) -> list[Route]:
 def local_backends(route: Route, node_id: str) -> Sequence[Backend]:
     """Return a route's local tasks that the kernel can forward to. It can't forward to loopback addresses."""
     ours = [each for each in route.backends if each.node_id == node_id]
-    return [each for each in ours if any(not address.is_loopback for address in _addresses((each.addr,)))]
+    return [each for each in ours if any(not address.is_loopback for address in _parse_rule_addresses((each.addr,)))]
 
 
-def script(routes: Iterable[Route], node_id: str, listen_addresses: Mapping[str, Sequence[str]]) -> str:
+def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresses: Mapping[str, Sequence[str]]) -> str:
     """Return a script that replaces the node's table with the rules for these routes.
 
     ``listen_addresses`` maps each ``port/protocol`` key to the addresses that the gateway listens on.
@@ -53,7 +53,7 @@ def script(routes: Iterable[Route], node_id: str, listen_addresses: Mapping[str,
     name = table_name(node_id)
     rules = [
         rule
-        for route in nftables_routes(routes)
+        for route in filter_nftables_routes(routes)
         for rule in _rules(route, node_id, listen_addresses.get(route.port_key, ()))
     ]
     lines = [f"table inet {name}", f"delete table inet {name}"]
@@ -74,14 +74,17 @@ def _rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iterator[str]:
     open_tasks = [backend for backend in local_backends(route, node_id) if not backend.draining]
     for version, family in ((_V4, "ip"), (_V6, "ip6")):
         endpoints = [
-            f"{ip} . {each.port}" for each in open_tasks for ip in _addresses((each.addr,)) if ip.version == version
+            f"{ip} . {each.port}"
+            for each in open_tasks
+            for ip in _parse_rule_addresses((each.addr,))
+            if ip.version == version
         ]
-        addresses = [ip for ip in _addresses(hosts) if ip.version == version]
+        addresses = [ip for ip in _parse_rule_addresses(hosts) if ip.version == version]
         if not endpoints or not addresses:
             continue
         is_everywhere = any(ip.is_unspecified for ip in addresses)
         named = "" if is_everywhere else f"{family} daddr {{ {', '.join(map(str, addresses))} }} "
-        choice = _choice(route.ingress.algorithm, family, len(endpoints))
+        choice = _backend_selection_expression(route.ingress.algorithm, family, len(endpoints))
         entries = ", ".join(f"{index} : {endpoint}" for index, endpoint in enumerate(sorted(endpoints)))
         yield (
             f"meta nfproto ipv{version} {named}fib daddr type local tcp dport {route.published_port} "
@@ -89,12 +92,12 @@ def _rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iterator[str]:
         )
 
 
-def _addresses(texts: Iterable[str]) -> Iterator[IPv4Address | IPv6Address]:
+def _parse_rule_addresses(texts: Iterable[str]) -> Iterator[IPv4Address | IPv6Address]:
     """Parse addresses for use in a rule. Skip those with an IPv6 zone ID, which could inject arbitrary text."""
     return (ip for ip in map(ip_address, texts) if not getattr(ip, "scope_id", None))
 
 
-def _choice(algorithm: BalanceAlgorithm, family: str, count: int) -> str:
+def _backend_selection_expression(algorithm: BalanceAlgorithm, family: str, count: int) -> str:
     """Return the expression that selects a task.
 
     The kernel has no load data, so load-based algorithms become random.

@@ -15,7 +15,12 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.reserved_labels import Target, expiry_of, label_denial, service_label_denial
+from swarmbus.gateway.core.reserved_labels import (
+    LabeledObjectType,
+    get_label_denial_reason,
+    parse_stack_expiry,
+    service_label_denial,
+)
 from swarmbus.gateway.core.system_secrets import BUILT_IN, SystemSecrets
 from swarmbus.kit.errors import Conflict, NotFound, PermissionDenied, reject
 from swarmbus.kit.messages.control import UpdateServiceRequest
@@ -24,11 +29,11 @@ from swarmbus.kit.messages.quotas import CheckQuotasRequest
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import (
     WILDCARD,
-    certificates_of,
     effective_port,
-    is_shareable,
-    names_of,
-    ordered_certificates,
+    get_acme_hosts_by_secret,
+    get_routed_hostnames,
+    get_tls_secret_names,
+    is_port_shareable,
     port_limit_problems,
 )
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
@@ -47,9 +52,9 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.status.alerts import ADDRESS_OF, address_secret
+from swarmbus.kit.model.status.alerts import ADDRESS_OF, address_secret_name
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, parse_expiry_record
-from swarmbus.kit.model.workloads.system_tasks import system_task
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 _TEMPLATE = "{{"
 PLANNED_SPECS_MAX = 200
@@ -67,12 +72,12 @@ def check_task_access(user: User, act: Act, task: TaskSpec | None, system: Syste
         raise PermissionDenied(f"{user.name} has read-only access: ask an admin for the role {UserRole.OPERATOR}")
     found = "its spec no longer exists" if task is None else task_host_access(task)
     if found:
-        raise _admin_required(user, f"the task has host access ({found})")
-    if task is not None and (secret := _system_secret_of(task, system)):
-        raise _admin_required(user, f"the task uses the system secret {secret}")
+        raise _admin_required_error(user, f"the task has host access ({found})")
+    if task is not None and (secret := _find_system_secret(task, system)):
+        raise _admin_required_error(user, f"the task uses the system secret {secret}")
 
 
-def check_creation(
+def check_service_creation(
     user: User, spec: ServiceSpec, services: Sequence[Service], system: SystemSecrets = BUILT_IN
 ) -> None:
     """Reject a new service that only an admin may create."""
@@ -86,22 +91,26 @@ def _check_spec(
     reject(port_limit_problems(spec))
     found = task_host_access(spec.task)
     if found:
-        raise _admin_required(user, f"the service would have host access ({found}), which exposes the node's keys")
+        raise _admin_required_error(
+            user, f"the service would have host access ({found}), which exposes the node's keys"
+        )
     if denial := service_label_denial(spec, old):
-        raise _admin_required(user, denial)
+        raise _admin_required_error(user, denial)
     # Checking the listed secrets by name is enough. Variables and templates can read only those secrets, and the leader
     # rejects a reference whose name doesn't match its ID.
-    for name in sorted({each.secret_name for each in spec.task.container.secrets} | certificates_of(spec)):
-        _check_not_system(user, name, system)
-    admin_services = [each for each in services if _admin_reason(each, system)]
+    for name in sorted({each.secret_name for each in spec.task.container.secrets} | get_tls_secret_names(spec)):
+        _check_not_system_secret(user, name, system)
+    admin_services = [each for each in services if _get_admin_only_reason(each, system)]
     mounts = [each for service in admin_services for each in service.spec.task.container.mounts]
-    shared = next((mount.source for mount in spec.task.container.mounts if _is_taken(mount, mounts)), None)
+    shared = next((mount.source for mount in spec.task.container.mounts if _may_share_volume(mount, mounts)), None)
     if shared is not None:
-        raise _admin_required(user, f"volume {shared} is used by a service that has host access or a system secret")
+        raise _admin_required_error(
+            user, f"volume {shared} is used by a service that has host access or a system secret"
+        )
     # Treat an ACME certificate as a write to its secret, because the cluster renews it with privileges that the
     # operator lacks.
-    for secret in ordered_certificates(spec):
-        check_rotation(user, secret, services, system)
+    for secret in get_acme_hosts_by_secret(spec):
+        check_secret_or_config_rotation(user, secret, services, system)
     theirs = {name: each for each in admin_services for name in _served_hosts(each.spec)}
     known = frozenset() if old is None else _served_hosts(old)
     for port, host in sorted(_served_hosts(spec)):
@@ -110,28 +119,32 @@ def _check_spec(
         if other is None and (port, host) not in known:
             other = theirs.get((port, WILDCARD + host.partition(".")[2]))
         if other is not None:
-            reason = _admin_reason(other, system)
-            raise _admin_required(user, f"service {other.name}, which {reason}, already serves {host} on port {port}")
+            reason = _get_admin_only_reason(other, system)
+            raise _admin_required_error(
+                user, f"service {other.name}, which {reason}, already serves {host} on port {port}"
+            )
 
 
-def check_update(
+def check_service_update(
     user: User, request: UpdateServiceRequest, services: Sequence[Service], system: SystemSecrets = BUILT_IN
 ) -> None:
     """Check an update or a rollback. An operator may only scale, restart, and pause an admin-only service."""
     before = _find_service(request.service_id, services)
-    check_version("service", before, request.version)
+    check_version_unchanged("service", before, request.version)
     check_not_system_service(user, before.spec.task, before.name)
-    is_scaled = request.spec is not None and _without_size(request.spec) == _without_size(before.spec)
+    is_scaled = request.spec is not None and _reset_replicas_and_force_update(
+        request.spec
+    ) == _reset_replicas_and_force_update(before.spec)
     if (is_scaled or request.pause or request.resume) and not request.rollback:
         return
-    if reason := _admin_reason(before, system):
-        raise _admin_required(user, f"service {before.name} {reason}, so you can only scale and restart it")
+    if reason := _get_admin_only_reason(before, system):
+        raise _admin_required_error(user, f"service {before.name} {reason}, so you can only scale and restart it")
     spec = before.previous_spec if request.rollback else request.spec
     if spec is not None:
         _check_spec(user, spec, before.spec, services, system)
 
 
-def planned_specs(user: User, plan: CheckQuotasRequest) -> list[ServiceSpec]:
+def get_planned_service_specs(user: User, plan: CheckQuotasRequest) -> list[ServiceSpec]:
     """Return the service specs in a deployment plan to check in advance.
 
     Only an operator's plan is checked. An admin needs no check, and a viewer's plan would be deployed by another user.
@@ -141,27 +154,31 @@ def planned_specs(user: User, plan: CheckQuotasRequest) -> list[ServiceSpec]:
     return [each.spec for each in plan.services[:PLANNED_SPECS_MAX] if each.spec is not None]
 
 
-def check_plan(user: User, plan: CheckQuotasRequest, services: Sequence[Service], system: SystemSecrets) -> None:
+def check_deployment_plan(
+    user: User, plan: CheckQuotasRequest, services: Sequence[Service], system: SystemSecrets
+) -> None:
     """Reject a planned deployment in advance if a reserved label or a system secret would make it fail partway."""
     stored = {each.name: each.spec for each in services}
-    for spec in planned_specs(user, plan):
+    for spec in get_planned_service_specs(user, plan):
         old = stored.get(spec.annotations.name)
-        if task_host_access(spec.task) or (old is not None and _without_size(spec) == _without_size(old)):
+        if task_host_access(spec.task) or (
+            old is not None and _reset_replicas_and_force_update(spec) == _reset_replicas_and_force_update(old)
+        ):
             # Skip this service. Scaling is always allowed, and a separate check rejects a service with host access.
             continue
         if denial := service_label_denial(spec, old):
-            raise _admin_required(user, f"service {spec.annotations.name}: {denial}")
+            raise _admin_required_error(user, f"service {spec.annotations.name}: {denial}")
         for reference in spec.task.container.secrets:
-            _check_not_system(user, reference.secret_name, system)
+            _check_not_system_secret(user, reference.secret_name, system)
 
 
-def check_removal(
+def check_service_removal(
     user: User, service_id: ServiceId, services: Sequence[Service], system: SystemSecrets = BUILT_IN
 ) -> None:
     """Reject the removal of an admin-only service, because its resources would become available to any operator."""
     before = _find_service(service_id, services)
-    if reason := _admin_reason(before, system):
-        raise _admin_required(user, f"service {before.name} {reason}")
+    if reason := _get_admin_only_reason(before, system):
+        raise _admin_required_error(user, f"service {before.name} {reason}")
 
 
 def check_not_system_service(user: User, task: TaskSpec, name: str) -> None:
@@ -169,11 +186,11 @@ def check_not_system_service(user: User, task: TaskSpec, name: str) -> None:
 
     Scaling such a service stops its backups, and each restart can prune an older backup.
     """
-    if system_task(task) is not None:
-        raise _admin_required(user, f"service {name} is a system service")
+    if classify_system_task(task) is not None:
+        raise _admin_required_error(user, f"service {name} is a system service")
 
 
-def check_version(noun: str, stored: Service | Secret | Config, version: int) -> None:
+def check_version_unchanged(noun: str, stored: Service | Secret | Config, version: int) -> None:
     """Reject an update unless it is based on the version that the permission check inspected.
 
     If the object changes after this check, the leader rejects the update.
@@ -186,56 +203,60 @@ def is_read_by(service: Service, name: str) -> bool:
     """Return whether a service uses the named secret or config, in its container or as a port's certificate."""
     container = service.spec.task.container
     read = {each.secret_name for each in container.secrets} | {each.config_name for each in container.configs}
-    return name.lower() in {each.lower() for each in read} | certificates_of(service.spec)
+    return name.lower() in {each.lower() for each in read} | get_tls_secret_names(service.spec)
 
 
-def check_rotation(user: User, name: str, services: Iterable[Service], system: SystemSecrets = BUILT_IN) -> None:
+def check_secret_or_config_rotation(
+    user: User, name: str, services: Iterable[Service], system: SystemSecrets = BUILT_IN
+) -> None:
     """Reject new contents for the named secret or config if an admin-only service uses it."""
     for service in services:
-        if is_read_by(service, name) and (reason := _admin_reason(service, system)):
-            raise _admin_required(user, f"{name} is read by service {service.name}, which {reason}")
+        if is_read_by(service, name) and (reason := _get_admin_only_reason(service, system)):
+            raise _admin_required_error(user, f"{name} is read by service {service.name}, which {reason}")
 
 
-def check_secret(user: User, spec: SecretSpec, system: SystemSecrets = BUILT_IN) -> None:
+def check_secret_write(user: User, spec: SecretSpec, system: SystemSecrets = BUILT_IN) -> None:
     """Reject any write to a system secret, or to a secret that a driver fetches with the driver's own permissions."""
-    _check_not_system(user, spec.annotations.name, system)
+    _check_not_system_secret(user, spec.annotations.name, system)
     if ADDRESS_OF in spec.annotations.labels:
-        raise _admin_required(user, f"secret {spec.annotations.name} contains the destination of an alert")
+        raise _admin_required_error(user, f"secret {spec.annotations.name} contains the destination of an alert")
     if spec.driver != DriverConfig():
-        raise _admin_required(user, f"the secret uses a driver that runs on the nodes ({spec.driver.name})")
+        raise _admin_required_error(user, f"the secret uses a driver that runs on the nodes ({spec.driver.name})")
 
 
 def check_new_secret(user: User, spec: SecretSpec, services: Iterable[Service], system: SystemSecrets) -> None:
     """Reject a new secret whose name swarmbus uses or reserves."""
     name, stack = spec.annotations.name, spec.annotations.labels.get(STACK_LABEL, "")
-    check_secret(user, spec, system)
-    check_labels(user, Target.SECRET, spec.annotations, {})
-    if name.lower().startswith(address_secret("")) and not (stack and name.startswith(f"{stack}_")):
-        raise _admin_required(user, f"the name {name} is reserved for the address of an alert (choose another name)")
+    check_secret_write(user, spec, system)
+    check_reserved_labels(user, LabeledObjectType.SECRET, spec.annotations, {})
+    if name.lower().startswith(address_secret_name("")) and not (stack and name.startswith(f"{stack}_")):
+        raise _admin_required_error(
+            user, f"the name {name} is reserved for the address of an alert (choose another name)"
+        )
     # Check the services too, because a certificate that is still being ordered has no secret yet.
     for service in services:
-        if name.lower() in certificates_of(service.spec):
-            check_rotation(user, name, (service,), system)
+        if name.lower() in get_tls_secret_names(service.spec):
+            check_secret_or_config_rotation(user, name, (service,), system)
 
 
-def check_labels(user: User, target: Target, new: Annotations, old: Mapping[str, str]) -> None:
+def check_reserved_labels(user: User, target: LabeledObjectType, new: Annotations, old: Mapping[str, str]) -> None:
     """Reject a change of reserved labels."""
-    if denial := label_denial(target, new, old):
-        raise _admin_required(user, denial)
+    if denial := get_label_denial_reason(target, new, old):
+        raise _admin_required_error(user, denial)
 
 
-def check_expiry(
+def check_stack_expiry(
     user: User, new: Annotations, old: Config | None, services: Iterable[Service], system: SystemSecrets
 ) -> None:
     """Reject a stack expiry record that makes an admin-only service expire earlier, because expiry removes the service."""
-    expiry, known = expiry_of(new), None if old is None else parse_expiry_record(old)
+    expiry, known = parse_stack_expiry(new), None if old is None else parse_expiry_record(old)
     if expiry is None or (known is not None and known.at <= expiry.at):
         return
     for service in services:
         if expires_with_stack(service.spec.annotations.labels, expiry.stack) and (
-            reason := _admin_reason(service, system)
+            reason := _get_admin_only_reason(service, system)
         ):
-            raise _admin_required(
+            raise _admin_required_error(
                 user, f"cannot make stack {expiry.stack} expire earlier: service {service.name} {reason}"
             )
 
@@ -246,14 +267,16 @@ def check_network(user: User, spec: NetworkSpec) -> None:
     if spec.driver not in {DriverConfig(), DriverConfig(name=BRIDGE), DriverConfig(name=OVERLAY)} or (
         replace(spec, driver=DriverConfig()) != plain
     ):
-        raise _admin_required(user, "a network with a custom driver, options, or addresses can affect the host network")
-    check_labels(user, Target.NETWORK, spec.annotations, {})
+        raise _admin_required_error(
+            user, "a network with a custom driver, options, or addresses can affect the host network"
+        )
+    check_reserved_labels(user, LabeledObjectType.NETWORK, spec.annotations, {})
 
 
 def check_network_removal(user: User, network: Network) -> None:
     """Reject the removal of the ingress network."""
     if network.spec.ingress:
-        raise _admin_required(user, f"network {network.name} is the cluster's ingress network")
+        raise _admin_required_error(user, f"network {network.name} is the cluster's ingress network")
 
 
 def _find_service(service_id: ServiceId, services: Iterable[Service]) -> Service:
@@ -263,16 +286,16 @@ def _find_service(service_id: ServiceId, services: Iterable[Service]) -> Service
     return found
 
 
-def _check_not_system(user: User, name: str, system: SystemSecrets) -> None:
+def _check_not_system_secret(user: User, name: str, system: SystemSecrets) -> None:
     if purpose := system.get(name.lower()):
-        raise _admin_required(user, f"secret {name} {purpose}")
+        raise _admin_required_error(user, f"secret {name} {purpose}")
 
 
-def _system_secret_of(task: TaskSpec, system: SystemSecrets) -> str:
+def _find_system_secret(task: TaskSpec, system: SystemSecrets) -> str:
     return next((each.secret_name for each in task.container.secrets if each.secret_name.lower() in system), "")
 
 
-def _admin_reason(service: Service, system: SystemSecrets) -> str:
+def _get_admin_only_reason(service: Service, system: SystemSecrets) -> str:
     """Return the reason that a service is admin-only, or an empty string if it isn't.
 
     The previous spec is checked too, because a rollback would restore it.
@@ -280,17 +303,17 @@ def _admin_reason(service: Service, system: SystemSecrets) -> str:
     if found := service_host_access(service):
         return f"has host access ({found})"
     for spec in (service.spec, service.previous_spec):
-        if spec is not None and (secret := _system_secret_of(spec.task, system)):
+        if spec is not None and (secret := _find_system_secret(spec.task, system)):
             return f"uses the system secret {secret}"
     return ""
 
 
-def _without_size(spec: ServiceSpec) -> ServiceSpec:
+def _reset_replicas_and_force_update(spec: ServiceSpec) -> ServiceSpec:
     mode = replace(spec.mode, replicas=1) if isinstance(spec.mode, Replicated) else spec.mode
     return replace(spec, mode=mode, task=replace(spec.task, force_update=0))
 
 
-def _is_taken(mount: Mount, theirs: Iterable[Mount]) -> bool:
+def _may_share_volume(mount: Mount, theirs: Iterable[Mount]) -> bool:
     """Return whether a mount could refer to the same volume as a mount in ``theirs``.
 
     Any two mounts of cluster volumes are assumed to conflict.
@@ -319,10 +342,10 @@ def _served_hosts(spec: ServiceSpec) -> frozenset[tuple[int, str]]:
     return frozenset(
         (port.published_port, name)
         for port in ports
-        if port.published_port and is_shareable(port)
-        for name in names_of(port.ingress)
+        if port.published_port and is_port_shareable(port)
+        for name in get_routed_hostnames(port.ingress)
     )
 
 
-def _admin_required(user: User, why: str) -> PermissionDenied:
+def _admin_required_error(user: User, why: str) -> PermissionDenied:
     return PermissionDenied(f"{why}: {user.name} is an operator, ask an admin")

@@ -34,7 +34,7 @@ class Address(NamedTuple):
     port: int
 
 
-class Header(NamedTuple):
+class ProxyProtocolHeader(NamedTuple):
     """A parsed header. ``source`` is None if the proxy opened the connection itself, as for a health check."""
 
     length: int
@@ -46,7 +46,7 @@ class InvalidHeader(Exception):
     """The data doesn't start with a valid PROXY header."""
 
 
-def parse(data: bytes) -> Header | None:
+def parse(data: bytes) -> ProxyProtocolHeader | None:
     """Return the header at the start of ``data``, or None if more bytes are needed. Raises InvalidHeader."""
     if data[:12] == SIGNATURE[: len(data)]:
         return _parse_v2(data)
@@ -63,7 +63,7 @@ def encode(version: str, source: Address, destination: Address) -> bytes:
     source, destination = (address._replace(host=address.host.partition("%")[0]) for address in (source, destination))
     families = {ipaddress.ip_address(address.host).version for address in (source, destination)}
     if len(families) > 1:
-        source, destination = _as_v6(source), _as_v6(destination)
+        source, destination = _to_ipv6_address(source), _to_ipv6_address(destination)
     is_v6 = 6 in families
     if version == V1:
         family = "TCP6" if is_v6 else "TCP4"
@@ -73,7 +73,7 @@ def encode(version: str, source: Address, destination: Address) -> bytes:
     return SIGNATURE + struct.pack("!BBH", _PROXY, _TCP6 if is_v6 else _TCP4, len(body)) + body
 
 
-def _parse_v1(data: bytes) -> Header | None:
+def _parse_v1(data: bytes) -> ProxyProtocolHeader | None:
     end = data.find(b"\r\n", 0, V1_BYTES_MAX)
     if end < 0:
         if len(data) >= V1_BYTES_MAX:
@@ -81,16 +81,16 @@ def _parse_v1(data: bytes) -> Header | None:
         return None
     fields = data[:end].decode("latin-1").split(" ")
     if fields[1:2] == ["UNKNOWN"]:
-        return Header(end + 2, None, None)
+        return ProxyProtocolHeader(end + 2, None, None)
     if len(fields) != 6 or fields[1] not in {"TCP4", "TCP6"}:
         raise InvalidHeader("invalid PROXY protocol header: expected PROXY, a family, two addresses, and two ports")
     source, destination = (
-        _v1_address(fields[1], host, port) for host, port in ((fields[2], fields[4]), (fields[3], fields[5]))
+        _parse_v1_address(fields[1], host, port) for host, port in ((fields[2], fields[4]), (fields[3], fields[5]))
     )
-    return Header(end + 2, source, destination)
+    return ProxyProtocolHeader(end + 2, source, destination)
 
 
-def _v1_address(family: str, host: str, port: str) -> Address:
+def _parse_v1_address(family: str, host: str, port: str) -> Address:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -102,7 +102,7 @@ def _v1_address(family: str, host: str, port: str) -> Address:
     return Address(_format_address(address), int(port))
 
 
-def _parse_v2(data: bytes) -> Header | None:
+def _parse_v2(data: bytes) -> ProxyProtocolHeader | None:
     if len(data) < V2_FIXED_BYTES:
         return None
     command, family, body_bytes = struct.unpack_from("!BBH", data, len(SIGNATURE))
@@ -114,7 +114,7 @@ def _parse_v2(data: bytes) -> Header | None:
     if len(data) < length:
         return None
     if command == _LOCAL or family not in {_TCP4, _TCP6}:
-        return Header(length, None, None)
+        return ProxyProtocolHeader(length, None, None)
     size = 4 if family == _TCP4 else 16
     if body_bytes < 2 * size + 4:
         raise InvalidHeader("the PROXY protocol header is too short for its addresses")
@@ -124,7 +124,7 @@ def _parse_v2(data: bytes) -> Header | None:
         Address(_format_address(ipaddress.ip_address(packed)), port)
         for packed, port in zip((hosts[:size], hosts[size:]), ports, strict=True)
     )
-    return Header(length, source, destination)
+    return ProxyProtocolHeader(length, source, destination)
 
 
 def _format_address(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> str:
@@ -133,6 +133,6 @@ def _format_address(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> s
     return str(mapped or address)
 
 
-def _as_v6(address: Address) -> Address:
+def _to_ipv6_address(address: Address) -> Address:
     parsed = ipaddress.ip_address(address.host)
     return Address(f"::ffff:{parsed}", address.port) if parsed.version == 4 else address

@@ -29,7 +29,7 @@ _MAX_FUTURE_S = 86400.0
 """A timestamp further in the future than this was written before a clock reset."""
 
 
-class ClientRates:
+class ClientRateLimiter:
     """The rate limit table, stored in ``TABLE_BYTES`` of zero-initialized memory."""
 
     __slots__ = ("_memory",)
@@ -37,7 +37,7 @@ class ClientRates:
     def __init__(self, memory: bytearray | mmap) -> None:
         self._memory = memory
 
-    def wait_s(self, client: str, service: str, now: float, *, per_s: float, burst: int) -> float:
+    def acquire_or_get_delay_s(self, client: str, service: str, now: float, *, per_s: float, burst: int) -> float:
         """Count a request and return 0 if the client is within its limit.
 
         Otherwise, don't count the request, and return the number of seconds that the client must wait.

@@ -33,7 +33,7 @@ from swarmbus.kit.state.tables import Table, decode_object, encode_object
 ValueT = TypeVar("ValueT")
 _MODEL = "swarmbus.kit.model."
 _EXEC_CAUSE_PREFIX = "exec: runs "
-"""The prefix of an event cause that contains a command. See the dispatcher's ``cause_of``."""
+"""The prefix of an event cause that contains a command. See the dispatcher's ``describe_exec_action``."""
 
 
 def _redact_env(lines: tuple[str, ...]) -> tuple[str, ...]:
@@ -52,11 +52,11 @@ def _redact_options(options: Mapping[str, str]) -> dict[str, str]:
     return dict.fromkeys(options, REDACTED_VALUE)
 
 
-def _redact_cause(cause: str) -> str:
+def _redact_exec_command(cause: str) -> str:
     return f"{_EXEC_CAUSE_PREFIX}a command" if cause.startswith(_EXEC_CAUSE_PREFIX) else cause
 
 
-_CAUSE: Mapping[str, Callable[[Any], object]] = {"cause": _redact_cause}
+_CAUSE: Mapping[str, Callable[[Any], object]] = {"cause": _redact_exec_command}
 _VALUES: Mapping[str, Callable[[Any], object]] = {
     "env": _redact_env,
     "command": _redact_command,
@@ -79,13 +79,13 @@ _ALWAYS_INSPECTED = frozenset({JoinTokens, ObjectEvent})
 """The record types that are inspected for every non-admin user."""
 
 
-def redact_for(role: UserRole, value: ValueT) -> ValueT:
+def redact_for_role(role: UserRole, value: ValueT) -> ValueT:
     return value if role is UserRole.ADMIN else _redact(value, role is UserRole.VIEWER)
 
 
 def needs_no_redaction(role: UserRole, kind: type[msgspec.Struct]) -> bool:
     """Return whether responses of this type never need redaction for a role."""
-    return role is UserRole.ADMIN or not _may_hide(kind, role is UserRole.VIEWER)
+    return role is UserRole.ADMIN or not _may_need_redaction(kind, role is UserRole.VIEWER)
 
 
 def may_have_fingerprints(body: bytes) -> bool:
@@ -127,7 +127,7 @@ def _redact(value: Any, without_values: bool) -> Any:
         case JoinTokens():
             return msgspec.structs.replace(value, worker="", manager="")
         case ObjectEvent():
-            redact_encoded = partial(_redact_encoded, Table(value.table), without_values=without_values)
+            redact_encoded = partial(_redact_encoded_object, Table(value.table), without_values=without_values)
             return msgspec.structs.replace(value, object=redact_encoded(value.object), old=redact_encoded(value.old))
         case SecretSpec() | ConfigSpec() if without_values:
             # Remove the hash of the data, because a viewer could use the hash to guess a weak password.
@@ -163,29 +163,31 @@ def _field_redactors(
 
     The result is cached, which speeds up long task lists.
     """
-    hidden = _hidden(kind, without_values)
+    hidden = _get_sensitive_field_redactors(kind, without_values)
     redact_nested = partial(_redact, without_values=without_values)
     return tuple(
         (field.name, hidden.get(field.name, redact_nested))
         for field in msgspec.structs.fields(kind)
-        if field.name in hidden or _may_hide(field.type, without_values)
+        if field.name in hidden or _may_need_redaction(field.type, without_values)
     )
 
 
-def _hidden(kind: type[msgspec.Struct], without_values: bool) -> Mapping[str, Callable[[Any], object]]:
+def _get_sensitive_field_redactors(
+    kind: type[msgspec.Struct], without_values: bool
+) -> Mapping[str, Callable[[Any], object]]:
     if not without_values:
         return {}
     return _CAUSE if kind is ObjectEvents else _VALUES if kind.__module__.startswith(_MODEL) else {}
 
 
 @cache
-def _may_hide(kind: Any, without_values: bool) -> bool:
+def _may_need_redaction(kind: Any, without_values: bool) -> bool:
     if kind in _ALWAYS_INSPECTED:
         return True
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return bool(_field_redactors(kind, without_values))
-    return any(_may_hide(part, without_values) for part in get_args(kind))
+    return any(_may_need_redaction(part, without_values) for part in get_args(kind))
 
 
-def _redact_encoded(table: Table, data: bytes, *, without_values: bool) -> bytes:
+def _redact_encoded_object(table: Table, data: bytes, *, without_values: bool) -> bytes:
     return encode_object(_redact(decode_object(table, data), without_values)) if data else data

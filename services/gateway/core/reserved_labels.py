@@ -49,7 +49,7 @@ PREFIX: Final = "swarmbus."
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
 
 
-class Target(StrEnum):
+class LabeledObjectType(StrEnum):
     """The type of object that has a label."""
 
     SERVICE = "service"
@@ -60,59 +60,64 @@ class Target(StrEnum):
     NETWORK = "network"
 
 
-class LabelRule(Struct, frozen=True, kw_only=True):
+class LabelPermissions(Struct, frozen=True, kw_only=True):
     """An operator's permissions for a label. By default, there are none."""
 
-    set_on: tuple[Target, ...] = ()
+    set_on: tuple[LabeledObjectType, ...] = ()
     """The types of object on which an operator may set the label."""
-    is_valid: Callable[[Target, Annotations], bool] = lambda target, annotations: True
+    is_valid: Callable[[LabeledObjectType, Annotations], bool] = lambda target, annotations: True
     """Returns whether the object has the label in the form that a deployment writes."""
     removable: bool = False
 
 
-def expiry_of(annotations: Annotations) -> StackEnd | None:
+def parse_stack_expiry(annotations: Annotations) -> StackEnd | None:
     """Return the stack expiry that a config with this name and these labels records, if any."""
     return parse_expiry_record(Config(id=ConfigId(""), spec=ConfigSpec(annotations=annotations, data=b"")))
 
 
-def _lists_own_volumes(target: Target, annotations: Annotations) -> bool:
+def _lists_own_volumes(target: LabeledObjectType, annotations: Annotations) -> bool:
     """Return whether an operator may list these volumes for removal when the stack expires.
 
     Any Docker volume is allowed, because an operator could already mount and empty an unused one. A native process's
     volume is allowed only if it belongs to the stack.
     """
-    expiry = expiry_of(annotations)
+    expiry = parse_stack_expiry(annotations)
     return expiry is not None and all(
         volume.startswith("docker/") or volume.partition("/")[2].startswith(f"{expiry.stack}_")
         for volume in expiry.volumes
     )
 
 
-def _expires_with_own_stack(target: Target, annotations: Annotations) -> bool:
-    is_expiry = target is Target.CONFIG and expiry_of(annotations) is not None
+def _expires_with_own_stack(target: LabeledObjectType, annotations: Annotations) -> bool:
+    is_expiry = target is LabeledObjectType.CONFIG and parse_stack_expiry(annotations) is not None
     return is_expiry or expires_with_stack(annotations.labels, annotations.labels.get(STACK_LABEL, ""))
 
 
-def _has_fingerprint(target: Target, annotations: Annotations) -> bool:
+def _has_valid_fingerprint(target: LabeledObjectType, annotations: Annotations) -> bool:
     return _FINGERPRINT.fullmatch(annotations.labels[FINGERPRINT]) is not None
 
 
-_ADMINS: Final = LabelRule()
-_REMOVABLE: Final = LabelRule(removable=True)
+_ADMINS: Final = LabelPermissions()
+_REMOVABLE: Final = LabelPermissions(removable=True)
 """The rule for labels that swarmbus adds to an operator's object, and that the next deployment removes."""
-_ON_SERVICES: Final = LabelRule(set_on=(Target.SERVICE,), removable=True)
+_ON_SERVICES: Final = LabelPermissions(set_on=(LabeledObjectType.SERVICE,), removable=True)
 
-LABELS: Final[Mapping[str, LabelRule]] = {
+LABELS: Final[Mapping[str, LabelPermissions]] = {
     # An operator can set the expiry label, because the leader removes only objects of the stack that it names. For a
     # user who is limited to stacks, stack_deployments also checks the stack and the listed volumes.
-    EXPIRY_LABEL: LabelRule(
-        set_on=(Target.SERVICE, Target.SECRET, Target.CONFIG, Target.NETWORK),
+    EXPIRY_LABEL: LabelPermissions(
+        set_on=(
+            LabeledObjectType.SERVICE,
+            LabeledObjectType.SECRET,
+            LabeledObjectType.CONFIG,
+            LabeledObjectType.NETWORK,
+        ),
         is_valid=_expires_with_own_stack,
         removable=True,
     ),
-    VOLUMES: LabelRule(set_on=(Target.CONFIG,), is_valid=_lists_own_volumes, removable=True),
-    FINGERPRINT: LabelRule(set_on=(Target.SECRET,), is_valid=_has_fingerprint, removable=True),
-    PIN_LABEL: LabelRule(set_on=(Target.MOUNT,), removable=True),
+    VOLUMES: LabelPermissions(set_on=(LabeledObjectType.CONFIG,), is_valid=_lists_own_volumes, removable=True),
+    FINGERPRINT: LabelPermissions(set_on=(LabeledObjectType.SECRET,), is_valid=_has_valid_fingerprint, removable=True),
+    PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
     INGRESS_PREFIX: _ON_SERVICES,  # These labels are checked later, as the port options that they set.
     "swarmbus.deployed": _ON_SERVICES,
     "swarmbus.program": _ON_SERVICES,
@@ -136,7 +141,7 @@ LABELS: Final[Mapping[str, LabelRule]] = {
 }
 
 
-def label_denial(target: Target, new: Annotations, old: Mapping[str, str]) -> str:
+def get_label_denial_reason(target: LabeledObjectType, new: Annotations, old: Mapping[str, str]) -> str:
     """Return the reason that an operator can't replace the labels ``old`` with those of ``new``, or an empty string."""
     for label in sorted({*new.labels, *old}):
         if not label.lower().startswith(PREFIX) or new.labels.get(label) == old.get(label):
@@ -153,15 +158,19 @@ def label_denial(target: Target, new: Annotations, old: Mapping[str, str]) -> st
 
 
 def service_label_denial(new: ServiceSpec, old: ServiceSpec | None) -> str:
-    """Like ``label_denial``, for the labels of a service, its containers, and its mounts."""
+    """Like ``get_label_denial_reason``, for the labels of a service, its containers, and its mounts."""
     container = new.task.container
     old_mounts = {} if old is None else {mount.target: mount.labels for mount in old.task.container.mounts}
     changes = (
-        (Target.SERVICE, new.annotations, {} if old is None else old.annotations.labels),
-        (Target.CONTAINER, Annotations(labels=container.labels), {} if old is None else old.task.container.labels),
+        (LabeledObjectType.SERVICE, new.annotations, {} if old is None else old.annotations.labels),
+        (
+            LabeledObjectType.CONTAINER,
+            Annotations(labels=container.labels),
+            {} if old is None else old.task.container.labels,
+        ),
         *(
-            (Target.MOUNT, Annotations(labels=mount.labels), old_mounts.get(mount.target, {}))
+            (LabeledObjectType.MOUNT, Annotations(labels=mount.labels), old_mounts.get(mount.target, {}))
             for mount in container.mounts
         ),
     )
-    return next(filter(None, (label_denial(*change) for change in changes)), "")
+    return next(filter(None, (get_label_denial_reason(*change) for change in changes)), "")

@@ -139,7 +139,7 @@ _ROLE_DESCRIPTIONS = {
 }
 
 
-def authorization_error(name: str, user: User | None, now: float) -> SwarmError | None:
+def find_authorization_error(name: str, user: User | None, now: float) -> SwarmError | None:
     """Return the error if a user may not call a method, or None. ``user`` is None if no user has the caller's key."""
     if user is None:
         return Unauthenticated(

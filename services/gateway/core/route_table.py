@@ -7,7 +7,7 @@ Invariants:
 
 - The copy equals the dispatcher's table at the same epoch, except that it omits tasks with an invalid address or port.
   Nodes report these values, so they can be invalid.
-- An incremental update that doesn't have the next epoch is ignored, and the caller receives a ``Gap``.
+- An incremental update that doesn't have the next epoch is ignored, and the caller receives a ``MissedRouteUpdate``.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from msgspec import Struct
 
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.validation.validate_ingress import is_address
+from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 
 PORT_MAX = 65535
 
 
-class Change(Struct, frozen=True, kw_only=True):
+class RouteTableChange(Struct, frozen=True, kw_only=True):
     epoch: int
     full: bool
     """Whether ``routes`` replaces the whole table."""
@@ -37,33 +37,33 @@ class Change(Struct, frozen=True, kw_only=True):
     """Response bodies that gateways serve directly, by path. None if unchanged."""
 
 
-class Gap(Struct, frozen=True, kw_only=True):
+class MissedRouteUpdate(Struct, frozen=True, kw_only=True):
     """An update was missed, so the caller must request a full table."""
 
     expected: int
     got: int
 
 
-class RouteReplica:
+class RouteTableReplica:
     def __init__(self) -> None:
         self.epoch: int | None = None
         """The sequence number of the last applied update, or None until the first full table arrives."""
         self.routes: dict[str, Route] = {}
         self.revoked: frozenset[bytes] = frozenset()
 
-    def apply(self, update: RouteTable) -> Change | Gap:
+    def apply(self, update: RouteTable) -> RouteTableChange | MissedRouteUpdate:
         if update.full:
             self.routes = {}
             self.revoked = frozenset(update.revoked)
         elif self.epoch is None or update.epoch != self.epoch + 1:
-            return Gap(expected=-1 if self.epoch is None else self.epoch + 1, got=update.epoch)
+            return MissedRouteUpdate(expected=-1 if self.epoch is None else self.epoch + 1, got=update.epoch)
         elif update.revoked:
             self.revoked = frozenset(update.revoked)
         removed = tuple(key for key in update.removed if self.routes.pop(key, None) is not None)
         routes = tuple(map(_without_invalid_backends, _with_all_tasks(update)))
         self.routes.update((route.key, route) for route in routes)
         self.epoch = update.epoch
-        return Change(
+        return RouteTableChange(
             epoch=update.epoch,
             full=update.full,
             routes=routes,
@@ -91,4 +91,4 @@ def _without_invalid_backends(route: Route) -> Route:
 
 
 def _has_valid_address(backend: Backend) -> bool:
-    return 0 < backend.port <= PORT_MAX and is_address(backend.addr)
+    return 0 < backend.port <= PORT_MAX and is_ip_address(backend.addr)

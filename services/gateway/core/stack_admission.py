@@ -16,19 +16,19 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.network_names import name_problems
+from swarmbus.gateway.core.network_names import find_dns_name_conflicts
 from swarmbus.gateway.core.stack_scope import Owned, StackScope
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
 from swarmbus.kit.model.networking.ingress import (
     ANY,
     WILDCARD,
-    certified_names,
     effective_port,
-    is_shareable,
-    names_of,
-    ordered_certificates,
+    find_port_sharing_conflict,
+    get_acme_hosts_by_secret,
+    get_certificate_hostnames,
+    get_routed_hostnames,
+    is_port_shareable,
     port_limit_problems,
-    sharing_conflict,
 )
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
@@ -41,20 +41,20 @@ _CONTACT_ADMIN = "ask an admin"
 ACME_HTTP_PORT = 80
 """The HTTP port, which is also reserved for every hostname that has an ACME certificate.
 
-See the dispatcher's ``front_routes``.
+See the dispatcher's ``build_port_80_routes``.
 """
 _PROXY_LABELS = "traefik."
 """The prefix of labels from which an external reverse proxy reads a service's hostnames."""
 
 
-def check_name(bounds: StackScope, annotations: Annotations) -> str:
+def check_name_in_user_stacks(bounds: StackScope, annotations: Annotations) -> str:
     """Return the stack of a new object. Raises InvalidArgument if it isn't one of the user's stacks."""
     stack = annotations.labels.get(STACK_LABEL, "")
-    if matches_any_stack(stack, bounds.user.stacks) and bounds.is_in(annotations.name, stack):
+    if matches_any_stack(stack, bounds.user.stacks) and bounds.name_belongs_to_stack(annotations.name, stack):
         return stack
     example = stack if matches_any_stack(stack, bounds.user.stacks) else "STACK"
     hint = f"name it {example}_… and label it {STACK_LABEL}={example}, as `swarmctl stack deploy` does"
-    raise InvalidArgument.at("annotations", f"is not in {bounds.stacks}", annotations.name, hint)
+    raise InvalidArgument.at("annotations", f"is not in {bounds.stacks_description}", annotations.name, hint)
 
 
 def check_expiry_volumes(bounds: StackScope, annotations: Annotations) -> None:
@@ -76,7 +76,7 @@ def _may_name_others(bounds: StackScope, name: str) -> bool:
     return bool(slot) and any(stack.startswith(prefix) for stack in bounds.other_stacks)
 
 
-def check_labels(bounds: StackScope, before: Owned, after: Annotations) -> None:
+def check_stack_label_unchanged(bounds: StackScope, before: Owned, after: Annotations) -> None:
     """Reject a label change that removes an object from its stack or moves it to another."""
     stack = before.spec.annotations.labels[STACK_LABEL]
     if after.labels.get(STACK_LABEL) != stack:
@@ -84,21 +84,23 @@ def check_labels(bounds: StackScope, before: Owned, after: Annotations) -> None:
         raise InvalidArgument.at("annotations.labels", "would remove the object from its stack", before.name, hint)
 
 
-def check_service(bounds: StackScope, spec: ServiceSpec, before: ServiceSpec | None = None) -> None:
+def check_service_isolation(bounds: StackScope, spec: ServiceSpec, before: ServiceSpec | None = None) -> None:
     """Reject a service spec that conflicts with other stacks, and report every conflict.
 
     ``before`` is the service's current spec, if the service exists.
     """
     stack = spec.annotations.labels.get(STACK_LABEL, "")
     reject(port_limit_problems(spec))
-    reject(_SpecChecker(bounds, stack, spec, before).problems())
+    reject(_StackIsolationChecker(bounds, stack, spec, before).find_problems())
 
 
-def check_volumes(bounds: StackScope, spec: ServiceSpec) -> None:
+def check_volume_ownership(bounds: StackScope, spec: ServiceSpec) -> None:
     """Check only the volumes of a service, and reject those outside the user's stacks."""
     known = bounds.own_services.values()
     before = next((each.spec for each in known if each.name == spec.annotations.name), None)
-    reject(_SpecChecker(bounds, spec.annotations.labels.get(STACK_LABEL, ""), spec, before).volumes())
+    reject(
+        _StackIsolationChecker(bounds, spec.annotations.labels.get(STACK_LABEL, ""), spec, before).check_volume_mounts()
+    )
 
 
 def check_network_names(bounds: StackScope, stack: str, spec: ServiceSpec) -> None:
@@ -111,10 +113,10 @@ def check_network_names(bounds: StackScope, stack: str, spec: ServiceSpec) -> No
     targets = {each.target for each in spec.task.networks}
     for network in bounds.inventory.networks:
         if not targets.isdisjoint((network.id, network.name)) and bounds.may_use(network, stack):
-            reject(name_problems(bounds, network, spec, before))
+            reject(find_dns_name_conflicts(bounds, network, spec, before))
 
 
-class _SpecChecker:
+class _StackIsolationChecker:
     """Checks one service spec. Settings that the previous spec already had are allowed."""
 
     def __init__(self, bounds: StackScope, stack: str, spec: ServiceSpec, before: ServiceSpec | None) -> None:
@@ -123,19 +125,19 @@ class _SpecChecker:
         self._spec = spec
         self._before = before
 
-    def problems(self) -> Iterator[Problem]:
-        yield from self._payloads()
-        yield from self._networks()
-        yield from self.volumes()
-        yield from self._ports()
-        yield from self._certificates()
-        yield from self._service_references()
-        yield from self._priority_and_labels()
+    def find_problems(self) -> Iterator[Problem]:
+        yield from self._check_secrets_and_configs()
+        yield from self._check_networks()
+        yield from self.check_volume_mounts()
+        yield from self._check_port_conflicts()
+        yield from self._check_tls_certificates()
+        yield from self._check_service_references()
+        yield from self._check_priority_and_labels()
 
-    def _previous_values(self, of: Callable[[ServiceSpec], Iterable[object]]) -> frozenset[object]:
+    def _get_previous_spec_values(self, of: Callable[[ServiceSpec], Iterable[object]]) -> frozenset[object]:
         return frozenset(() if self._before is None else of(self._before))
 
-    def _payloads(self) -> Iterator[Problem]:
+    def _check_secrets_and_configs(self) -> Iterator[Problem]:
         """Check secrets and configs by name, because a task receives the newest version with that name."""
         inventory = self._bounds.inventory
         container = self._spec.task.container
@@ -144,71 +146,77 @@ class _SpecChecker:
                 "secret",
                 [(each.secret_id, each.secret_name) for each in container.secrets],
                 inventory.secrets,
-                self._previous_values(lambda spec: [each.secret_id for each in spec.task.container.secrets]),
+                self._get_previous_spec_values(lambda spec: [each.secret_id for each in spec.task.container.secrets]),
             ),
             (
                 "config",
                 [(each.config_id, each.config_name) for each in container.configs],
                 inventory.configs,
-                self._previous_values(lambda spec: [each.config_id for each in spec.task.container.configs]),
+                self._get_previous_spec_values(lambda spec: [each.config_id for each in spec.task.container.configs]),
             ),
         ):
-            usable = {each.name for each in objects if each.superseded_by is None and self._may_use(each)}
+            usable = {each.name for each in objects if each.superseded_by is None and self._may_use_object(each)}
             names = {each.id: each.name for each in objects}
             for used, name in uses:
                 if used not in previous and (name not in usable or names.get(used) != name):
-                    yield self._missing(f"task.container.{kind}s", kind, name)
+                    yield self._not_found_problem(f"task.container.{kind}s", kind, name)
 
-    def _networks(self) -> Iterator[Problem]:
-        granted = self._previous_values(lambda spec: [each.target for each in spec.task.networks])
+    def _check_networks(self) -> Iterator[Problem]:
+        granted = self._get_previous_spec_values(lambda spec: [each.target for each in spec.task.networks])
         for target in dict.fromkeys(each.target for each in self._spec.task.networks):
             network = next((each for each in self._bounds.inventory.networks if target in {each.id, each.name}), None)
-            if network is not None and (self._may_use(network) or target in granted):
-                yield from name_problems(self._bounds, network, self._spec, self._before)
+            if network is not None and (self._may_use_object(network) or target in granted):
+                yield from find_dns_name_conflicts(self._bounds, network, self._spec, self._before)
             elif target not in granted:
-                yield self._missing("task.networks", "network", target)
+                yield self._not_found_problem("task.networks", "network", target)
 
-    def volumes(self) -> Iterator[Problem]:
+    def check_volume_mounts(self) -> Iterator[Problem]:
         # Compare whole mounts, because an admin may have granted only read access or only a subpath.
         previous = () if self._before is None else self._before.task.container.mounts
         for mount in self._spec.task.container.mounts:
-            if mount not in previous and not self._is_own(mount):
-                yield self._missing("task.container.mounts", "volume", mount.source)
+            if mount not in previous and not self._is_mount_allowed(mount):
+                yield self._not_found_problem("task.container.mounts", "volume", mount.source)
 
-    def _is_own(self, mount: Mount) -> bool:
+    def _is_mount_allowed(self, mount: Mount) -> bool:
         bounds = self._bounds
         match mount.type:
             case MountType.CLUSTER:
-                return any(mount.source == each.name and self._may_use(each) for each in bounds.inventory.volumes)
+                return any(
+                    mount.source == each.name and self._may_use_object(each) for each in bounds.inventory.volumes
+                )
             case MountType.VOLUME if mount.source:
-                return bounds.is_in(mount.source, self._stack) and not bounds.is_mounted_outside(mount.source)
+                return bounds.name_belongs_to_stack(mount.source, self._stack) and not bounds.is_mounted_by_other_stack(
+                    mount.source
+                )
             case _:
                 return True  # Other mounts are either removed with their task or already restricted to admins.
 
-    def _ports(self) -> Iterator[Problem]:
+    def _check_port_conflicts(self) -> Iterator[Problem]:
         """Check for ports and hostnames that other stacks use.
 
         The store also checks for port conflicts, but it compares hostnames only for exact equality.
         """
-        previous = self._previous_values(
+        previous = self._get_previous_spec_values(
             lambda spec: [effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports]
         )
-        held = [port for each in self._bounds.others for port in _published(each)]
-        for port in _wanted(self._spec):
+        held = [port for each in self._bounds.others for port in _iter_published_ports(each)]
+        for port in _get_requested_ports(self._spec):
             if port in previous:
                 continue
             same = [each for each in held if _port_key(each) == _port_key(port)]
-            if reason := next(filter(None, (_conflict_reason(each, port) for each in same)), ""):
+            if reason := next(filter(None, (_describe_port_conflict(each, port) for each in same)), ""):
                 yield Problem(
                     path="endpoint.ports", reason=f"a service outside your stacks {reason}",
                     value=f"{port.published_port}/{port.protocol}", hint="choose another port, or use 0 to allocate a free one",
                 )  # fmt: skip
                 continue
-            if not is_shareable(port):
+            if not is_port_shareable(port):
                 continue
-            anywhere = {name for each in held if is_shareable(each) for name in names_of(each.ingress)} - {ANY}
-            on_same_port = {name for each in same for name in names_of(each.ingress)}
-            for name in sorted(names_of(port.ingress)):
+            anywhere = {
+                name for each in held if is_port_shareable(each) for name in get_routed_hostnames(each.ingress)
+            } - {ANY}
+            on_same_port = {name for each in same for name in get_routed_hostnames(each.ingress)}
+            for name in sorted(get_routed_hostnames(port.ingress)):
                 if any(
                     _hosts_overlap(name, other) for other in (anywhere | on_same_port if name != ANY else on_same_port)
                 ):
@@ -218,43 +226,47 @@ class _SpecChecker:
                         value=f"{name} on port {port.published_port}", hint=f"use different hostnames, or {_CONTACT_ADMIN}",
                     )  # fmt: skip
 
-    def _certificates(self) -> Iterator[Problem]:
+    def _check_tls_certificates(self) -> Iterator[Problem]:
         """Check that the user may use each port's TLS certificate.
 
         An ACME certificate belongs to the service that serves its hostnames.
         """
-        previous = self._previous_values(lambda spec: [port.ingress.tls_secret for port in _wanted(spec)])
+        previous = self._get_previous_spec_values(
+            lambda spec: [port.ingress.tls_secret for port in _get_requested_ports(spec)]
+        )
         current = {each.name.lower(): each for each in self._bounds.inventory.secrets if each.superseded_by is None}
-        ordered = ordered_certificates(self._spec)
-        for port in _wanted(self._spec):
+        ordered = get_acme_hosts_by_secret(self._spec)
+        for port in _get_requested_ports(self._spec):
             name = port.ingress.tls_secret
             secret = current.get(name.lower())
-            if not name or name in previous or (secret is not None and self._may_use(secret)):
+            if not name or name in previous or (secret is not None and self._may_use_object(secret)):
                 continue
             if name.lower() in ordered and (secret is None or self._is_unused_acme_certificate(secret)):
                 continue
-            yield self._missing("endpoint.ports", "secret", name)
+            yield self._not_found_problem("endpoint.ports", "secret", name)
 
     def _is_unused_acme_certificate(self, secret: Secret) -> bool:
         """Return whether a secret is an ACME certificate that no service outside the user's stacks uses."""
-        others = (port.ingress.tls_secret.lower() for each in self._bounds.others for port in _published(each))
+        others = (
+            port.ingress.tls_secret.lower() for each in self._bounds.others for port in _iter_published_ports(each)
+        )
         return ORDERED_FROM in secret.spec.annotations.labels and secret.name.lower() not in others
 
-    def _service_references(self) -> Iterator[Problem]:
+    def _check_service_references(self) -> Iterator[Problem]:
         """Reject affinity, anti-affinity, and dependency references to services outside the user's stacks.
 
         Such a reference could keep the other service off a node, or reveal information about it.
         """
-        previous = self._previous_values(_referenced_services)
+        previous = self._get_previous_spec_values(_referenced_services)
         for path, name in _referenced_services(self._spec):
             if (
                 (path, name) not in previous
-                and name not in self._bounds.own_names
+                and name not in self._bounds.own_service_names
                 and not self._bounds.is_own_name(name)
             ):
-                yield self._missing(path, "service", name)
+                yield self._not_found_problem(path, "service", name)
 
-    def _priority_and_labels(self) -> Iterator[Problem]:
+    def _check_priority_and_labels(self) -> Iterator[Problem]:
         priority = self._spec.task.placement.priority
         if priority > max(0, 0 if self._before is None else self._before.task.placement.priority):
             yield Problem(
@@ -263,23 +275,23 @@ class _SpecChecker:
                 value=str(priority),
                 hint=_CONTACT_ADMIN,
             )
-        previous = self._previous_values(_labels_of)
-        for label, value in _labels_of(self._spec):
+        previous = self._get_previous_spec_values(_list_spec_labels)
+        for label, value in _list_spec_labels(self._spec):
             if label.lower().startswith(_PROXY_LABELS) and (label, value) not in previous:
                 reason = "configures hostnames in an external proxy, which cannot be checked for conflicts"
                 hint = f"{_CONTACT_ADMIN} to deploy the service with this label once; after that, you can keep it"
                 yield Problem(path="annotations.labels", reason=reason, value=label, hint=hint)
 
-    def _may_use(self, obj: Owned) -> bool:
+    def _may_use_object(self, obj: Owned) -> bool:
         return self._bounds.may_use(obj, self._stack)
 
-    def _missing(self, path: str, kind: str, name: str) -> Problem:
+    def _not_found_problem(self, path: str, kind: str, name: str) -> Problem:
         """Return the same problem whether the object doesn't exist or belongs to another stack."""
         hint = f"use an existing one, or {_CONTACT_ADMIN} to share it with the stack"
         return Problem(path=path, reason=f"{kind} not found in stack {self._stack}", value=name, hint=hint)
 
 
-def _labels_of(spec: ServiceSpec) -> list[tuple[str, str]]:
+def _list_spec_labels(spec: ServiceSpec) -> list[tuple[str, str]]:
     """Return the labels of a service and of its containers.
 
     Proxies that watch a Docker engine read container labels.
@@ -294,11 +306,11 @@ def _referenced_services(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     yield from (("depends_on", each.service) for each in spec.depends_on)
 
 
-def _wanted(spec: ServiceSpec) -> list[PortConfig]:
+def _get_requested_ports(spec: ServiceSpec) -> list[PortConfig]:
     return [effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports]
 
 
-def _published(service: Service) -> Iterator[PortConfig]:
+def _iter_published_ports(service: Service) -> Iterator[PortConfig]:
     """Yield a service's published ports, including those with automatically allocated numbers."""
     allocated = () if service.endpoint is None else service.endpoint.ports
     for port in (*service.spec.endpoint.ports, *allocated):
@@ -306,7 +318,7 @@ def _published(service: Service) -> Iterator[PortConfig]:
             port = effective_port(port, service.spec.annotations.labels)
             yield port
             if port.ingress.tls_auto:  # The service also uses port 80, for ACME challenges and redirects to HTTPS.
-                http = HttpConfig(hosts=certified_names(port.ingress))
+                http = HttpConfig(hosts=get_certificate_hostnames(port.ingress))
                 yield replace(port, published_port=ACME_HTTP_PORT, ingress=IngressConfig(http=http))
 
 
@@ -314,14 +326,14 @@ def _port_key(port: PortConfig) -> tuple[int, Protocol]:
     return port.published_port, port.protocol
 
 
-def _conflict_reason(theirs: PortConfig, ours: PortConfig) -> str:
+def _describe_port_conflict(theirs: PortConfig, ours: PortConfig) -> str:
     """Return the reason that two published ports with the same number conflict, or an empty string.
 
     Two host-mode ports always conflict, because their tasks would compete for the same nodes.
     """
     if theirs.publish_mode is ours.publish_mode is PublishMode.HOST:
         return "uses the port exclusively"
-    return sharing_conflict(theirs, ours)
+    return find_port_sharing_conflict(theirs, ours)
 
 
 def _hosts_overlap(one: str, other: str) -> bool:

@@ -64,7 +64,7 @@ class StackEventFilter:
         if event.table not in self._tables or event.table in _HIDDEN:
             return None
         table = Table(event.table)
-        new, old = self._visible_object(table, event.object), self._visible_object(table, event.old)
+        new, old = self._decode_if_visible(table, event.object), self._decode_if_visible(table, event.old)
         if self._request.ids and decode_object(table, event.object).id not in self._request.ids:
             return None
         if event.action == Action.UPDATE and event.old:
@@ -78,14 +78,14 @@ class StackEventFilter:
         encoded_old = encode_object(old) if old is not None and self._request.with_old else b""
         return replace(event, object=encode_object(new), old=encoded_old)
 
-    def _visible_object(self, table: Table, data: bytes) -> Object | None:
+    def _decode_if_visible(self, table: Table, data: bytes) -> Object | None:
         assert self._bounds is not None, "the stream has started"
         if not data:
             return None
         obj = decode_object(table, data)
         if table is Table.LOCAL_VOLUME:
             return obj if self._bounds.sees_local_volume(getattr(obj, "name", "")) else None
-        return self._bounds.visible_part(obj)  # type: ignore[return-value]
+        return self._bounds.filter_object(obj)  # type: ignore[return-value]
 
 
 def filter_history(bounds: StackScope, ref: str, reply: HistoryReply) -> HistoryReply:
@@ -94,5 +94,5 @@ def filter_history(bounds: StackScope, ref: str, reply: HistoryReply) -> History
     changes.start(bounds)
     steps = tuple(each for step in reply.steps if (each := changes.filter_events(step)) is not None)
     if not steps:
-        raise bounds.not_found("object", ref)
+        raise bounds.not_found_error("object", ref)
     return replace(reply, steps=steps)

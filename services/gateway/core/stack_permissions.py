@@ -19,14 +19,14 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.operator_permissions import is_read_by, planned_specs
+from swarmbus.gateway.core.operator_permissions import get_planned_service_specs, is_read_by
 from swarmbus.gateway.core.stack_admission import (
     check_expiry_volumes,
-    check_labels,
-    check_name,
+    check_name_in_user_stacks,
     check_network_names,
-    check_service,
-    check_volumes,
+    check_service_isolation,
+    check_stack_label_unchanged,
+    check_volume_ownership,
 )
 from swarmbus.gateway.core.stack_scope import StackScope, format_stacks
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
@@ -65,26 +65,26 @@ _NO_SERVICE = ServiceId("none")
 """A placeholder ID for a user who has no services, because an empty filter would match every service."""
 
 
-def _unchanged(bounds: StackScope, request: Any) -> Any:
+def _pass_request_through(bounds: StackScope, request: Any) -> Any:
     return request
 
 
-class Rule(Struct, frozen=True, kw_only=True):
+class StackAccessRule(Struct, frozen=True, kw_only=True):
     """Defines how a method is handled for a stack-scoped user."""
 
     reads: tuple[str, ...] = _SERVICES
     """The fields of ``Inventory`` to load."""
-    check: Callable[[StackScope, Any], Any] = _unchanged
+    check: Callable[[StackScope, Any], Any] = _pass_request_through
     """Returns the request to forward, or raises an error to deny it."""
     filter_reply: Callable[[StackScope, Any], Any] = StackScope.filter_reply
     """Returns the part of a reply or stream item that the user may see."""
 
 
-_OPEN = Rule(reads=(), filter_reply=_unchanged)
+_OPEN = StackAccessRule(reads=(), filter_reply=_pass_request_through)
 """The rule for methods that involve no stack's data."""
 
 
-def rule_for(name: str, user: User) -> Rule:
+def get_stack_access_rule(name: str, user: User) -> StackAccessRule:
     """Return the rule for a method. Raises PermissionDenied for cluster-wide methods."""
     rule = RULES.get(name)
     if rule is None:
@@ -97,11 +97,11 @@ def rule_for(name: str, user: User) -> Rule:
 # -- reads
 
 
-def _resolve_ref(noun: str, kind: str) -> Callable[[StackScope, control.GetRequest], control.GetRequest]:
-    def check(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
+def _make_reference_resolver(noun: str, kind: str) -> Callable[[StackScope, control.GetRequest], control.GetRequest]:
+    def resolve_reference(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
         return replace(request, ref=bounds.find(noun, getattr(bounds.inventory, kind), request.ref).id)
 
-    return check
+    return resolve_reference
 
 
 def _task(bounds: StackScope, ref: str) -> Task:
@@ -124,15 +124,15 @@ def _task(bounds: StackScope, ref: str) -> Task:
         [task for task in tasks if task.id == ref] or by_name[:1] or [t for t in tasks if ref and t.id.startswith(ref)]
     )
     if len(found) != 1:
-        raise bounds.not_found("task", ref)
+        raise bounds.not_found_error("task", ref)
     return found[0]
 
 
-def _get_task(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
+def _authorize_get_task(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
     return replace(request, ref=_task(bounds, request.ref).id)
 
 
-def _list_tasks(bounds: StackScope, request: control.ListRequest) -> control.ListRequest:
+def _restrict_task_list_request(bounds: StackScope, request: control.ListRequest) -> control.ListRequest:
     """Restrict a task list request to the user's services.
 
     Filtering only the reply isn't enough: in a large cluster, the user's tasks might not be among the first results.
@@ -142,16 +142,18 @@ def _list_tasks(bounds: StackScope, request: control.ListRequest) -> control.Lis
     return replace(request, filters=replace(request.filters, service_ids=own))
 
 
-def _statuses(bounds: StackScope, request: control.StatusesRequest) -> control.StatusesRequest:
+def _authorize_service_statuses(bounds: StackScope, request: control.StatusesRequest) -> control.StatusesRequest:
     found = (bounds.find("service", bounds.inventory.services, each) for each in request.service_ids)
     return replace(request, service_ids=tuple(each.id for each in found))
 
 
-def _logs(bounds: StackScope, request: logs.SubscribeLogs) -> logs.SubscribeLogs:
+def _authorize_log_subscription(bounds: StackScope, request: logs.SubscribeLogs) -> logs.SubscribeLogs:
     selector = request.selector
     if selector.node_ids:
         raise InvalidArgument.at(
-            "selector.node_ids", f"would include logs from outside {bounds.stacks}", hint="specify services or tasks"
+            "selector.node_ids",
+            f"would include logs from outside {bounds.stacks_description}",
+            hint="specify services or tasks",
         )
     services = (bounds.find("service", bounds.inventory.services, each).id for each in selector.service_ids)
     tasks = (_task(bounds, each).id for each in selector.task_ids)
@@ -162,7 +164,7 @@ def _filter_log_lines(bounds: StackScope, batch: logs.LogBatch) -> logs.LogBatch
     return replace(batch, lines=tuple(each for each in batch.lines if each.service_id in bounds.own_services))
 
 
-def _why(bounds: StackScope, request: diagnosis.WhyRequest) -> diagnosis.WhyRequest:
+def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> diagnosis.WhyRequest:
     for service in bounds.own_services.values():
         if request.ref in {service.id, service.name}:
             return replace(request, ref=service.id)
@@ -170,18 +172,20 @@ def _why(bounds: StackScope, request: diagnosis.WhyRequest) -> diagnosis.WhyRequ
 
 
 def _filter_issues(bounds: StackScope, reply: issues.NeedsReply) -> issues.NeedsReply:
-    return bounds.masked(bounds.filter_reply(reply))  # type: ignore[no-any-return]
+    return bounds.mask_hidden_names(bounds.filter_reply(reply))  # type: ignore[no-any-return]
 
 
-def _notices(bounds: StackScope, request: volumes.VolumeNoticesRequest) -> volumes.VolumeNoticesRequest:
+def _authorize_volume_notices(
+    bounds: StackScope, request: volumes.VolumeNoticesRequest
+) -> volumes.VolumeNoticesRequest:
     for spec in request.specs:
-        if spec.annotations.name not in bounds.own_names:
-            check_name(bounds, spec.annotations)
-        check_volumes(bounds, spec)
+        if spec.annotations.name not in bounds.own_service_names:
+            check_name_in_user_stacks(bounds, spec.annotations)
+        check_volume_ownership(bounds, spec)
     return request
 
 
-def _own_quotas(bounds: StackScope, reply: quotas.QuotaList) -> quotas.QuotaList:
+def _filter_quotas(bounds: StackScope, reply: quotas.QuotaList) -> quotas.QuotaList:
     """Filter a quota list to the quotas that apply to the user's stacks.
 
     If a quota is set on a stack name pattern, its usage is the total of all stacks that match the pattern.
@@ -199,10 +203,10 @@ def _own_quotas(bounds: StackScope, reply: quotas.QuotaList) -> quotas.QuotaList
     return replace(reply, quotas=tuple(own))
 
 
-def _check_quotas(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quotas.CheckQuotasRequest:
+def _authorize_quota_check(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quotas.CheckQuotasRequest:
     if not matches_any_stack(request.stack, bounds.user.stacks):
-        raise InvalidArgument.at("stack", f"is not in {bounds.stacks}", request.stack)
-    for spec in planned_specs(bounds.user, request):
+        raise InvalidArgument.at("stack", f"is not in {bounds.stacks_description}", request.stack)
+    for spec in get_planned_service_specs(bounds.user, request):
         check_network_names(bounds, request.stack, spec)
     return request
 
@@ -210,68 +214,76 @@ def _check_quotas(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quo
 # -- writes
 
 
-def _create_service(bounds: StackScope, request: control.CreateServiceRequest) -> control.CreateServiceRequest:
-    check_name(bounds, request.spec.annotations)
-    check_service(bounds, request.spec)
+def _authorize_create_service(
+    bounds: StackScope, request: control.CreateServiceRequest
+) -> control.CreateServiceRequest:
+    check_name_in_user_stacks(bounds, request.spec.annotations)
+    check_service_isolation(bounds, request.spec)
     return request
 
 
-def _update_service(bounds: StackScope, request: control.UpdateServiceRequest) -> control.UpdateServiceRequest:
-    before = _own_service(bounds, request.service_id)
+def _authorize_update_service(
+    bounds: StackScope, request: control.UpdateServiceRequest
+) -> control.UpdateServiceRequest:
+    before = _find_own_service(bounds, request.service_id)
     if before.meta.version != request.version:
         raise Conflict(f"service {before.name} was modified concurrently: try again")
     spec = before.previous_spec if request.rollback else request.spec
     if spec is not None:
-        check_labels(bounds, before, spec.annotations)
-        check_service(bounds, spec, before.spec)
+        check_stack_label_unchanged(bounds, before, spec.annotations)
+        check_service_isolation(bounds, spec, before.spec)
     return replace(request, service_id=before.id)
 
 
-def _remove_service(bounds: StackScope, request: control.RemoveServiceRequest) -> control.RemoveServiceRequest:
-    return replace(request, service_id=_own_service(bounds, request.service_id).id)
+def _authorize_remove_service(
+    bounds: StackScope, request: control.RemoveServiceRequest
+) -> control.RemoveServiceRequest:
+    return replace(request, service_id=_find_own_service(bounds, request.service_id).id)
 
 
-def _own_service(bounds: StackScope, ref: str) -> Service:
-    return bounds.find_own("service", bounds.inventory.services, ref)
+def _find_own_service(bounds: StackScope, ref: str) -> Service:
+    return bounds.find_owned_object("service", bounds.inventory.services, ref)
 
 
-def _remove_task(bounds: StackScope, request: control.RemoveTaskRequest) -> control.RemoveTaskRequest:
+def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskRequest) -> control.RemoveTaskRequest:
     return replace(request, task_id=_task(bounds, request.task_id).id)
 
 
-def _open_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
+def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
     return replace(request, task_id=_task(bounds, request.task_id).id)
 
 
-def _create(bounds: StackScope, request: Any) -> Any:
-    check_name(bounds, request.spec.annotations)
+def _authorize_create_object(bounds: StackScope, request: Any) -> Any:
+    check_name_in_user_stacks(bounds, request.spec.annotations)
     check_expiry_volumes(bounds, request.spec.annotations)
     return request
 
 
-def _payload(bounds: StackScope, request: Any) -> Secret | Config:
+def _find_own_secret_or_config(bounds: StackScope, request: Any) -> Secret | Config:
     if hasattr(request, "secret_id"):
-        return bounds.find_own("secret", bounds.inventory.secrets, request.secret_id)
-    return bounds.find_own("config", bounds.inventory.configs, request.config_id)
+        return bounds.find_owned_object("secret", bounds.inventory.secrets, request.secret_id)
+    return bounds.find_owned_object("config", bounds.inventory.configs, request.config_id)
 
 
-def _update_payload(bounds: StackScope, request: Any) -> Any:
-    obj = _payload(bounds, request)
-    check_labels(bounds, obj, request.spec.annotations)
+def _authorize_secret_config_update(bounds: StackScope, request: Any) -> Any:
+    obj = _find_own_secret_or_config(bounds, request)
+    check_stack_label_unchanged(bounds, obj, request.spec.annotations)
     check_expiry_volumes(bounds, request.spec.annotations)
     return _with_resolved_id(request, obj)
 
 
-def _remove_payload(bounds: StackScope, request: Any) -> Any:
-    return _with_resolved_id(request, _payload(bounds, request))
+def _authorize_secret_config_removal(bounds: StackScope, request: Any) -> Any:
+    return _with_resolved_id(request, _find_own_secret_or_config(bounds, request))
 
 
-def _rotate_payload(bounds: StackScope, request: Any) -> Any:
+def _authorize_secret_config_rotation(bounds: StackScope, request: Any) -> Any:
     """Reject the rotation of a secret or config that other stacks use, because it would replace their tasks."""
-    obj = _payload(bounds, request)
+    obj = _find_own_secret_or_config(bounds, request)
     for service in bounds.others:
         if is_read_by(service, obj.name):
-            raise PermissionDenied(f"{obj.name} is also used outside {bounds.stacks}: ask an admin to rotate it")
+            raise PermissionDenied(
+                f"{obj.name} is also used outside {bounds.stacks_description}: ask an admin to rotate it"
+            )
     return _with_resolved_id(request, obj)
 
 
@@ -279,26 +291,30 @@ def _with_resolved_id(request: Any, obj: Secret | Config) -> Any:
     return replace(request, **{"secret_id" if isinstance(obj, Secret) else "config_id": obj.id})
 
 
-def _remove_network(bounds: StackScope, request: networks.RemoveNetworkRequest) -> networks.RemoveNetworkRequest:
-    return replace(request, network_id=bounds.find_own("network", bounds.inventory.networks, request.network_id).id)
+def _authorize_remove_network(
+    bounds: StackScope, request: networks.RemoveNetworkRequest
+) -> networks.RemoveNetworkRequest:
+    return replace(
+        request, network_id=bounds.find_owned_object("network", bounds.inventory.networks, request.network_id).id
+    )
 
 
-def _rebalance(bounds: StackScope, request: rebalance.RebalanceRequest) -> rebalance.RebalanceRequest:
-    found = [_own_service(bounds, each) for each in request.services] or [
+def _authorize_rebalance(bounds: StackScope, request: rebalance.RebalanceRequest) -> rebalance.RebalanceRequest:
+    found = [_find_own_service(bounds, each) for each in request.services] or [
         each for each in bounds.own_services.values() if isinstance(each.spec.mode, Replicated)
     ]
     if not found:
-        raise bounds.not_found("service", "")
+        raise bounds.not_found_error("service", "")
     return replace(request, services=tuple(each.id for each in found))
 
 
-def _filter_moves(bounds: StackScope, reply: rebalance.RebalanceReply) -> rebalance.RebalanceReply:
-    own = tuple(each for each in reply.moves if each.service_name in bounds.own_names)
+def _filter_rebalance_moves(bounds: StackScope, reply: rebalance.RebalanceReply) -> rebalance.RebalanceReply:
+    own = tuple(each for each in reply.moves if each.service_name in bounds.own_service_names)
     known = {*(each.id for each in bounds.inventory.tasks), *(each.successor for each in own)}
     return replace(reply, moves=own, under_way=tuple(each for each in reply.under_way if each in known))
 
 
-def _local_volume(bounds: StackScope, request: Any) -> Any:
+def _authorize_local_volume_change(bounds: StackScope, request: Any) -> Any:
     """Allow the user to pin or remove a local volume only if it belongs to one of their stacks.
 
     Without this permission, preview environments would leave volumes behind permanently. It adds no risk, because the
@@ -306,76 +322,96 @@ def _local_volume(bounds: StackScope, request: Any) -> Any:
     its name is outside the stack.
     """
     name = request.name.partition("/")[2] or request.name  # Strip the prefix from docker/NAME or node/NAME.
-    if not bounds.is_own_name(name) or bounds.is_mounted_outside(name):
-        raise bounds.not_found("volume", request.name)
+    if not bounds.is_own_name(name) or bounds.is_mounted_by_other_stack(name):
+        raise bounds.not_found_error("volume", request.name)
     return request
 
 
 _WITH_SECRETS = ("services", "secrets")
 _WITH_CONFIGS = ("services", "configs")
-_MASK_NAMES: Callable[[StackScope, Any], Any] = StackScope.masked
+_MASK_NAMES: Callable[[StackScope, Any], Any] = StackScope.mask_hidden_names
 
-RULES: dict[str, Rule | None] = {
+RULES: dict[str, StackAccessRule | None] = {
     # The user can see the cluster's identity, and the names and states of its nodes.
-    control.GET_CLUSTER.name: Rule(reads=()),
+    control.GET_CLUSTER.name: StackAccessRule(reads=()),
     control.UPDATE_CLUSTER.name: None,
-    control.LIST_NODES.name: Rule(reads=()),
-    control.GET_NODE.name: Rule(reads=()),
+    control.LIST_NODES.name: StackAccessRule(reads=()),
+    control.GET_NODE.name: StackAccessRule(reads=()),
     control.UPDATE_NODE.name: None,
     control.REMOVE_NODE.name: None,
     control.VERSION.name: _OPEN,
     control.WHOAMI.name: _OPEN,
     # Rules for services and their tasks.
-    control.LIST_SERVICES.name: Rule(),
-    control.GET_SERVICE.name: Rule(check=_resolve_ref("service", "services")),
-    control.CREATE_SERVICE.name: Rule(reads=EVERYTHING, check=_create_service),
-    control.UPDATE_SERVICE.name: Rule(reads=EVERYTHING, check=_update_service),
-    control.REMOVE_SERVICE.name: Rule(check=_remove_service),
-    control.SERVICE_STATUSES.name: Rule(check=_statuses),
-    control.LIST_TASKS.name: Rule(check=_list_tasks),
-    control.COUNT_TASKS.name: Rule(),
-    control.GET_TASK.name: Rule(reads=_TASKS, check=_get_task),
-    control.REMOVE_TASK.name: Rule(reads=_TASKS, check=_remove_task),
-    EXEC.name: Rule(reads=_TASKS, check=_open_exec, filter_reply=_unchanged),
+    control.LIST_SERVICES.name: StackAccessRule(),
+    control.GET_SERVICE.name: StackAccessRule(check=_make_reference_resolver("service", "services")),
+    control.CREATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_create_service),
+    control.UPDATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_update_service),
+    control.REMOVE_SERVICE.name: StackAccessRule(check=_authorize_remove_service),
+    control.SERVICE_STATUSES.name: StackAccessRule(check=_authorize_service_statuses),
+    control.LIST_TASKS.name: StackAccessRule(check=_restrict_task_list_request),
+    control.COUNT_TASKS.name: StackAccessRule(),
+    control.GET_TASK.name: StackAccessRule(reads=_TASKS, check=_authorize_get_task),
+    control.REMOVE_TASK.name: StackAccessRule(reads=_TASKS, check=_authorize_remove_task),
+    EXEC.name: StackAccessRule(reads=_TASKS, check=_authorize_exec, filter_reply=_pass_request_through),
     EXEC_INPUT.name: _OPEN,  # The dispatcher checks that this user opened the exec session.
-    logs.SUBSCRIBE.name: Rule(reads=_TASKS, check=_logs, filter_reply=_filter_log_lines),
-    rebalance.REBALANCE.name: Rule(reads=_TASKS, check=_rebalance, filter_reply=_filter_moves),
+    logs.SUBSCRIBE.name: StackAccessRule(
+        reads=_TASKS, check=_authorize_log_subscription, filter_reply=_filter_log_lines
+    ),
+    rebalance.REBALANCE.name: StackAccessRule(
+        reads=_TASKS, check=_authorize_rebalance, filter_reply=_filter_rebalance_moves
+    ),
     # Rules for secrets and configs.
-    secrets_configs.LIST_SECRETS.name: Rule(),
-    secrets_configs.GET_SECRET.name: Rule(reads=_WITH_SECRETS, check=_resolve_ref("secret", "secrets")),
-    secrets_configs.CREATE_SECRET.name: Rule(check=_create),
-    secrets_configs.UPDATE_SECRET.name: Rule(reads=_WITH_SECRETS, check=_update_payload),
-    secrets_configs.REMOVE_SECRET.name: Rule(reads=_WITH_SECRETS, check=_remove_payload),
-    secrets_configs.ROTATE_SECRET.name: Rule(reads=_WITH_SECRETS, check=_rotate_payload),
-    secrets_configs.LIST_CONFIGS.name: Rule(),
-    secrets_configs.GET_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_resolve_ref("config", "configs")),
-    secrets_configs.CREATE_CONFIG.name: Rule(check=_create),
-    secrets_configs.UPDATE_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_update_payload),
-    secrets_configs.REMOVE_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_remove_payload),
-    secrets_configs.ROTATE_CONFIG.name: Rule(reads=_WITH_CONFIGS, check=_rotate_payload),
+    secrets_configs.LIST_SECRETS.name: StackAccessRule(),
+    secrets_configs.GET_SECRET.name: StackAccessRule(
+        reads=_WITH_SECRETS, check=_make_reference_resolver("secret", "secrets")
+    ),
+    secrets_configs.CREATE_SECRET.name: StackAccessRule(check=_authorize_create_object),
+    secrets_configs.UPDATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_update),
+    secrets_configs.REMOVE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_removal),
+    secrets_configs.ROTATE_SECRET.name: StackAccessRule(reads=_WITH_SECRETS, check=_authorize_secret_config_rotation),
+    secrets_configs.LIST_CONFIGS.name: StackAccessRule(),
+    secrets_configs.GET_CONFIG.name: StackAccessRule(
+        reads=_WITH_CONFIGS, check=_make_reference_resolver("config", "configs")
+    ),
+    secrets_configs.CREATE_CONFIG.name: StackAccessRule(check=_authorize_create_object),
+    secrets_configs.UPDATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_update),
+    secrets_configs.REMOVE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_removal),
+    secrets_configs.ROTATE_CONFIG.name: StackAccessRule(reads=_WITH_CONFIGS, check=_authorize_secret_config_rotation),
     # Rules for networks and volumes.
-    networks.LIST_NETWORKS.name: Rule(),
-    networks.GET_NETWORK.name: Rule(reads=("services", "networks"), check=_resolve_ref("network", "networks")),
-    networks.CREATE_NETWORK.name: Rule(check=_create),
-    networks.REMOVE_NETWORK.name: Rule(reads=("services", "networks"), check=_remove_network),
-    volumes.LIST_VOLUMES.name: Rule(),
-    volumes.GET_VOLUME.name: Rule(reads=("services", "volumes"), check=_resolve_ref("volume", "volumes")),
+    networks.LIST_NETWORKS.name: StackAccessRule(),
+    networks.GET_NETWORK.name: StackAccessRule(
+        reads=("services", "networks"), check=_make_reference_resolver("network", "networks")
+    ),
+    networks.CREATE_NETWORK.name: StackAccessRule(check=_authorize_create_object),
+    networks.REMOVE_NETWORK.name: StackAccessRule(reads=("services", "networks"), check=_authorize_remove_network),
+    volumes.LIST_VOLUMES.name: StackAccessRule(),
+    volumes.GET_VOLUME.name: StackAccessRule(
+        reads=("services", "volumes"), check=_make_reference_resolver("volume", "volumes")
+    ),
     volumes.CREATE_VOLUME.name: None,
     volumes.UPDATE_VOLUME.name: None,
     volumes.REMOVE_VOLUME.name: None,
-    volumes.LIST_LOCAL_VOLUMES.name: Rule(),
-    volumes.KEEP_VOLUME.name: Rule(reads=EVERYTHING, check=_local_volume, filter_reply=_MASK_NAMES),
-    volumes.REMOVE_LOCAL_VOLUME.name: Rule(reads=EVERYTHING, check=_local_volume),
-    volumes.VOLUME_NOTICES.name: Rule(reads=EVERYTHING, check=_notices, filter_reply=_MASK_NAMES),
-    volumes.VOLUME_PROBLEMS.name: Rule(reads=EVERYTHING, filter_reply=_filter_issues),
+    volumes.LIST_LOCAL_VOLUMES.name: StackAccessRule(),
+    volumes.KEEP_VOLUME.name: StackAccessRule(
+        reads=EVERYTHING, check=_authorize_local_volume_change, filter_reply=_MASK_NAMES
+    ),
+    volumes.REMOVE_LOCAL_VOLUME.name: StackAccessRule(reads=EVERYTHING, check=_authorize_local_volume_change),
+    volumes.VOLUME_NOTICES.name: StackAccessRule(
+        reads=EVERYTHING, check=_authorize_volume_notices, filter_reply=_MASK_NAMES
+    ),
+    volumes.VOLUME_PROBLEMS.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
     # Rules for events and diagnostics. ``stack_event_filter`` filters the events.
-    control.WATCH.name: Rule(),
-    diagnosis.HISTORY.name: Rule(),
-    diagnosis.WHY.name: Rule(reads=(*EVERYTHING, "tasks"), check=_why, filter_reply=_MASK_NAMES),
-    issues.NEEDS.name: Rule(reads=EVERYTHING, filter_reply=_filter_issues),
+    control.WATCH.name: StackAccessRule(),
+    diagnosis.HISTORY.name: StackAccessRule(),
+    diagnosis.WHY.name: StackAccessRule(
+        reads=(*EVERYTHING, "tasks"), check=_authorize_diagnosis, filter_reply=_MASK_NAMES
+    ),
+    issues.NEEDS.name: StackAccessRule(reads=EVERYTHING, filter_reply=_filter_issues),
     # Rules for quotas.
-    quotas.LIST_QUOTAS.name: Rule(filter_reply=_own_quotas),
-    quotas.CHECK_QUOTAS.name: Rule(reads=EVERYTHING, check=_check_quotas, filter_reply=_unchanged),
+    quotas.LIST_QUOTAS.name: StackAccessRule(filter_reply=_filter_quotas),
+    quotas.CHECK_QUOTAS.name: StackAccessRule(
+        reads=EVERYTHING, check=_authorize_quota_check, filter_reply=_pass_request_through
+    ),
     quotas.SET_QUOTA.name: None,
     quotas.REMOVE_QUOTA.name: None,
     # Rules for all other methods.

@@ -46,7 +46,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, NodeSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack, shared_with
+from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.states import MountType, Role
 
 Owned = Service | Secret | Config | Network | Volume
@@ -56,7 +56,7 @@ ValueT = TypeVar("ValueT")
 _MASK = "(outside your stacks)"
 
 
-class Inventory(Struct, frozen=True, kw_only=True):
+class ClusterObjectSnapshot(Struct, frozen=True, kw_only=True):
     """The cluster objects that are needed to check a request."""
 
     services: tuple[Service, ...] = ()
@@ -72,14 +72,14 @@ class Inventory(Struct, frozen=True, kw_only=True):
 class StackScope:
     """A user's view of the cluster for the duration of one request."""
 
-    def __init__(self, user: User, inventory: Inventory) -> None:
+    def __init__(self, user: User, inventory: ClusterObjectSnapshot) -> None:
         self.user = user
         self.inventory = inventory
         self.own_services = {each.id: each for each in inventory.services if self.owns(each)}
         self.others = tuple(each for each in inventory.services if each.id not in self.own_services)
 
     def owns(self, obj: Owned | SpecVersion) -> bool:
-        return matches_any_stack(_stack_of(_labels(obj)), self.user.stacks)
+        return matches_any_stack(_get_stack_name(_get_object_labels(obj)), self.user.stacks)
 
     def can_see(self, obj: Owned) -> bool:
         """Return whether the user owns an object, or the object is shared with a stack name that the user may use.
@@ -90,12 +90,12 @@ class StackScope:
             return True
         if isinstance(obj, Service):
             return False
-        pairs = product(shared_with(_labels(obj)), self.user.stacks)
+        pairs = product(get_allowed_stack_patterns(_get_object_labels(obj)), self.user.stacks)
         return any(matches_any_stack(one, (mine,)) or matches_any_stack(mine, (one,)) for one, mine in pairs)
 
     def may_use(self, obj: Owned, stack: str) -> bool:
         """Return whether a service in one of the user's stacks may use an object."""
-        return self.owns(obj) or matches_any_stack(stack, shared_with(_labels(obj)))
+        return self.owns(obj) or matches_any_stack(stack, get_allowed_stack_patterns(_get_object_labels(obj)))
 
     def find(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
         """Find a visible object by ID, name, or ID prefix. Raises NotFound.
@@ -110,26 +110,26 @@ class StackScope:
             or [each for each in own if ref and each.id.startswith(ref)]
         )
         if len(found) != 1:
-            raise self.not_found(noun, ref)
+            raise self.not_found_error(noun, ref)
         return found[0]
 
-    def find_own(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
+    def find_owned_object(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
         """Like ``find``, but only for objects that the user may change, which excludes those shared by other stacks."""
         found = self.find(noun, objects, ref)
         if not self.owns(found):
-            raise self.not_found(noun, ref)
+            raise self.not_found_error(noun, ref)
         return found
 
-    def not_found(self, noun: str, ref: str) -> NotFound:
-        return NotFound(f"{noun} {ref!r} not found in {self.stacks}")
+    def not_found_error(self, noun: str, ref: str) -> NotFound:
+        return NotFound(f"{noun} {ref!r} not found in {self.stacks_description}")
 
     @property
-    def stacks(self) -> str:
+    def stacks_description(self) -> str:
         return format_stacks(self.user)
 
     # -- names
 
-    def is_in(self, name: str, stack: str) -> bool:
+    def name_belongs_to_stack(self, name: str, stack: str) -> bool:
         """Return whether an object name starts with a stack's prefix and doesn't match a longer stack name.
 
         For example, ``shop_old_data`` belongs to the stack ``shop_old`` if that stack exists, and not to ``shop``.
@@ -140,14 +140,16 @@ class StackScope:
     def is_own_name(self, name: str) -> bool:
         """Return whether an object name has the prefix of a stack that the user may use, even if it doesn't exist yet."""
         stacks = (name[:end] for end, letter in enumerate(name) if letter == "_")
-        return any(matches_any_stack(stack, self.user.stacks) and self.is_in(name, stack) for stack in stacks)
+        return any(
+            matches_any_stack(stack, self.user.stacks) and self.name_belongs_to_stack(name, stack) for stack in stacks
+        )
 
     def sees_local_volume(self, name: str) -> bool:
         """Return whether a local volume has a name in the user's stacks or is mounted by one of the user's services."""
-        return self.is_own_name(name) or _mounts(self.own_services.values(), name)
+        return self.is_own_name(name) or _any_service_mounts_volume(self.own_services.values(), name)
 
-    def is_mounted_outside(self, name: str) -> bool:
-        return _mounts(self.others, name)
+    def is_mounted_by_other_stack(self, name: str) -> bool:
+        return _any_service_mounts_volume(self.others, name)
 
     @cached_property
     def other_stacks(self) -> frozenset[str]:
@@ -156,7 +158,7 @@ class StackScope:
         objects: Iterable[Owned] = chain(
             inventory.services, inventory.secrets, inventory.configs, inventory.networks, inventory.volumes
         )
-        found = {_stack_of(_labels(each)) for each in objects}
+        found = {_get_stack_name(_get_object_labels(each)) for each in objects}
         return frozenset(stack for stack in found if stack and not matches_any_stack(stack, self.user.stacks))
 
     # -- filtering replies
@@ -168,27 +170,27 @@ class StackScope:
             field_value = getattr(value, field.name)
             if isinstance(field_value, tuple):
                 filtered[field.name] = tuple(
-                    each for visible_part in field_value if (each := self.visible_part(visible_part)) is not None
+                    each for visible_part in field_value if (each := self.filter_object(visible_part)) is not None
                 )
             elif isinstance(field_value, Struct):
-                filtered[field.name] = self.visible_part(field_value)
+                filtered[field.name] = self.filter_object(field_value)
                 if filtered[field.name] is None and field.required:
-                    raise NotFound(f"object not found in {self.stacks}")
+                    raise NotFound(f"object not found in {self.stacks_description}")
         return replace(value, **filtered)  # type: ignore[type-var]
 
-    def visible_part(self, obj: Any) -> object | None:
+    def filter_object(self, obj: Any) -> object | None:
         """Return the visible part of an object, or None if it is hidden."""
         match obj:
             case Node():
-                return _node_summary(obj)
+                return _strip_node_details(obj)
             case Cluster():
-                return _cluster_identity(obj)
+                return _strip_cluster_settings(obj)
             case str():
-                return obj if obj in self.own_names else None  # Strings in a reply's lists are service names.
+                return obj if obj in self.own_service_names else None  # Strings in a reply's lists are service names.
             case _:
-                return self._visible_stack_object(obj)
+                return self._filter_stack_object(obj)
 
-    def _visible_stack_object(self, obj: Any) -> object | None:
+    def _filter_stack_object(self, obj: Any) -> object | None:
         match obj:
             case Service():
                 return self._service(obj) if self.owns(obj) else None
@@ -199,12 +201,12 @@ class StackScope:
             case Task() | ServiceStatus() | TaskCount():
                 return obj if obj.service_id in self.own_services else None
             case LocalVolumeEntry():
-                return self._local_volume(obj)
+                return self._filter_local_volume(obj)
             case VolumeProblem():
-                is_owned = obj.service in self.own_names if obj.service else self.sees_local_volume(obj.volume)
+                is_owned = obj.service in self.own_service_names if obj.service else self.sees_local_volume(obj.volume)
                 return obj if is_owned else None
             case Move():
-                return obj if obj.service_name in self.own_names else None
+                return obj if obj.service_name in self.own_service_names else None
             case Need():
                 return obj if matches_any_stack(obj.stack, self.user.stacks) else None
             case _:
@@ -221,48 +223,53 @@ class StackScope:
     def _service(self, service: Service) -> Service:
         """Return the service, without its previous spec if that spec belongs to a stack outside the user's scope."""
         before = service.previous_spec
-        if before is None or matches_any_stack(_stack_of(before.annotations.labels), self.user.stacks):
+        if before is None or matches_any_stack(_get_stack_name(before.annotations.labels), self.user.stacks):
             return service
         return replace(service, previous_spec=None)
 
-    def _local_volume(self, entry: LocalVolumeEntry) -> LocalVolumeEntry | None:
+    def _filter_local_volume(self, entry: LocalVolumeEntry) -> LocalVolumeEntry | None:
         if not self.sees_local_volume(entry.volume.name):
             return None
         return replace(entry, used_by=tuple(each for each in entry.used_by if self._is_own_slot(each)))
 
     def _is_own_slot(self, name: str) -> bool:
         """Return whether a name is one of the user's services or one of their slots, such as ``db.1``."""
-        return name in self.own_names or name.rpartition(".")[0] in self.own_names
+        return name in self.own_service_names or name.rpartition(".")[0] in self.own_service_names
 
     @cached_property
-    def own_names(self) -> frozenset[str]:
+    def own_service_names(self) -> frozenset[str]:
         return frozenset(each.name for each in self.own_services.values())
 
     # -- masking names in messages
 
-    def masked(self, value: Any, requested_name: str = "") -> Any:
+    def mask_hidden_names(self, value: Any, requested_name: str = "") -> Any:
         """Recursively mask the names and IDs of hidden objects in text.
 
         ``requested_name``, a name from the user's request, is preserved.
         """
         match value:
-            case str() if self._names is not None:
-                return self._names.replace(value, lambda name: requested_name if name == requested_name else _MASK)
+            case str() if self._hidden_object_names is not None:
+                return self._hidden_object_names.replace(
+                    value, lambda name: requested_name if name == requested_name else _MASK
+                )
             case tuple():
-                return tuple(self.masked(each, requested_name) for each in value)
+                return tuple(self.mask_hidden_names(each, requested_name) for each in value)
             case Struct():
-                fields = {name: self.masked(getattr(value, name), requested_name) for name in value.__struct_fields__}
+                fields = {
+                    name: self.mask_hidden_names(getattr(value, name), requested_name)
+                    for name in value.__struct_fields__
+                }
                 return replace(value, **fields)
             case _:
                 return value
 
-    def masked_error(self, error: SwarmError, requested_name: str = "") -> SwarmError:
+    def mask_names_in_error(self, error: SwarmError, requested_name: str = "") -> SwarmError:
         """Return an error that reveals only the existence of hidden objects, and not their names."""
-        details = replace(error.details, problems=self.masked(error.details.problems, requested_name))
-        return from_wire(error.code, self.masked(error.message, requested_name), details)
+        details = replace(error.details, problems=self.mask_hidden_names(error.details.problems, requested_name))
+        return from_wire(error.code, self.mask_hidden_names(error.message, requested_name), details)
 
     @cached_property
-    def _names(self) -> NameSet | None:
+    def _hidden_object_names(self) -> NameSet | None:
         inventory = self.inventory
         objects: Sequence[Owned] = (
             *self.others, *inventory.secrets, *inventory.configs, *inventory.networks, *inventory.volumes,
@@ -270,7 +277,7 @@ class StackScope:
         hidden = {name for each in objects if not self.can_see(each) for name in (each.id, each.name)}
         hidden |= {each.volume.name for each in inventory.local_volumes if not self.sees_local_volume(each.volume.name)}
         hidden |= self.other_stacks
-        hidden -= {*self.own_names, ""}
+        hidden -= {*self.own_service_names, ""}
         return NameSet(hidden) if hidden else None
 
 
@@ -279,7 +286,7 @@ def format_stacks(user: User) -> str:
     return f"the stack{'s' if len(user.stacks) > 1 else ''} {', '.join(user.stacks)}"
 
 
-def _mounts(services: Iterable[Service], name: str) -> bool:
+def _any_service_mounts_volume(services: Iterable[Service], name: str) -> bool:
     specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
     mounts = (mount for spec in specs for mount in spec.task.container.mounts)
     return any(
@@ -287,15 +294,15 @@ def _mounts(services: Iterable[Service], name: str) -> bool:
     )
 
 
-def _labels(obj: Owned | SpecVersion) -> Mapping[str, str]:
+def _get_object_labels(obj: Owned | SpecVersion) -> Mapping[str, str]:
     return obj.annotations.labels if isinstance(obj, SpecVersion) else obj.spec.annotations.labels
 
 
-def _stack_of(labels: Mapping[str, str]) -> str:
+def _get_stack_name(labels: Mapping[str, str]) -> str:
     return labels.get(STACK_LABEL, "")
 
 
-def _node_summary(node: Node) -> Node:
+def _strip_node_details(node: Node) -> Node:
     """Reduce a node to the fields that deployments need, plus a manager's certificate.
 
     Omits labels, metrics, and settings.
@@ -323,7 +330,7 @@ def _node_summary(node: Node) -> Node:
     )
 
 
-def _cluster_identity(cluster: Cluster) -> Cluster:
+def _strip_cluster_settings(cluster: Cluster) -> Cluster:
     """Reduce a cluster to its identity, without any settings."""
     root = RootCa(ca_cert=cluster.root_ca.ca_cert, digest=cluster.root_ca.digest)
     return Cluster(

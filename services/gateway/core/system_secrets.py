@@ -15,7 +15,7 @@ from swarmbus.kit.model.objects import Secret, Service, Volume
 from swarmbus.kit.model.security.move_secrets import is_move_secret_name
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, KEY, MOVE_SECRET
-from swarmbus.kit.model.workloads.system_tasks import system_task
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 SystemSecrets = Mapping[str, str]
 """Maps a secret's lowercase name to its purpose, worded to complete a sentence that starts with "secret NAME"."""
@@ -43,7 +43,7 @@ def find_system_secrets(
         elif secret.id in volume_names:
             found[secret.name.lower()] = f"is passed to the driver of volume {volume_names[secret.id]}"
     for service in services:
-        if system_task(service.spec) is not None:
+        if classify_system_task(service.spec) is not None:
             for reference in service.spec.task.container.secrets:
                 found.setdefault(reference.secret_name.lower(), "holds credentials for backups")
     if cluster.mail.password_secret:

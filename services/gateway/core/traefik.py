@@ -87,21 +87,21 @@ class InvalidLabel(Exception):
     """A label names a setting that Traefik doesn't have, or has an invalid value."""
 
 
-class Section(NamedTuple):
-    fields: dict[str, Section | str]
+class TraefikSchemaSection(NamedTuple):
+    fields: dict[str, TraefikSchemaSection | str]
     is_switch: bool = False
     is_list: bool = False
 
 
-def _parse_schema(table: str) -> Section:
-    parents: list[Section] = []
-    current = Section({})
+def _parse_schema(table: str) -> TraefikSchemaSection:
+    parents: list[TraefikSchemaSection] = []
+    current = TraefikSchemaSection({})
     for match in _TOKEN.finditer(table):
         name, switch, kind, end = match.groups()
         if end:
             current = parents.pop()
         elif kind in "([":
-            child = current.fields[name] = Section({}, bool(switch), kind == "[")
+            child = current.fields[name] = TraefikSchemaSection({}, bool(switch), kind == "[")
             parents.append(current)
             current = child
         else:
@@ -116,7 +116,7 @@ KINDS = {
 }
 
 
-def traefik_config(routes: Iterable[Route]) -> Tree:
+def build_traefik_config(routes: Iterable[Route]) -> Tree:
     services: dict[str, list[Route]] = {}
     for route in sorted(routes, key=lambda route: (route.service_name, route.service_id, route.published_port)):
         if route.protocol is Protocol.TCP and route.labels.get("traefik.enable", "").lower() == "true":
@@ -143,26 +143,28 @@ def _service(ports: Sequence[Route]) -> dict[str, Tree]:
                 raise InvalidLabel(label)
             tree = wanted[kind.lower()].setdefault(path[0], {})
             assert isinstance(tree, dict), "each name maps to a section"
-            _insert(tree, KINDS[kind.lower()], path[1:], value)
+            _insert_label_value(tree, KINDS[kind.lower()], path[1:], value)
     names = list(wanted["services"]) or [ports[0].service_name]
-    found = {kind: {name: _to_document(tree) for name, tree in named.items()} for kind, named in wanted.items()}
+    found = {kind: {name: _tree_to_json(tree) for name, tree in named.items()} for kind, named in wanted.items()}
     for router in found["routers"].values():
         if isinstance(router, dict):
             router.setdefault("service", names[0])
-    found["services"] = {name: {"loadBalancer": _balancer(found["services"].get(name), ports)} for name in names}
+    found["services"] = {
+        name: {"loadBalancer": _build_load_balancer_config(found["services"].get(name), ports)} for name in names
+    }
     return found  # type: ignore[return-value]
 
 
-def _insert(tree: Tree, section: Section, path: Sequence[str], value: str) -> None:
+def _insert_label_value(tree: Tree, section: TraefikSchemaSection, path: Sequence[str], value: str) -> None:
     """Insert a label's value into the configuration tree at ``path``. Raises InvalidLabel."""
     name, *rest = path
     key, index = name.lower(), ""
     if match := _INDEX.fullmatch(key):
         key, index = match.groups()
     kind = section.fields.get(key)
-    if kind is None or bool(index) != (isinstance(kind, Section) and kind.is_list):
+    if kind is None or bool(index) != (isinstance(kind, TraefikSchemaSection) and kind.is_list):
         raise InvalidLabel(name)
-    if isinstance(kind, Section):
+    if isinstance(kind, TraefikSchemaSection):
         _insert_into_section(tree, key, index, kind, rest, value)
     elif bool(rest) != (kind in {"m", "n", "x"}):
         raise InvalidLabel(name)
@@ -172,12 +174,14 @@ def _insert(tree: Tree, section: Section, path: Sequence[str], value: str) -> No
             if not isinstance(child, dict):
                 raise InvalidLabel(segment)  # Another label already sets this key to a scalar.
             tree = child
-        tree[rest[-1] if kind == "x" else ".".join(rest)] = _value("i", value) if kind == "n" else value
+        tree[rest[-1] if kind == "x" else ".".join(rest)] = _parse_label_value("i", value) if kind == "n" else value
     else:
-        tree[key] = _value(kind, value)
+        tree[key] = _parse_label_value(kind, value)
 
 
-def _insert_into_section(tree: Tree, key: str, index: str, section: Section, rest: Sequence[str], value: str) -> None:
+def _insert_into_section(
+    tree: Tree, key: str, index: str, section: TraefikSchemaSection, rest: Sequence[str], value: str
+) -> None:
     """Insert a value into a nested section, or enable or disable that section."""
     if not rest:
         if not section.is_switch:
@@ -188,15 +192,15 @@ def _insert_into_section(tree: Tree, key: str, index: str, section: Section, res
     if isinstance(child, dict) and index:
         child = child.setdefault(int(index), {})
     if isinstance(child, dict):  # Ignore the value if another label disabled the section.
-        _insert(child, section, rest, value)
+        _insert_label_value(child, section, rest, value)
 
 
-def _value(kind: str, value: str) -> str | bool | int | list[str]:
+def _parse_label_value(kind: str, value: str) -> str | bool | int | list[str]:
     """Convert a label's value to the type of its setting. Raises InvalidLabel."""
     try:
         match kind:
             case "b":
-                return _bool(value)
+                return _parse_bool(value)
             case "i" if int(value) not in _INTEGERS:
                 raise InvalidLabel(value)
             case "i":
@@ -211,24 +215,24 @@ def _value(kind: str, value: str) -> str | bool | int | list[str]:
         raise InvalidLabel(value) from None
 
 
-def _bool(value: str) -> bool:
+def _parse_bool(value: str) -> bool:
     if value.lower() not in _TRUE | _FALSE:
         raise InvalidLabel(value)
     return value.lower() in _TRUE
 
 
-def _to_document(tree: object) -> object:
+def _tree_to_json(tree: object) -> object:
     """Convert a tree to its JSON form: indexed items become lists, and enabled empty sections become true."""
     if not isinstance(tree, dict):
         return tree
     if not tree:
         return True
     if all(isinstance(key, int) for key in tree):
-        return [_to_document(tree[key]) for key in sorted(tree)]
-    return {key: _to_document(child) for key, child in tree.items()}
+        return [_tree_to_json(tree[key]) for key in sorted(tree)]
+    return {key: _tree_to_json(child) for key, child in tree.items()}
 
 
-def _balancer(wanted: object, ports: Sequence[Route]) -> Tree:
+def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
     """Return a service's load balancer settings, including its list of servers.
 
     The servers use the port that the service's labels specify, or its lowest published port by default.
@@ -241,14 +245,17 @@ def _balancer(wanted: object, ports: Sequence[Route]) -> Tree:
     chosen.sort(key=lambda route: route.target_port != port)
     route = (chosen or list(ports))[0]
     more = {key: value for key, value in server.items() if key not in {"port", "scheme"}}
-    servers = [{"url": f"{server.get('scheme', 'http')}://{authority(each)}", **more} for each in open_backends(route)]
+    servers = [
+        {"url": f"{server.get('scheme', 'http')}://{format_backend_address(each)}", **more}
+        for each in list_non_draining_backends(route)
+    ]
     settings = {key: value for key, value in tree.items() if key != "server"}
     return {**settings, "servers": servers}  # type: ignore[dict-item]
 
 
-def open_backends(route: Route) -> Sequence[Backend]:
+def list_non_draining_backends(route: Route) -> Sequence[Backend]:
     return [backend for backend in route.backends if not backend.draining]
 
 
-def authority(backend: Backend) -> str:
+def format_backend_address(backend: Backend) -> str:
     return f"[{backend.addr}]:{backend.port}" if ":" in backend.addr else f"{backend.addr}:{backend.port}"

@@ -17,23 +17,27 @@ _FIRST_MARK = 0x5B000000
 _NODES_PER_HOST = 128
 
 
-def reply_mark(node_id: str) -> int:
+def reply_firewall_mark(node_id: str) -> int:
     """Return the firewall mark for replies on transparent connections. It is also their routing table's number."""
     return _FIRST_MARK + 2 * (zlib.crc32(node_id.encode()) % _NODES_PER_HOST)
 
 
-def client_mark(node_id: str) -> int:
+def client_firewall_mark(node_id: str) -> int:
     """Return the firewall mark for packets that the gateway sends from a client's address."""
-    return reply_mark(node_id) + 1
+    return reply_firewall_mark(node_id) + 1
 
 
-def replies_table(node_id: str) -> str:
+def reply_nftables_table_name(node_id: str) -> str:
     return f"{table_name(node_id)}_answers"
 
 
-def script(node_id: str) -> str:
+def build_nftables_script(node_id: str) -> str:
     """Return an nftables script that recreates the node's table of rules for marking replies."""
-    name, outgoing_mark, incoming_mark = replies_table(node_id), hex(client_mark(node_id)), hex(reply_mark(node_id))
+    name, outgoing_mark, incoming_mark = (
+        reply_nftables_table_name(node_id),
+        hex(client_firewall_mark(node_id)),
+        hex(reply_firewall_mark(node_id)),
+    )
     restore_mark = f"ct direction reply ct mark {incoming_mark} meta mark set {incoming_mark}"
     return f"""table inet {name}
 delete table inet {name}

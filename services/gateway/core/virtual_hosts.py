@@ -31,7 +31,7 @@ class VirtualHosts(Generic[OwnerT]):
 
     def owner(self, name: str, path: str = "/") -> OwnerT | None:
         for known in self._matching_entries(name):
-            found = [entry for entries in known if (entry := _first_match(entries, path)) is not None]
+            found = [entry for entries in known if (entry := _match_path_prefix(entries, path)) is not None]
             if found:
                 return max(found, key=lambda entry: len(entry[0]))[1]
         return None
@@ -48,7 +48,7 @@ class VirtualHosts(Generic[OwnerT]):
                 yield self._names[pattern]
 
 
-def _first_match(entries: PathEntries[OwnerT], path: str) -> tuple[str, OwnerT] | None:
+def _match_path_prefix(entries: PathEntries[OwnerT], path: str) -> tuple[str, OwnerT] | None:
     for entry in entries:
         prefix = entry[0]
         if path.startswith(prefix) and path[len(prefix) : len(prefix) + 1] in {"", "/"}:

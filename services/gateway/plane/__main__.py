@@ -10,7 +10,7 @@ import gc
 import socket
 import sys
 
-from swarmbus.gateway.plane.worker import Worker
+from swarmbus.gateway.plane.worker import DataPlaneWorker
 from swarmbus.kit.runtime.clock import SystemClock
 
 
@@ -20,7 +20,7 @@ def main(control_fd: str, path: str, worker: str, orphan_s: str) -> None:
     listening = socket.socket(fileno=int(control_fd))
     # Call listen() again, so that clients that connect later get this process's peer credentials from the kernel.
     listening.listen()
-    Worker(listening, path, int(worker), orphan_s=float(orphan_s), clock=SystemClock()).run()
+    DataPlaneWorker(listening, path, int(worker), orphan_s=float(orphan_s), clock=SystemClock()).run()
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from queue import SimpleQueue
 
-from swarmbus.gateway.plane.loop import Loop
+from swarmbus.gateway.plane.loop import EpollEventLoop
 
 FILE_BYTES_MAX = 32 << 20
 WAITING_BYTES_MAX = 1 << 20
@@ -29,7 +29,7 @@ FLUSH_TIMEOUT_S = 1.0
 
 
 class AccessLog:
-    def __init__(self, loop: Loop, path: Path) -> None:
+    def __init__(self, loop: EpollEventLoop, path: Path) -> None:
         self._loop = loop
         self._path = path
         self._lines: list[str] = []
@@ -54,22 +54,22 @@ class AccessLog:
         self._length += len(line)
         if not self._is_due:
             self._is_due = True
-            self._loop.call_later(WRITE_EVERY_S, self._write)
+            self._loop.call_later(WRITE_EVERY_S, self._flush_to_writer_thread)
 
     def close(self) -> None:
         """Flush the remaining lines. Each wait for the writer thread is limited to ``FLUSH_TIMEOUT_S``."""
         if self._is_idle.wait(FLUSH_TIMEOUT_S):
-            self._write()
+            self._flush_to_writer_thread()
             self._is_idle.wait(FLUSH_TIMEOUT_S)
 
-    def _write(self) -> None:
+    def _flush_to_writer_thread(self) -> None:
         """Pass the buffered lines to the writer thread, or retry later if it is busy."""
         self._is_due = False
         if not self._lines:
             return
         if not self._is_idle.is_set():
             self._is_due = True
-            self._loop.call_later(WRITE_EVERY_S, self._write)
+            self._loop.call_later(WRITE_EVERY_S, self._flush_to_writer_thread)
             return
         if self._dropped:
             self._lines.append(json.dumps({"requests_not_written": self._dropped}) + "\n")
@@ -84,20 +84,20 @@ class AccessLog:
         while True:
             lines = self._batches.get()
             try:
-                append(self._path, lines.encode())
+                append_with_rotation(self._path, lines.encode())
             except OSError:
                 self._dropped += lines.count("\n")
             self._is_idle.set()
 
 
-def append(path: Path, lines: bytes, bytes_max: int = FILE_BYTES_MAX) -> None:
+def append_with_rotation(path: Path, lines: bytes, bytes_max: int = FILE_BYTES_MAX) -> None:
     """Append to a file that other processes also write, and rotate it when it is full. Raises OSError."""
     while True:
         file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
             size = os.fstat(file).st_size
-            if not _is_at(path, file):
+            if not _is_same_file(path, file):
                 continue  # Another worker rotated the file, so reopen it.
             if size and size + len(lines) > bytes_max:
                 path.replace(path.with_name(f"{path.name}.1"))
@@ -108,7 +108,7 @@ def append(path: Path, lines: bytes, bytes_max: int = FILE_BYTES_MAX) -> None:
             os.close(file)
 
 
-def _is_at(path: Path, file: int) -> bool:
+def _is_same_file(path: Path, file: int) -> bool:
     try:
         return os.path.samestat(os.stat(path), os.fstat(file))
     except FileNotFoundError:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Protocol
 
-from swarmbus.gateway.plane.loop import Loop
+from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.gateway.plane.published_port import PublishedPort
 
 WAIT_S = 5.0
@@ -29,7 +29,7 @@ class WaitingClient(Protocol):
 
 
 class BackendWaitQueue:
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: EpollEventLoop) -> None:
         self._loop = loop
         self._ports: dict[PublishedPort, dict[WaitingClient, float]] = {}
         """The waiting clients of each port, with their deadlines. A port has an entry while its timer is running."""
@@ -45,7 +45,7 @@ class BackendWaitQueue:
             return False
         if published not in self._ports:
             self._ports[published] = {}
-            self._loop.call_later(RETRY_INTERVAL_S, partial(self._try_again, published))
+            self._loop.call_later(RETRY_INTERVAL_S, partial(self._retry_waiting_clients, published))
         self._ports[published][waiting] = since + WAIT_S
         return True
 
@@ -53,19 +53,19 @@ class BackendWaitQueue:
         """Remove a client from the queue. Does nothing if the client isn't queued."""
         self._ports.get(waiting.published, {}).pop(waiting, None)
 
-    def reached(self, published: PublishedPort) -> None:
+    def on_backend_available(self, published: PublishedPort) -> None:
         """Retry all waiting clients of a port, because one of its tasks accepted a connection."""
         waiting = self._ports.get(published)
         while waiting:
-            self._loop.run_isolated(waiting.popitem()[0].dial)
+            self._loop.run_catching_errors(waiting.popitem()[0].dial)
 
-    def _try_again(self, published: PublishedPort) -> None:
+    def _retry_waiting_clients(self, published: PublishedPort) -> None:
         waiting = self._ports[published]
         if not waiting:
             del self._ports[published]
             return
-        self._loop.call_later(RETRY_INTERVAL_S, partial(self._try_again, published))
+        self._loop.call_later(RETRY_INTERVAL_S, partial(self._retry_waiting_clients, published))
         now, first = self._loop.now, next(iter(waiting))
         for each in [each for each, until in waiting.items() if each is first or until <= now]:
             if waiting.pop(each, None) is not None:
-                self._loop.run_isolated(each.dial)
+                self._loop.run_catching_errors(each.dial)

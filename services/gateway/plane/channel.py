@@ -25,7 +25,7 @@ class ChannelLost(Exception):
     """The peer disconnected or violated the protocol."""
 
 
-class Channel:
+class WorkerControlChannel:
     def __init__(self, sock: socket.socket) -> None:
         sock.setblocking(False)
         self.sock = sock
@@ -86,7 +86,7 @@ class Channel:
             return []
         *lines, self._inbox = self._inbox.split(b"\n")
         try:
-            return [self._with_socket(decode(bytes(line))) for line in lines]
+            return [self._attach_received_socket(decode(bytes(line))) for line in lines]
         except MalformedLine as error:
             raise ChannelLost(f"the control channel received a malformed line: {error}") from error
 
@@ -120,7 +120,7 @@ class Channel:
             raise ChannelLost("the control channel was closed by peer")
         return data
 
-    def _with_socket(self, message: Message) -> tuple[Message, socket.socket | None]:
+    def _attach_received_socket(self, message: Message) -> tuple[Message, socket.socket | None]:
         if not isinstance(message, WITH_SOCKET):
             return message, None
         if not self._descriptors:

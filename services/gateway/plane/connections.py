@@ -19,18 +19,18 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.plane.backend_wait_queue import BackendWaitQueue
-from swarmbus.gateway.plane.loop import HANG_UP, READ, Loop
-from swarmbus.gateway.plane.mesh import Mesh
-from swarmbus.gateway.plane.messages import SharedFiles
-from swarmbus.gateway.plane.overlay_path import OverlayPaths
+from swarmbus.gateway.plane.loop import HANG_UP, READ, EpollEventLoop
+from swarmbus.gateway.plane.mesh import GatewayMesh
+from swarmbus.gateway.plane.messages import SharedFilePaths
+from swarmbus.gateway.plane.overlay_path import OverlayConnector
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import Shared
-from swarmbus.gateway.plane.sockets import accept, keep_alive
+from swarmbus.gateway.plane.relay import SharedWorkerResources
+from swarmbus.gateway.plane.sockets import accept, enable_keepalive
 
 if TYPE_CHECKING:  # At run time, these modules are imported on demand, because few ports use them.
-    from swarmbus.gateway.core.rate_limit import ClientRates
+    from swarmbus.gateway.core.rate_limit import ClientRateLimiter
     from swarmbus.gateway.plane.access_log import AccessLog
 
 CONNECT_TIMEOUT_S = 1.0
@@ -68,7 +68,7 @@ class ProxiedFlow(Protocol):
     def idle_s(self) -> float:
         """The idle timeout, or 0 for none."""
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Notify the client that it must reconnect, if its protocol supports that."""
 
     def close(self) -> None:
@@ -78,20 +78,20 @@ class ProxiedFlow(Protocol):
         """Close the connection immediately."""
 
 
-class Attempt(Protocol):
+class BackendConnectAttempt(Protocol):
     """A connection attempt to a task."""
 
     def time_out(self) -> None:
         """Handle the expiry of the connect timeout."""
 
 
-class Connections:
-    def __init__(self, loop: Loop, ports: Mapping[str, PublishedPort], connections_max: int) -> None:
+class ConnectionTracker:
+    def __init__(self, loop: EpollEventLoop, ports: Mapping[str, PublishedPort], connections_max: int) -> None:
         """``ports`` is a live mapping of all of the worker's ports."""
         self.loop = loop
-        self.shared = Shared(loop)
-        self.mesh = Mesh(self.shared)
-        self.namespaces = OverlayPaths(loop)
+        self.shared = SharedWorkerResources(loop)
+        self.mesh = GatewayMesh(self.shared)
+        self.namespaces = OverlayConnector(loop)
         self.awaiting_tasks = BackendWaitQueue(loop)
         self.flows: set[ProxiedFlow] = set()
         self.accepted = 0
@@ -108,19 +108,19 @@ class Connections:
         self.client_mark = 0
         """The firewall mark for transparent proxy connections, or 0 if transparent proxying is unavailable."""
         self.static_responses: dict[str, str] = {}
-        """The HTTP response bodies that the gateway serves itself, by path. See ``StaticResponses``."""
-        self.files = SharedFiles("", "")
+        """The HTTP response bodies that the gateway serves itself, by path. See ``AcmeChallengeResponses``."""
+        self.files = SharedFilePaths("", "")
         """The paths of the rate limit table and access log that this node's workers share.
 
         If the paths are empty, the worker uses a private rate limit table and writes no access log.
         """
-        self.client_rates: ClientRates | None = None
+        self.client_rates: ClientRateLimiter | None = None
         self.access_log: AccessLog | None = None
         """``access_log`` and ``client_rates`` are None until a port first needs them."""
         self._ports = ports
         self._overload_guard = OverloadGuard(self, ports)
-        self._connect_deadlines: dict[Attempt, float] = {}
-        self._attempts: dict[Attempt, Target] = {}
+        self._connect_deadlines: dict[BackendConnectAttempt, float] = {}
+        self._attempts: dict[BackendConnectAttempt, BackendTarget] = {}
         """Connection attempts in progress, with their target tasks."""
         self._once_settled: Callable[[], None] | None = None
         self._sweeping = False
@@ -129,7 +129,7 @@ class Connections:
 
     def start_flow(self, flow: ProxiedFlow, start: Callable[[], None]) -> None:
         self.add(flow)
-        self.loop.run_isolated(start)
+        self.loop.run_catching_errors(start)
 
     def add(self, flow: ProxiedFlow) -> None:
         flow.idle_since = self.loop.now
@@ -137,10 +137,10 @@ class Connections:
         if flow.is_counted:
             flow.published.add_connection()
         if len(self.flows) == self.connections_max:
-            self._refresh_ports()
+            self._pause_or_resume_listeners()
         if not self._idle_check_scheduled:
             self._idle_check_scheduled = True
-            self.loop.call_later(self._until_next_check(), self._close_idle)
+            self.loop.call_later(self._idle_check_interval_s(), self._close_idle)
 
     def remove(self, flow: ProxiedFlow) -> None:
         """Stop tracking a connection. Does nothing if the connection isn't tracked."""
@@ -151,35 +151,39 @@ class Connections:
         if flow.is_counted:
             flow.published.remove_connection()
         if was_full:
-            self._refresh_ports()
+            self._pause_or_resume_listeners()
 
     @property
     def is_full(self) -> bool:
         return self._pauses > 0 or len(self.flows) >= self.connections_max
 
-    def pause(self, for_s: float) -> None:
+    def pause_accepting(self, for_s: float) -> None:
         """Stop accepting connections temporarily, because the host is out of resources."""
         self._pauses += 1
-        self._refresh_ports()
-        self.loop.call_later(for_s, self._resume)
+        self._pause_or_resume_listeners()
+        self.loop.call_later(for_s, self._resume_accepting)
 
-    def closed(self) -> None:
+    def on_listener_paused(self) -> None:
         """Handle a listener that has paused, by scheduling a check for silent connections to close."""
-        self._overload_guard.check_later()
+        self._overload_guard.schedule_eviction()
 
-    def _resume(self) -> None:
+    def _resume_accepting(self) -> None:
         self._pauses -= 1
-        self._refresh_ports()
+        self._pause_or_resume_listeners()
 
-    def _refresh_ports(self) -> None:
+    def _pause_or_resume_listeners(self) -> None:
         for port in self._ports.values():
-            port.refresh()
+            port.pause_or_resume_listeners()
 
     # -- connecting to tasks
 
-    def choose(
-        self, published: PublishedPort, client: str, tried: Collection[Target] = (), slow: Collection[Target] = ()
-    ) -> Target | None:
+    def choose_backend(
+        self,
+        published: PublishedPort,
+        client: str,
+        tried: Collection[BackendTarget] = (),
+        slow: Collection[BackendTarget] = (),
+    ) -> BackendTarget | None:
         """Select a task for a client, excluding the tasks in ``tried``.
 
         ``slow`` is the subset of ``tried`` that timed out. Tasks on nodes that may have failed are selected only if no
@@ -190,59 +194,59 @@ class Connections:
             tasks = pool.targets.values()
             nodes = {target.node_id for target in slow if not target.local}
             lost = self.mesh.unreachable_targets(tasks) | {target for target in tasks if target.node_id in nodes}
-            target = pool.choose(now, lost.union(tried), client)
+            target = pool.choose_target(now, lost.union(tried), client)
             if target is not None:
                 return target
-        return pool.choose(now, tried, client)
+        return pool.choose_target(now, tried, client)
 
-    def add_attempt(self, attempt: Attempt, target: Target) -> None:
+    def add_connect_attempt(self, attempt: BackendConnectAttempt, target: BackendTarget) -> None:
         self._attempts[attempt] = target
 
-    def remove_attempt(self, attempt: Attempt) -> None:
+    def remove_connect_attempt(self, attempt: BackendConnectAttempt) -> None:
         """Stop tracking a connection attempt that has succeeded or failed. Safe to call more than once."""
         self._attempts.pop(attempt, None)
-        self._notify_if_settled()
+        self._notify_if_no_draining_dials()
 
-    def once_settled(self, callback: Callable[[], None]) -> None:
+    def call_after_draining_dials(self, callback: Callable[[], None]) -> None:
         """Run a callback as soon as no connection attempt to a draining task is in progress, which may be immediately.
 
         Replaces any earlier callback.
         """
         self._once_settled = callback
-        self._notify_if_settled()
+        self._notify_if_no_draining_dials()
 
-    def _notify_if_settled(self) -> None:
+    def _notify_if_no_draining_dials(self) -> None:
         callback = self._once_settled
         if callback is not None and not any(target.draining for target in self._attempts.values()):
             self._once_settled = None
             callback()
 
-    def start_timeout(self, attempt: Attempt) -> None:
-        """Fail this attempt unless ``stop_timeout`` is called within the connect timeout."""
+    def start_connect_timeout(self, attempt: BackendConnectAttempt) -> None:
+        """Fail this attempt unless ``cancel_connect_timeout`` is called within the connect timeout."""
         self._connect_deadlines[attempt] = self.loop.now + CONNECT_TIMEOUT_S
         if not self._sweeping:
             self._sweeping = True
-            self.loop.call_later(CONNECT_TIMEOUT_S, self._sweep)
+            self.loop.call_later(CONNECT_TIMEOUT_S, self._expire_connect_attempts)
 
-    def stop_timeout(self, attempt: Attempt) -> None:
+    def cancel_connect_timeout(self, attempt: BackendConnectAttempt) -> None:
         """Cancel the connect timeout of a connection attempt. Safe to call more than once."""
         self._connect_deadlines.pop(attempt, None)
 
-    def _sweep(self) -> None:
+    def _expire_connect_attempts(self) -> None:
         deadlines = self._connect_deadlines
         while deadlines:
             # All attempts have the same timeout, so the oldest one expires first.
             attempt, deadline = next(iter(deadlines.items()))
             if deadline > self.loop.now:
-                self.loop.call_later(deadline - self.loop.now, self._sweep)
+                self.loop.call_later(deadline - self.loop.now, self._expire_connect_attempts)
                 return
             del deadlines[attempt]
-            self.loop.run_isolated(attempt.time_out)
+            self.loop.run_catching_errors(attempt.time_out)
         self._sweeping = False
 
     # -- idle connections
 
-    def _until_next_check(self) -> float:
+    def _idle_check_interval_s(self) -> float:
         waits = ((port.idle_s, port.settings.answer_timeout_s) for port in self._ports.values())
         shortest = min((wait_s for both in waits for wait_s in both if wait_s), default=IDLE_CHECK_S)
         return max(IDLE_CHECK_MIN_S, min(IDLE_CHECK_S, shortest / 4))
@@ -252,17 +256,17 @@ class Connections:
         now = self.loop.now
         for number, sock in self.new_upstreams.items():
             if sock.fileno() == number:
-                self.loop.run_isolated(keep_alive, sock)
+                self.loop.run_catching_errors(enable_keepalive, sock)
         self.new_upstreams.clear()
         for flow in list(self.flows):
             bytes_transferred = flow.bytes_transferred
             if bytes_transferred != flow.bytes_at_last_check:
                 flow.bytes_at_last_check, flow.idle_since = bytes_transferred, now
             elif flow.idle_s and now - flow.idle_since >= flow.idle_s:
-                self.loop.run_isolated(flow.close)
+                self.loop.run_catching_errors(flow.close)
         self._idle_check_scheduled = bool(self.flows)
         if self._idle_check_scheduled:
-            self.loop.call_later(self._until_next_check(), self._close_idle)
+            self.loop.call_later(self._idle_check_interval_s(), self._close_idle)
 
 
 class OverloadGuard:
@@ -273,17 +277,17 @@ class OverloadGuard:
     most.
     """
 
-    def __init__(self, connections: Connections, ports: Mapping[str, PublishedPort]) -> None:
+    def __init__(self, connections: ConnectionTracker, ports: Mapping[str, PublishedPort]) -> None:
         self._connections = connections
         self._ports = ports
         self._check_scheduled = False
 
-    def check_later(self) -> None:
+    def schedule_eviction(self) -> None:
         if not self._check_scheduled:
             self._check_scheduled = True
-            self._connections.loop.call_later(EVICTION_INTERVAL_S, self._evict_silent)
+            self._connections.loop.call_later(EVICTION_INTERVAL_S, self._evict_unused_connections)
 
-    def _evict_silent(self) -> None:
+    def _evict_unused_connections(self) -> None:
         connections = self._connections
         self._check_scheduled = False
         closed = [listener for port in self._ports.values() for listener in port.listeners if listener.is_paused]
@@ -295,8 +299,8 @@ class OverloadGuard:
             for flow in list(connections.flows):
                 is_congested = connections.is_full or (flow.published.shared_port or flow.published) in congested_ports
                 if is_congested and flow.is_silent and flow.idle_since <= since:
-                    connections.loop.run_isolated(flow.close)
-        self.check_later()
+                    connections.loop.run_catching_errors(flow.close)
+        self.schedule_eviction()
 
 
 class Listener:
@@ -307,7 +311,7 @@ class Listener:
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTracker,
         published: PublishedPort,
         sock: socket.socket,
         admit: Callable[[PublishedPort, socket.socket, str, int], None],
@@ -325,7 +329,7 @@ class Listener:
         """The maximum number of connections to accept on the next event."""
         self.published = published
         published.listeners.append(self)
-        self.refresh()
+        self.pause_or_resume()
 
     @property
     def has_backlog(self) -> bool:
@@ -334,14 +338,14 @@ class Listener:
         poll.register(self.sock, select.POLLIN)
         return bool(poll.poll(0))
 
-    def refresh(self) -> None:
+    def pause_or_resume(self) -> None:
         """Pause or resume accepting, depending on capacity. Idempotent."""
-        wanted = not self._is_closed and not self._connections.is_full and not self.published.is_full
+        wanted = not self._is_closed and not self._connections.is_full and not self.published.is_at_connection_limit
         if wanted and self.is_paused:
-            self._connections.loop.watch(self.sock.fileno(), self.on_event, READ)
+            self._connections.loop.watch_fd(self.sock.fileno(), self.on_event, READ)
         elif not self.is_paused and not wanted:
-            self._connections.loop.unwatch(self.sock.fileno())
-            self._connections.closed()
+            self._connections.loop.unwatch_fd(self.sock.fileno())
+            self._connections.on_listener_paused()
         self.is_paused = not wanted
 
     def on_event(self, events: int) -> None:
@@ -353,7 +357,7 @@ class Listener:
         """
         if events & HANG_UP:
             self._is_closed = True
-            self.refresh()
+            self.pause_or_resume()
             return
         for _ in range(self._accepts):
             if self.is_paused or not self._accept():
@@ -365,9 +369,9 @@ class Listener:
         """Accept the connections in the backlog, then stop listening for every process that shares the socket."""
         while not self._connections.is_full and self._accept():
             continue
-        self._shut_down_shared()
+        self._shut_down_shared_socket()
 
-    def _shut_down_shared(self) -> None:
+    def _shut_down_shared_socket(self) -> None:
         with suppress(OSError):  # The socket may already be shut down.
             self.sock.shutdown(socket.SHUT_RDWR)
         self.close()
@@ -375,7 +379,7 @@ class Listener:
     def close(self) -> None:
         """Close this worker's descriptor for the socket."""
         self.published.listeners.remove(self)
-        self._connections.loop.unwatch(self.sock.fileno())
+        self._connections.loop.unwatch_fd(self.sock.fileno())
         self._is_closed = self.is_paused = True
         self.sock.close()
 
@@ -389,7 +393,7 @@ class Listener:
             if error.errno not in LOCAL_RESOURCE_ERRORS:
                 # EINVAL means that the socket stopped listening. Other errors mean that this client disconnected.
                 return error.errno != errno.EINVAL
-            self._connections.pause(PAUSE_S)
+            self._connections.pause_accepting(PAUSE_S)
             return False
         self._admit(self.published, client, host.removeprefix("::ffff:") if "." in host else host, port)
         return True

@@ -1,6 +1,6 @@
 """Connects to a task, directly or through the gateway on the task's node, and tries another task on failure.
 
-``Dialer`` is the base class for everything that needs a connection to a task. Many applications listen on 127.0.0.1 by
+``BackendDialer`` is the base class for everything that needs a connection to a task. Many applications listen on 127.0.0.1 by
 default. If a local task refuses a connection on the node's address, the dialer therefore retries on loopback.
 
 Invariants:
@@ -21,12 +21,12 @@ import socket
 from abc import ABC, abstractmethod
 
 from swarmbus.gateway.core import proxy_header
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.connections import LOCAL_RESOURCE_ERRORS, Connections
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.plane.connections import LOCAL_RESOURCE_ERRORS, ConnectionTracker
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE, WRITE
-from swarmbus.gateway.plane.mesh import ACCEPTED, Preface, encode_preface
+from swarmbus.gateway.plane.mesh import ACCEPTED, RelayHeader, encode_relay_header
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.relay import READ_OR_GONE
 from swarmbus.gateway.plane.sockets import bind_transparent, new_socket, set_nodelay
@@ -36,7 +36,7 @@ OWN_ADDRESS_S = 30.0
 """How long the gateway connects to a task from its own address after a connection from a client's address times out."""
 
 
-class Dialer(ABC):
+class BackendDialer(ABC):
     __slots__ = (
         "_connections",
         "_dialed_at",
@@ -56,7 +56,11 @@ class Dialer(ABC):
     )
 
     def __init__(
-        self, connections: Connections, published: PublishedPort, source: Address, only: Target | None = None
+        self,
+        connections: ConnectionTracker,
+        published: PublishedPort,
+        source: Address,
+        only: BackendTarget | None = None,
     ) -> None:
         """``only`` restricts the connection to a task that another gateway selected."""
         self._connections = connections
@@ -73,10 +77,10 @@ class Dialer(ABC):
         self._tried_all_addresses = True
         """Whether all addresses of the task's node have been tried."""
         self._dialed_at = 0.0
-        self._upstream: socket.socket | FramedTls | None = None
-        self._target: Target | None = None
-        self._tried: tuple[Target, ...] = ()
-        self._slow: tuple[Target, ...] = ()
+        self._upstream: socket.socket | FramedTlsSocket | None = None
+        self._target: BackendTarget | None = None
+        self._tried: tuple[BackendTarget, ...] = ()
+        self._slow: tuple[BackendTarget, ...] = ()
         """The subset of ``_tried`` that timed out."""
         self._waits_since: float | None = None
         """The time when the client first found no task available."""
@@ -87,7 +91,7 @@ class Dialer(ABC):
         """The address that the client connected to."""
 
     @abstractmethod
-    def _connected(self, events: int) -> None:
+    def _on_connected(self, events: int) -> None:
         """Handle an established connection. ``events`` is its epoll event mask."""
 
     @abstractmethod
@@ -100,9 +104,9 @@ class Dialer(ABC):
         if self._only is not None:
             target = None if self._tried else self._only
         elif len(self._tried) < ATTEMPTS_MAX:
-            target = self._choose()
+            target = self._choose_backend()
         if target is None:
-            if not self._may_wait():
+            if not self._try_queue_client():
                 self._drop_client()
             return
         self._target = target
@@ -111,10 +115,10 @@ class Dialer(ABC):
         self._tried_all_addresses = not target.loopback
         target.open += 1
         target.connections += 1
-        self._connections.add_attempt(self, target)
-        self._start(target)
+        self._connections.add_connect_attempt(self, target)
+        self._start_connect_attempt(target)
 
-    def _may_wait(self) -> bool:
+    def _try_queue_client(self) -> bool:
         """Queue the client if a task may be about to become available. Return whether it was queued."""
         if self._only is not None:
             # Don't queue a relayed connection. The gateway that relayed it waits instead, and may select another task.
@@ -124,7 +128,7 @@ class Dialer(ABC):
         self._tried = self._slow = ()
         return self._connections.awaiting_tasks.add(self, self._waits_since)
 
-    def _start(self, target: Target) -> None:
+    def _start_connect_attempt(self, target: BackendTarget) -> None:
         try:
             self._connect(target)
         except OSError as error:
@@ -134,32 +138,32 @@ class Dialer(ABC):
             else:
                 self._on_connect_error()
 
-    def _choose(self) -> Target | None:
-        target = self._connections.choose(self.published, self._source.host, self._tried, self._slow)
+    def _choose_backend(self) -> BackendTarget | None:
+        target = self._connections.choose_backend(self.published, self._source.host, self._tried, self._slow)
         if target is None:
-            target = next((slow for slow in self._slow if self.published.pool.has(slow)), None)
+            target = next((slow for slow in self._slow if self.published.pool.is_eligible(slow)), None)
         return target
 
-    def on_dialed(self, events: int) -> None:
+    def on_connect_event(self, events: int) -> None:
         upstream = self._upstream
         assert isinstance(upstream, socket.socket), "an attempt starts with a plain socket"
         if events & GONE and upstream.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             self._on_connect_error()
         elif events & WRITE:
-            self._connected(events)
+            self._on_connected(events)
 
-    def _succeeded(self, target: Target) -> None:
+    def _record_connect_success(self, target: BackendTarget) -> None:
         connections = self._connections
-        connections.stop_timeout(self)
-        connections.remove_attempt(self)
-        self.published.pool.succeeded(target)
+        connections.cancel_connect_timeout(self)
+        connections.remove_connect_attempt(self)
+        self.published.pool.record_success(target)
         self.published.unserved = ""
         target.dial_at = self._host
         target.connect_latency.record(connections.loop.now - self._dialed_at)
         if self._waits_since is not None:
-            connections.awaiting_tasks.reached(self.published)
+            connections.awaiting_tasks.on_backend_available(self.published)
 
-    def _proxy_header(self) -> bytes:
+    def _build_proxy_protocol_header(self) -> bytes:
         """Return the PROXY protocol header to send to the task, if any.
 
         For a relayed connection, the result is empty, because the gateway on the task's node sends the header.
@@ -175,17 +179,17 @@ class Dialer(ABC):
         if target.via:
             self._connections.mesh.peer(target).mark_unresponsive()
         if self._via_namespace:
-            self._fall_back(is_lost=True)
+            self._fall_back_from_overlay(is_lost=True)
         else:
-            self._failed(timed_out=True)
+            self._on_attempt_failed(timed_out=True)
 
-    def _connect(self, target: Target) -> None:
+    def _connect(self, target: BackendTarget) -> None:
         if target.forwarded_port and not self.published.settings.transparent:
             upstream = self._connections.namespaces.connect_to_task(target)
             if upstream is not None:
                 self._via_namespace = True
                 self._is_transparent = False
-                self._await(upstream)
+                self._watch_connecting_socket(upstream)
                 return
         if target.via:
             self._is_transparent = False
@@ -193,22 +197,22 @@ class Dialer(ABC):
             return
         upstream = self._upstream = new_socket(self._host)
         if not target.local:
-            self._connections.namespaces.track(target, upstream)
+            self._connections.namespaces.track_connection(target, upstream)
         self._is_transparent = self._bind_client_address(upstream, target)
         code = upstream.connect_ex((self._host, target.port))
         if code not in {0, errno.EINPROGRESS}:
             raise OSError(code, os.strerror(code))
-        self._await(upstream)
+        self._watch_connecting_socket(upstream)
 
-    def _await(self, upstream: socket.socket) -> None:
+    def _watch_connecting_socket(self, upstream: socket.socket) -> None:
         self._upstream = upstream
         set_nodelay(upstream)
         number = upstream.fileno()
-        self._connections.loop.watch(number, self.on_dialed, BOTH_ON_EDGE)
+        self._connections.loop.watch_fd(number, self.on_connect_event, BOTH_ON_EDGE)
         self._connections.new_upstreams[number] = upstream
-        self._connections.start_timeout(self)
+        self._connections.start_connect_timeout(self)
 
-    def _bind_client_address(self, upstream: socket.socket, target: Target) -> bool:
+    def _bind_client_address(self, upstream: socket.socket, target: BackendTarget) -> bool:
         """Use the client's address as the socket's source address, if the port uses transparent proxying.
 
         Return whether the socket was bound to that address.
@@ -222,52 +226,52 @@ class Dialer(ABC):
             return False
         return bind_transparent(self._source.host, target, upstream, connections.client_mark)
 
-    def gateway_reached(self, tls: FramedTls) -> None:
+    def on_gateway_connected(self, tls: FramedTlsSocket) -> None:
         self._upstream = tls
         self._preface_sent = False
         tls.uses += 1
-        self._connections.loop.set_handler(tls.fileno(), self._on_gateway)
-        self._connections.start_timeout(self)
-        self._on_gateway(0)
+        self._connections.loop.set_handler(tls.fileno(), self._on_peer_gateway_event)
+        self._connections.start_connect_timeout(self)
+        self._on_peer_gateway_event(0)
 
-    def gateway_unreachable(self, *, timed_out: bool) -> None:
-        self._failed(timed_out=timed_out)
+    def on_gateway_unreachable(self, *, timed_out: bool) -> None:
+        self._on_attempt_failed(timed_out=timed_out)
 
-    def _on_gateway(self, events: int) -> None:
+    def _on_peer_gateway_event(self, events: int) -> None:
         """Send the preface, which identifies the task, to the remote gateway, and read whether it accepts."""
         del events
         tls, target = self._upstream, self._target
-        assert isinstance(tls, FramedTls), "gateway connections use TLS"
+        assert isinstance(tls, FramedTlsSocket), "gateway connections use TLS"
         assert target is not None, "an attempt has a task"
         reply = bytearray(1)
         try:
             if not self._preface_sent:
-                preface = Preface(self.published.key, target.task_id, self._source, self._original_destination)
-                tls.send(encode_preface(preface))
+                preface = RelayHeader(self.published.key, target.task_id, self._source, self._original_destination)
+                tls.send(encode_relay_header(preface))
                 self._preface_sent = True
             tls.recv_into(reply)
         except BlockingIOError:
             return
         except OSError:
-            self._gateway_lost(tls, target)
+            self._on_gateway_connection_lost(tls, target)
             return
         if tls.uses == 1:
-            self._connections.mesh.save_session(target, tls)
+            self._connections.mesh.save_tls_session(target, tls)
         if reply == ACCEPTED:
-            self._connected(READ_OR_GONE)
+            self._on_connected(READ_OR_GONE)
         else:
-            self._failed(timed_out=False)
+            self._on_attempt_failed(timed_out=False)
 
-    def _gateway_lost(self, tls: FramedTls, target: Target) -> None:
+    def _on_gateway_connection_lost(self, tls: FramedTlsSocket, target: BackendTarget) -> None:
         """Handle a broken connection to a remote gateway.
 
         If the connection came from the pool, retry on another connection, because the remote gateway may just have
         closed it for being idle.
         """
         if tls.uses == 1:
-            self._failed(timed_out=False)
+            self._on_attempt_failed(timed_out=False)
             return
-        self._connections.stop_timeout(self)
+        self._connections.cancel_connect_timeout(self)
         self._connections.loop.close_later(tls)
         self._upstream = None
         self._connections.mesh.peer(target).acquire(self)
@@ -275,19 +279,19 @@ class Dialer(ABC):
     def _on_connect_error(self) -> None:
         """Handle a refused connection by trying the other address of the task's node, if there is one."""
         if self._via_namespace:
-            self._fall_back(is_lost=False)
+            self._fall_back_from_overlay(is_lost=False)
             return
         target = self._target
         assert target is not None, "an attempt has a task"
         if self._tried_all_addresses:
-            self._failed(timed_out=False)
+            self._on_attempt_failed(timed_out=False)
             return
         self._tried_all_addresses = True
         self._host = target.loopback if self._host == target.addr else target.addr
         self._close_upstream()
-        self._start(target)
+        self._start_connect_attempt(target)
 
-    def _fall_back(self, *, is_lost: bool) -> None:
+    def _fall_back_from_overlay(self, *, is_lost: bool) -> None:
         """Connect by another path after a connection through the overlay network namespace fails.
 
         The failure isn't counted against the task.
@@ -301,9 +305,9 @@ class Dialer(ABC):
             self.dial()
         else:
             self._close_upstream()
-            self._start(target)
+            self._start_connect_attempt(target)
 
-    def _failed(self, *, timed_out: bool) -> None:
+    def _on_attempt_failed(self, *, timed_out: bool) -> None:
         target = self._target
         assert target is not None, "an attempt has a task"
         self._release_target()
@@ -311,18 +315,18 @@ class Dialer(ABC):
         if self._is_transparent and timed_out:
             target.own_address_until = now + OWN_ADDRESS_S  # The task may be healthy but unable to reach this client.
         else:
-            self.published.pool.failed(target, now, timed_out=timed_out)
+            self.published.pool.record_failure(target, now, timed_out=timed_out)
             self._tried = (*self._tried, target)
             if timed_out:
                 self._slow = (*self._slow, target)
             # Don't report a relayed connection as unserved yet: the relaying gateway has other tasks to try.
             if self._only is None or self.published.pool.all_failing:
-                self.published.record_unserved(self._failure_reason(target, timed_out=timed_out), now)
+                self.published.record_failure_reason(self._failure_reason(target, timed_out=timed_out), now)
         self._connections.retried += 1
         self.dial()
 
     @staticmethod
-    def _failure_reason(target: Target, *, timed_out: bool) -> str:
+    def _failure_reason(target: BackendTarget, *, timed_out: bool) -> str:
         if target.via:
             return f"no task is reachable through its node's gateway at {target.via}"
         return (
@@ -336,13 +340,13 @@ class Dialer(ABC):
         if self._target is not None:
             self._target.open -= 1
             if self._target.via:
-                self._connections.mesh.peer(self._target).cancel(self)
+                self._connections.mesh.peer(self._target).cancel_acquire(self)
             self._target = None
-            self._connections.remove_attempt(self)
+            self._connections.remove_connect_attempt(self)
         self._close_upstream()
 
     def _close_upstream(self) -> None:
         if self._upstream is not None:
-            self._connections.stop_timeout(self)
+            self._connections.cancel_connect_timeout(self)
             self._connections.loop.close_later(self._upstream)
             self._upstream = None

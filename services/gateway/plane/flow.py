@@ -1,6 +1,6 @@
 """Proxies one client's TCP connection to a task, from accept until both sockets are closed.
 
-``ports`` creates a ``Flow`` for each connection.
+``ports`` creates a ``TcpProxyFlow`` for each connection.
 
 Invariants:
 
@@ -15,22 +15,22 @@ from __future__ import annotations
 import socket
 
 from swarmbus.gateway.core import proxy_header
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_header import Address, InvalidHeader
-from swarmbus.gateway.plane.connections import Connections
-from swarmbus.gateway.plane.dialer import Dialer
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.plane.connections import ConnectionTracker
+from swarmbus.gateway.plane.dialer import BackendDialer
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, Timer
 from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import Side
-from swarmbus.gateway.plane.sockets import sent_last
+from swarmbus.gateway.plane.relay import RelayEndpoint
+from swarmbus.gateway.plane.sockets import was_last_activity_send
 from swarmbus.gateway.plane.tls_stream import TlsStream
 
 HEADER_TIMEOUT_S = 3.0
 
 
-def send_rejection(client: FramedTls) -> None:
+def send_rejection(client: FramedTlsSocket) -> None:
     """Notify another gateway that its connection is rejected, if that is possible without blocking."""
     try:
         client.send(REJECTED)
@@ -38,7 +38,7 @@ def send_rejection(client: FramedTls) -> None:
         return  # The other gateway detects the rejection when the connection closes.
 
 
-class Flow(Dialer):
+class TcpProxyFlow(BackendDialer):
     __slots__ = (
         "_client",
         "_destination",
@@ -52,13 +52,13 @@ class Flow(Dialer):
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTracker,
         published: PublishedPort,
-        client: socket.socket | FramedTls | TlsStream,
+        client: socket.socket | FramedTlsSocket | TlsStream,
         host: str,
         port: int,
         *,
-        only: Target | None = None,
+        only: BackendTarget | None = None,
         destination: Address | None = None,
     ) -> None:
         """``only`` and ``destination`` are set for a connection that another gateway relayed.
@@ -71,8 +71,8 @@ class Flow(Dialer):
         self._destination = destination
         self.is_counted = only is None
         self._header_timer: Timer | None = None
-        self.client_side: Side | None = None
-        self.upstream_side: Side | None = None
+        self.client_side: RelayEndpoint | None = None
+        self.upstream_side: RelayEndpoint | None = None
         self.bytes_at_last_check = 0
         self.idle_since = 0.0
 
@@ -92,7 +92,7 @@ class Flow(Dialer):
         if self._upstream is None or self.client_side is None or self.upstream_side is None:
             return False
         return (
-            sent_last(self._upstream)
+            was_last_activity_send(self._upstream)
             if self.upstream_side.bytes_transferred
             else self.client_side.bytes_transferred > 0
         )
@@ -102,17 +102,17 @@ class Flow(Dialer):
         return self.published.idle_s
 
     def start(self) -> None:
-        if not self.published.expects_header(self._source.host):
+        if not self.published.expects_proxy_header(self._source.host):
             self.dial()
             return
         loop = self._connections.loop
         self._header_timer = loop.call_later(HEADER_TIMEOUT_S, self._drop_client)
-        loop.watch(self._client.fileno(), self._on_header, BOTH_ON_EDGE)
+        loop.watch_fd(self._client.fileno(), self._on_proxy_header_readable, BOTH_ON_EDGE)
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Notify the gateway that relayed this connection, so that it can move an HTTP client to another task."""
-        if isinstance(self._client, FramedTls):
-            self._client.send_leaving()
+        if isinstance(self._client, FramedTlsSocket):
+            self._client.send_shutdown_notice()
 
     def abort(self) -> None:
         if self.client_side is not None:
@@ -123,7 +123,7 @@ class Flow(Dialer):
 
     def close(self) -> None:
         if self.client_side is not None:
-            self.client_side.finish()
+            self.client_side.close_gracefully()
 
     def over(self) -> None:
         target = self._target
@@ -136,7 +136,7 @@ class Flow(Dialer):
         self._target = self._upstream = self.client_side = self.upstream_side = None
         self._connections.remove(self)
 
-    def _on_header(self, events: int) -> None:
+    def _on_proxy_header_readable(self, events: int) -> None:
         del events
         assert isinstance(self._client, socket.socket), "other gateways never send a PROXY header"
         try:
@@ -153,31 +153,31 @@ class Flow(Dialer):
             return
         self._client.recv(header.length)
         self._source = header.source or self._source
-        self._stop_waiting()
-        self._connections.loop.unwatch(self._client.fileno())
+        self._cancel_header_timer()
+        self._connections.loop.unwatch_fd(self._client.fileno())
         self.dial()
 
-    def _connected(self, events: int) -> None:
+    def _on_connected(self, events: int) -> None:
         connections, upstream = self._connections, self._upstream
         assert upstream is not None, "an attempt has a socket"
         assert self._target is not None, "an attempt has a task"
-        self._succeeded(self._target)
+        self._record_connect_success(self._target)
         self._tried = ()
         client = self._client
         is_raw = isinstance(client, socket.socket) and isinstance(upstream, socket.socket)
-        client_side = self.client_side = Side(client, connections.shared, self, is_raw=is_raw)
-        upstream_side = self.upstream_side = Side(upstream, connections.shared, self, is_raw=is_raw)
+        client_side = self.client_side = RelayEndpoint(client, connections.shared, self, is_raw=is_raw)
+        upstream_side = self.upstream_side = RelayEndpoint(upstream, connections.shared, self, is_raw=is_raw)
         client_side.peer = upstream_side
         upstream_side.peer = client_side
-        if header_bytes := self._proxy_header():
-            client_side.send_first(header_bytes)
+        if header_bytes := self._build_proxy_protocol_header():
+            client_side.queue_initial_bytes(header_bytes)
         if self._only is not None:
-            upstream_side.send_first(ACCEPTED)
+            upstream_side.queue_initial_bytes(ACCEPTED)
         connections.loop.set_handler(upstream.fileno(), upstream_side.on_event)
-        connections.loop.watch(client.fileno(), client_side.on_event, BOTH_ON_EDGE)
+        connections.loop.watch_fd(client.fileno(), client_side.on_event, BOTH_ON_EDGE)
         upstream_side.on_event(events)
         if not is_raw:
-            client_side.pump()  # Read now, because data already buffered by TLS triggers no epoll event.
+            client_side.forward_to_peer()  # Read now, because data already buffered by TLS triggers no epoll event.
 
     @property
     def _original_destination(self) -> Address:
@@ -186,14 +186,14 @@ class Flow(Dialer):
         host, port = self._client.getsockname()[:2]
         return Address(host, port)
 
-    def _stop_waiting(self) -> None:
+    def _cancel_header_timer(self) -> None:
         if self._header_timer is not None:
             self._header_timer.cancel()
             self._header_timer = None
 
     def _drop_client(self) -> None:
-        self._stop_waiting()
-        if isinstance(self._client, FramedTls):
+        self._cancel_header_timer()
+        if isinstance(self._client, FramedTlsSocket):
             send_rejection(self._client)
         self._connections.rejected += 1
         self._connections.loop.close_later(self._client)

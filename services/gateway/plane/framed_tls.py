@@ -29,7 +29,7 @@ _LEAVING = 0xFFFF
 DRAIN_READS_MAX = 4
 
 
-class FramedTls(TlsSocket):
+class FramedTlsSocket(TlsSocket):
     def __init__(self, sock: ssl.SSLSocket) -> None:
         self._sock = sock
         self._head = b""
@@ -46,7 +46,7 @@ class FramedTls(TlsSocket):
         """The pending notice that this node is stopping, which is sent before the next frame."""
         self.is_leaving = False
         """Whether the peer's node is stopping."""
-        self.reuse: Callable[[FramedTls], bool] | None = None
+        self.reuse: Callable[[FramedTlsSocket], bool] | None = None
         """Called on close to return the connection to its pool. Returns False if it can't be reused."""
         self.uses = 0
         """The number of clients that have used this connection."""
@@ -54,13 +54,13 @@ class FramedTls(TlsSocket):
         """The time when the connection was established."""
 
     @property
-    def peer_node(self) -> str:
+    def peer_node_id(self) -> str:
         """The ID of the node at the other end, or an empty string if an incoming peer isn't authenticated yet."""
         if self._sock.server_hostname:
             return str(self._sock.server_hostname)
-        return self.peer_names.get("commonName", "") if self._sock.version() else ""
+        return self.peer_certificate_subject.get("commonName", "") if self._sock.version() else ""
 
-    def cut(self) -> None:
+    def block_traffic(self) -> None:
         """Block all further traffic in both directions.
 
         The connection's handler then receives an event, and its next read or write raises ConnectionResetError.
@@ -70,23 +70,23 @@ class FramedTls(TlsSocket):
             socket.socket.shutdown(self._sock, socket.SHUT_RDWR)  # SSLSocket.shutdown() would switch to plaintext.
 
     @property
-    def peer_names(self) -> dict[str, str]:
+    def peer_certificate_subject(self) -> dict[str, str]:
         """The subject attributes of the peer's certificate."""
         subject: Any = (self._sock.getpeercert() or {}).get("subject", ())
         return {str(key): str(value) for part in subject for key, value in part}
 
-    def session_for(self, context: ssl.SSLContext | None) -> ssl.SSLSession | None:
+    def get_resumable_session(self, context: ssl.SSLContext | None) -> ssl.SSLSession | None:
         """Return the TLS session for resumption, or None if there is none or it belongs to a different context."""
         session = self._sock.session
         return session if session is not None and session.has_ticket and self._sock.context is context else None
 
     def handshake(self) -> None:
         """Continue the handshake. Raises BlockingIOError until it is complete."""
-        self._check_not_cut()
+        self._raise_if_blocked()
         super().handshake()
 
     def send(self, data: memoryview | bytes) -> int:
-        self._check_not_cut()
+        self._raise_if_blocked()
         if not self._remaining_out:
             self._remaining_out = min(len(data), FRAME_BYTES_MAX)
             self._head, self._notice = self._notice + _LENGTH.pack(self._remaining_out), b""
@@ -98,7 +98,7 @@ class FramedTls(TlsSocket):
 
     def recv_into(self, buffer: bytearray) -> int:
         """Read the available data. Return 0 after the peer has closed its direction."""
-        self._check_not_cut()
+        self._raise_if_blocked()
         while not self._remaining_in:
             if self._ended_in:
                 return 0
@@ -138,7 +138,7 @@ class FramedTls(TlsSocket):
                 return
         raise ConnectionResetError("peer gateway sent too much data after close")
 
-    def send_leaving(self) -> None:
+    def send_shutdown_notice(self) -> None:
         """Notify the peer that this node is stopping, either now or with the next frame."""
         self._notice = _LENGTH.pack(_LEAVING)
         if not self._remaining_out and not self._ended_out:
@@ -168,7 +168,7 @@ class FramedTls(TlsSocket):
         if not (is_reusable and self.reuse is not None and self.reuse(self)):
             self._sock.close()
 
-    def _check_not_cut(self) -> None:
+    def _raise_if_blocked(self) -> None:
         if self._is_cut:
             raise ConnectionResetError("peer gateway's node is down or was removed from the cluster")
 

@@ -15,16 +15,16 @@ from pathlib import Path
 
 from swarmbus.gateway.core.http_headers import (
     BadRequest,
+    GatewayResponse,
     KnownHeaders,
-    LocalResponse,
     certificate_pending_response,
     https_redirect,
-    too_many_requests,
+    too_many_requests_response,
 )
 from swarmbus.gateway.core.http_messages import Request
-from swarmbus.gateway.core.rate_limit import TABLE_BYTES, ClientRates
+from swarmbus.gateway.core.rate_limit import TABLE_BYTES, ClientRateLimiter
 from swarmbus.gateway.core.virtual_hosts import host_and_path
-from swarmbus.gateway.plane.connections import Connections
+from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.published_port import PublishedPort
 
 TRUSTED_PROXIES_MAX = 8
@@ -32,7 +32,7 @@ TRUSTED_PROXIES_MAX = 8
 
 
 def find_service(
-    connections: Connections, published: PublishedPort, request: Request, *, is_plain: bool
+    connections: ConnectionTracker, published: PublishedPort, request: Request, *, is_plain: bool
 ) -> PublishedPort:
     """Return the route of the service that handles a request.
 
@@ -43,7 +43,7 @@ def find_service(
         return sole
     name, path = host_and_path(request.known.get(b"host", b""), request.target)
     if is_plain and path in connections.static_responses:
-        raise LocalResponse(200, connections.static_responses[path])
+        raise GatewayResponse(200, connections.static_responses[path])
     service = published.virtual_hosts.owner(name, path)
     if service is None or (not is_plain and service.certificate is None):
         raise BadRequest(404, "no service matches this host and path")
@@ -54,19 +54,19 @@ def find_service(
     return service
 
 
-def check_rate(connections: Connections, service: PublishedPort, client: str) -> None:
+def check_rate_limit(connections: ConnectionTracker, service: PublishedPort, client: str) -> None:
     """Count a request toward a client's rate limit. Raises LocalResponse if the client exceeds the limit."""
     settings = service.settings
     if connections.client_rates is None:
-        connections.client_rates = _open_rates(connections.files.client_rates)
-    wait_s = connections.client_rates.wait_s(
+        connections.client_rates = _open_rate_limit_table(connections.files.client_rates)
+    wait_s = connections.client_rates.acquire_or_get_delay_s(
         client, service.key, connections.loop.now, per_s=settings.rate_per_s, burst=settings.rate_burst
     )
     if wait_s:
-        raise too_many_requests(wait_s)
+        raise too_many_requests_response(wait_s)
 
 
-def forwarded_client(known: KnownHeaders, balancer: str, is_trusted: Callable[[str], bool]) -> str:
+def parse_forwarded_client_ip(known: KnownHeaders, balancer: str, is_trusted: Callable[[str], bool]) -> str:
     """Return the client behind a trusted load balancer: the last X-Forwarded-For address that isn't itself trusted."""
     client = balancer
     for entry in reversed(known.get(b"x-forwarded-for", b"").rsplit(b",", TRUSTED_PROXIES_MAX)[-TRUSTED_PROXIES_MAX:]):
@@ -91,26 +91,26 @@ def _parse_address(text: str) -> str:
         return ""
 
 
-def _open_rates(path: str) -> ClientRates:
+def _open_rate_limit_table(path: str) -> ClientRateLimiter:
     """Return the rate limit table that the node's workers share, or a private one if the file is unavailable."""
     if not path:
-        return ClientRates(mmap.mmap(-1, TABLE_BYTES))
+        return ClientRateLimiter(mmap.mmap(-1, TABLE_BYTES))
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             # Allocate the blocks now, because writing to a sparse mapped file on a full disk kills the process.
             os.posix_fallocate(file, 0, TABLE_BYTES)
-            return ClientRates(mmap.mmap(file, TABLE_BYTES))
+            return ClientRateLimiter(mmap.mmap(file, TABLE_BYTES))
         finally:
             os.close(file)
     except OSError:
-        return ClientRates(mmap.mmap(-1, TABLE_BYTES))
+        return ClientRateLimiter(mmap.mmap(-1, TABLE_BYTES))
 
 
-class AccessEntry:
+class AccessLogEntry:
     __slots__ = ("_client", "_connections", "_request", "_service", "_started_at", "body_bytes")
 
-    def __init__(self, connections: Connections, service: str, request: Request, client: str) -> None:
+    def __init__(self, connections: ConnectionTracker, service: str, request: Request, client: str) -> None:
         self._connections = connections
         self._service = service
         self._request = request

@@ -5,37 +5,39 @@ from __future__ import annotations
 import socket
 from typing import Protocol
 
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.connections import Connections
-from swarmbus.gateway.plane.dialer import Dialer
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.plane.connections import ConnectionTracker
+from swarmbus.gateway.plane.dialer import BackendDialer
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.published_port import PublishedPort
 
 
-class AwaitingTask(Protocol):
+class BackendDialCallbacks(Protocol):
     original_destination: Address
 
-    def reached(self, sock: socket.socket | FramedTls, target: Target, header_bytes: bytes) -> None:
+    def on_backend_connected(
+        self, sock: socket.socket | FramedTlsSocket, target: BackendTarget, header_bytes: bytes
+    ) -> None:
         """Handle an established task connection. ``header_bytes`` must be sent before the request."""
 
-    def unreachable(self) -> None:
+    def on_backend_unreachable(self) -> None:
         """Handle the failure to reach any task."""
 
     def abort(self) -> None:
         """Close the connection immediately."""
 
 
-class BackendRequest(Dialer):
+class HttpBackendDialer(BackendDialer):
     __slots__ = ("_flow", "_last")
 
     def __init__(
         self,
-        flow: AwaitingTask,
-        connections: Connections,
+        flow: BackendDialCallbacks,
+        connections: ConnectionTracker,
         published: PublishedPort,
         source: Address,
-        last: Target | None,
+        last: BackendTarget | None,
     ) -> None:
         """``published`` is the service's route.
 
@@ -45,22 +47,22 @@ class BackendRequest(Dialer):
         self._flow = flow
         self._last = last
 
-    def _choose(self) -> Target | None:
+    def _choose_backend(self) -> BackendTarget | None:
         last, self._last = self._last, None
-        return last or super()._choose()
+        return last or super()._choose_backend()
 
     @property
     def _original_destination(self) -> Address:
         return self._flow.original_destination
 
-    def _connected(self, events: int) -> None:
+    def _on_connected(self, events: int) -> None:
         assert self._upstream is not None, "an attempt has a socket"
         assert self._target is not None, "an attempt has a task"
-        self._succeeded(self._target)
-        self._flow.reached(self._upstream, self._target, self._proxy_header())
+        self._record_connect_success(self._target)
+        self._flow.on_backend_connected(self._upstream, self._target, self._build_proxy_protocol_header())
 
     def _drop_client(self) -> None:
-        self._flow.unreachable()
+        self._flow.on_backend_unreachable()
 
     def stop(self) -> None:
         self._release_target()

@@ -11,11 +11,11 @@ import socket
 import struct
 from typing import Protocol
 
-from swarmbus.gateway.core.http_messages import Reader
-from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeer
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.core.http_messages import HttpMessageParser
+from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE, READ
-from swarmbus.gateway.plane.relay import Shared
+from swarmbus.gateway.plane.relay import SharedWorkerResources
 from swarmbus.gateway.plane.tls_stream import TlsStream
 
 FLUSH_THRESHOLD_BYTES = 1 << 16
@@ -23,23 +23,23 @@ _ACK_TIMEOUT_MS = 3000
 """The time in which a healthy host is expected to send a TCP acknowledgment for a request."""
 
 
-class ConnectionOwner(Protocol):
-    def on_ready(self) -> None:
+class HttpConnectionCallbacks(Protocol):
+    def on_socket_ready(self) -> None:
         """Handle a socket that has become readable or writable."""
 
     def abort(self) -> None:
         """Close the connection immediately."""
 
 
-class HttpConnection(HttpPeer):
+class HttpConnection(HttpPeerBuffers):
     __slots__ = ("_is_raw", "_owner", "_peer_closed", "_shared", "may_read", "sock")
 
     def __init__(
         self,
-        shared: Shared,
-        sock: socket.socket | FramedTls | TlsStream,
-        reader: Reader,
-        owner: ConnectionOwner,
+        shared: SharedWorkerResources,
+        sock: socket.socket | FramedTlsSocket | TlsStream,
+        reader: HttpMessageParser,
+        owner: HttpConnectionCallbacks,
     ) -> None:
         super().__init__(reader)
         self.sock = sock
@@ -56,21 +56,21 @@ class HttpConnection(HttpPeer):
 
     @property
     def is_leaving(self) -> bool:
-        return isinstance(self.sock, FramedTls) and self.sock.is_leaving
+        return isinstance(self.sock, FramedTlsSocket) and self.sock.is_leaving
 
-    def watch(self) -> None:
-        self._shared.loop.watch(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
+    def register_with_event_loop(self) -> None:
+        self._shared.loop.watch_fd(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
 
-    def rewatch(self) -> None:
+    def take_over_socket_events(self) -> None:
         """Become the socket's event handler, and re-arm epoll to repeat events that the previous handler received."""
-        self._shared.loop.rewatch(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
+        self._shared.loop.watch_or_update_fd(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
 
     def on_event(self, events: int) -> None:
         if events & READ or not self._is_raw:
             self.may_read = True
         if events & GONE:
             self._peer_closed = self.may_read = True
-        self._owner.on_ready()
+        self._owner.on_socket_ready()
 
     def abort(self) -> None:
         self._owner.abort()
@@ -80,7 +80,7 @@ class HttpConnection(HttpPeer):
         timeout = struct.pack("i", _ACK_TIMEOUT_MS if self.needs_ack else 0)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout)
 
-    def has_more(self) -> bool:
+    def has_unread_data(self) -> bool:
         return self.may_read or bool(self.reader.data)
 
     def read(self) -> bool:
@@ -113,7 +113,7 @@ class HttpConnection(HttpPeer):
             self.outbox = data[sent:]
         else:
             self.outbox = b""
-        return len(data) > BUFFERED_BYTES_MAX and not self.is_full()
+        return len(data) > BUFFERED_BYTES_MAX and not self.is_output_full()
 
     def discard_output(self) -> None:
         """Discard pending output because the peer stopped reading.
@@ -129,7 +129,7 @@ class HttpConnection(HttpPeer):
 
     def close(self) -> None:
         # Clear the TCP acknowledgment timeout, because another client may reuse this connection.
-        if self.needs_ack and isinstance(self.sock, FramedTls):
+        if self.needs_ack and isinstance(self.sock, FramedTlsSocket):
             self.needs_ack = False
             with contextlib.suppress(OSError):
                 self.apply_ack_timeout()

@@ -1,6 +1,6 @@
 """Proxies one client connection on an HTTP port. Each request is routed to a task that accepts new requests.
 
-``ports`` creates an ``HttpFlow`` for each connection to a port with HTTP settings. For HTTPS, the flow is created after
+``ports`` creates an ``HttpProxyFlow`` for each connection to a port with HTTP settings. For HTTPS, the flow is created after
 the TLS handshake. ``core/http_exchanges`` decides what to send and returns a list of actions. This module performs
 those actions: it transfers bytes, connects to tasks, and closes sockets.
 
@@ -19,20 +19,25 @@ from swarmbus.gateway.core.http_exchanges import (
     ADMITTING,
     CLOSING,
     TERMINAL_STATES,
-    Act,
-    Dial,
-    HttpExchanges,
-    Log,
-    Switch,
+    DialBackendAction,
+    HttpProxyAction,
+    HttpProxyStateMachine,
+    SwitchProtocolAction,
+    WriteAccessLogAction,
 )
-from swarmbus.gateway.core.http_headers import ForwardingHeaders, LocalResponse
-from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, Reader, Request
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser, Request
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.connections import Connections
-from swarmbus.gateway.plane.framed_tls import FramedTls
-from swarmbus.gateway.plane.http_admission import AccessEntry, check_rate, find_service, forwarded_client
-from swarmbus.gateway.plane.http_backend import BackendRequest
+from swarmbus.gateway.plane.connections import ConnectionTracker
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.http_admission import (
+    AccessLogEntry,
+    check_rate_limit,
+    find_service,
+    parse_forwarded_client_ip,
+)
+from swarmbus.gateway.plane.http_backend import HttpBackendDialer
 from swarmbus.gateway.plane.http_connection import HttpConnection
 from swarmbus.gateway.plane.http_upgrade import UpgradedFlow
 from swarmbus.gateway.plane.lingering_close import LingeringClose
@@ -45,7 +50,7 @@ from swarmbus.gateway.plane.tls_stream import TlsStream
 READS_PER_TURN = 16
 
 
-class HttpFlow:
+class HttpProxyFlow:
     is_counted = True
     __slots__ = (
         "_backend_request",
@@ -69,7 +74,7 @@ class HttpFlow:
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTracker,
         published: PublishedPort,
         client: socket.socket | TlsStream,
         source: Address,
@@ -93,20 +98,20 @@ class HttpFlow:
             scheme=scheme,
             local_address=self.original_destination.host,
             port=self.original_destination.port,
-            is_trusted=self._is_plain and published.expects_header(source.host),
+            is_trusted=self._is_plain and published.expects_proxy_header(source.host),
         )
         self._service = published
         """The route of the service that the last request was for."""
         self._head_timeout_s = limits.http_head_timeout_s
-        self._client = HttpConnection(connections.shared, client, Reader(limits.http_head_bytes_max), self)
-        self._exchanges = HttpExchanges(
+        self._client = HttpConnection(connections.shared, client, HttpMessageParser(limits.http_head_bytes_max), self)
+        self._exchanges = HttpProxyStateMachine(
             self._client, self._forwarding, limits, published.pool, is_encrypted=not self._is_plain
         )
         self._task: HttpConnection | None = None
-        self._backend_request: BackendRequest | None = None
+        self._backend_request: HttpBackendDialer | None = None
         """The connection attempt to a task, while one is in progress."""
         self._head_timer: Timer | None = None
-        self._entry: AccessEntry | None = None
+        self._entry: AccessLogEntry | None = None
         """The pending access log entry for the current request."""
         self._lingering_close: LingeringClose | None = None
 
@@ -129,17 +134,17 @@ class HttpFlow:
         return self._exchanges.has_no_request_yet
 
     def start(self) -> None:
-        self._client.watch()
+        self._client.register_with_event_loop()
 
-    def announce_end(self) -> None:
-        self._exchanges.announce_end()
+    def announce_shutdown(self) -> None:
+        self._exchanges.announce_shutdown()
 
     def close(self) -> None:
         if 0 < self.idle_s <= self._connections.loop.now - self.idle_since:
             self._exchanges.time_out()
         else:
             self._exchanges.close()
-        self.on_ready()
+        self.on_socket_ready()
 
     def abort(self) -> None:
         if self._lingering_close is not None:
@@ -150,32 +155,36 @@ class HttpFlow:
 
     # -- callbacks from BackendRequest
 
-    def reached(self, sock: socket.socket | FramedTls, target: Target, header_bytes: bytes) -> None:
+    def on_backend_connected(
+        self, sock: socket.socket | FramedTlsSocket, target: BackendTarget, header_bytes: bytes
+    ) -> None:
         self._backend_request = None
-        task = self._task = HttpConnection(self._connections.shared, sock, Reader(RESPONSE_HEAD_BYTES_MAX), self)
-        task.rewatch()
+        task = self._task = HttpConnection(
+            self._connections.shared, sock, HttpMessageParser(RESPONSE_HEAD_BYTES_MAX), self
+        )
+        task.take_over_socket_events()
         if header_bytes:
             task.send(header_bytes)
-        self._exchanges.task_connected(task, target)
+        self._exchanges.on_task_connected(task, target)
         self._restart_idle_timer()
-        self._connections.loop.call_soon(self.on_ready)
+        self._connections.loop.call_soon(self.on_socket_ready)
 
-    def unreachable(self) -> None:
+    def on_backend_unreachable(self) -> None:
         self._backend_request = None
         self._connections.rejected += 1
-        self._exchanges.task_unavailable()
-        self._connections.loop.call_soon(self.on_ready)
+        self._exchanges.on_task_unavailable()
+        self._connections.loop.call_soon(self.on_socket_ready)
 
     # -- reading and writing data
 
-    def on_ready(self) -> None:
+    def on_socket_ready(self) -> None:
         try:
-            self._move_bytes()
+            self._relay_data()
         except OSError:
             self._exchanges.abort()
             self._run_actions()
 
-    def _move_bytes(self) -> None:
+    def _relay_data(self) -> None:
         """Transfer data between the client and the task, batching the writes.
 
         The number of reads is limited. If more data remains, the transfer continues in the next event loop iteration.
@@ -192,13 +201,13 @@ class HttpFlow:
             if exchanges.state in TERMINAL_STATES:
                 return
             task = self._task
-            if progressed and (client.has_more() or (task is not None and task.has_more())):
+            if progressed and (client.has_unread_data() or (task is not None and task.has_unread_data())):
                 if client.should_flush() or (task is not None and task.should_flush()):
                     self._flush()
             elif not self._flush():
                 return
         self._flush()
-        self._connections.loop.call_soon(self.on_ready)
+        self._connections.loop.call_soon(self.on_socket_ready)
 
     def _receive_from_client(self, client: HttpConnection) -> bool:
         """Read from the client until the HTTP state machine makes progress, and perform the resulting actions.
@@ -212,7 +221,7 @@ class HttpFlow:
             if not progressed and not exchanges.wants_client_data():
                 break
         if exchanges.state is ADMITTING:
-            self._admit()
+            self._route_and_rate_limit()
         if exchanges.acts:
             self._run_actions()
         return progressed
@@ -224,7 +233,7 @@ class HttpFlow:
             while not progressed and task.read():
                 progressed = exchanges.apply_task_data(now)
         except OSError:
-            exchanges.task_lost()
+            exchanges.on_task_connection_lost()
             progressed = True
         if exchanges.acts:
             self._run_actions()
@@ -241,7 +250,7 @@ class HttpFlow:
                 task.discard_output()
                 is_unblocked = True
         if exchanges.state is CLOSING and not client.outbox:
-            exchanges.client_flushed()
+            exchanges.on_client_flushed()
             self._run_actions()
         return is_unblocked
 
@@ -251,40 +260,40 @@ class HttpFlow:
         acts = self._exchanges.acts
         while acts:
             match acts.pop(0):
-                case Act() as act:
+                case HttpProxyAction() as act:
                     _ACTION_HANDLERS[act](self)
-                case Dial() as action:
-                    self._dial(action)
-                case Switch(target):
-                    self._switch(target)
-                case Log() as log:
+                case DialBackendAction() as action:
+                    self._dial_backend(action)
+                case SwitchProtocolAction(target):
+                    self._switch_to_raw_forwarding(target)
+                case WriteAccessLogAction() as log:
                     self._write_access_log(log)
 
-    def _admit(self) -> None:
+    def _route_and_rate_limit(self) -> None:
         """Route the request to a service and apply the rate limit."""
         exchanges, connections, request = self._exchanges, self._connections, self._exchanges.request
         assert request is not None, "there is a request to admit"
         if self._head_timer is not None:
-            self._stop_head_timer()
+            self._stop_header_timer()
         self._entry = None
         try:
             service = find_service(connections, self.published, request, is_plain=self._is_plain)
             self._service, settings = service, service.settings
-            client = self._client_of(request) if settings.logged_as or settings.rate_per_s else ""
+            client = self._get_client_ip(request) if settings.logged_as or settings.rate_per_s else ""
             if settings.logged_as:
-                self._entry = AccessEntry(connections, settings.logged_as, request, client)
+                self._entry = AccessLogEntry(connections, settings.logged_as, request, client)
             if settings.rate_per_s:
-                check_rate(connections, service, client)
-        except LocalResponse as response:
+                check_rate_limit(connections, service, client)
+        except GatewayResponse as response:
             exchanges.reject(response)
             return
-        exchanges.admit(settings, service.pool, connections.loop.now)
+        exchanges.forward_request(settings, service.pool, connections.loop.now)
         self._restart_idle_timer()
 
-    def _client_of(self, request: Request) -> str:
+    def _get_client_ip(self, request: Request) -> str:
         source = self._source.host
         return (
-            forwarded_client(request.known, source, self.published.expects_header)
+            parse_forwarded_client_ip(request.known, source, self.published.expects_proxy_header)
             if self._forwarding.is_trusted
             else source
         )
@@ -294,27 +303,27 @@ class HttpFlow:
         self.bytes_at_last_check = self._exchanges.moved
         self.idle_since = self._connections.loop.now
 
-    def _dial(self, action: Dial) -> None:
+    def _dial_backend(self, action: DialBackendAction) -> None:
         self._connections.retried += action.is_repeat
-        self._backend_request = BackendRequest(self, self._connections, self._service, self._source, action.first)
+        self._backend_request = HttpBackendDialer(self, self._connections, self._service, self._source, action.first)
         self._backend_request.dial()
 
-    def _write_access_log(self, log: Log) -> None:
+    def _write_access_log(self, log: WriteAccessLogAction) -> None:
         entry, self._entry = self._entry, None
         if entry is not None:
             entry.body_bytes = log.body_bytes
             entry.write(log.status, log.task_id, broke_off=log.broke_off)
 
-    def _start_head_timer(self) -> None:
+    def _start_header_timer(self) -> None:
         if self._head_timer is None and self._head_timeout_s:
-            self._head_timer = self._connections.loop.call_later(self._head_timeout_s, self._on_head_timeout)
+            self._head_timer = self._connections.loop.call_later(self._head_timeout_s, self._on_header_timeout)
 
-    def _on_head_timeout(self) -> None:
+    def _on_header_timeout(self) -> None:
         self._head_timer = None
-        self._exchanges.time_out_head()
-        self.on_ready()
+        self._exchanges.on_header_timeout()
+        self.on_socket_ready()
 
-    def _stop_head_timer(self) -> None:
+    def _stop_header_timer(self) -> None:
         if self._head_timer is not None:
             self._head_timer.cancel()
             self._head_timer = None
@@ -323,7 +332,7 @@ class HttpFlow:
         if self._task is not None:
             self._task.apply_ack_timeout()
 
-    def _close_task(self) -> None:
+    def _close_task_connection(self) -> None:
         if self._backend_request is not None:
             self._backend_request.stop()
             self._backend_request = None
@@ -331,7 +340,7 @@ class HttpFlow:
             self._task.close()
             self._task = None
 
-    def _switch(self, target: Target) -> None:
+    def _switch_to_raw_forwarding(self, target: BackendTarget) -> None:
         """Switch to raw byte forwarding after a protocol upgrade."""
         connections, task = self._connections, self._task
         assert task is not None, "a task has responded"
@@ -340,8 +349,8 @@ class HttpFlow:
         switched = UpgradedFlow(connections, self.published, target, self._client, task)
         connections.start_flow(switched, switched.start)
 
-    def _linger(self) -> None:
-        self._stop_head_timer()
+    def _start_lingering_close(self) -> None:
+        self._stop_header_timer()
         self._lingering_close = LingeringClose(self._connections.shared, self._client.sock, self._on_closed)
         self._lingering_close.start()
 
@@ -350,7 +359,7 @@ class HttpFlow:
         self._close_client()
 
     def _close_client(self) -> None:
-        self._stop_head_timer()
+        self._stop_header_timer()
         self._client.close()
         self._on_closed()
 
@@ -360,10 +369,10 @@ class HttpFlow:
 
 
 _ACTION_HANDLERS = {
-    Act.TIME_HEAD: HttpFlow._start_head_timer,
-    Act.REQUIRE_RECEIPT: HttpFlow._apply_ack_timeout,
-    Act.CLOSE_TASK: HttpFlow._close_task,
-    Act.CLOSE_CLIENT: HttpFlow._close_client,
-    Act.RESET_CLIENT: HttpFlow._reset_client,
-    Act.LINGER: HttpFlow._linger,
+    HttpProxyAction.TIME_HEAD: HttpProxyFlow._start_header_timer,
+    HttpProxyAction.REQUIRE_RECEIPT: HttpProxyFlow._apply_ack_timeout,
+    HttpProxyAction.CLOSE_TASK: HttpProxyFlow._close_task_connection,
+    HttpProxyAction.CLOSE_CLIENT: HttpProxyFlow._close_client,
+    HttpProxyAction.RESET_CLIENT: HttpProxyFlow._reset_client,
+    HttpProxyAction.LINGER: HttpProxyFlow._start_lingering_close,
 }

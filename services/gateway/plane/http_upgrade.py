@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import socket
 
-from swarmbus.gateway.core.load_balancer import Target
-from swarmbus.gateway.plane.connections import Connections
+from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.http_connection import HttpConnection
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import Side
+from swarmbus.gateway.plane.relay import RelayEndpoint
 
 
 class UpgradedFlow:
@@ -22,9 +22,9 @@ class UpgradedFlow:
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTracker,
         published: PublishedPort,
-        target: Target,
+        target: BackendTarget,
         client: HttpConnection,
         task: HttpConnection,
     ) -> None:
@@ -35,14 +35,14 @@ class UpgradedFlow:
         self._connections = connections
         self._target = target
         is_raw = isinstance(client.sock, socket.socket) and isinstance(task.sock, socket.socket)
-        from_client = self._from_client = Side(client.sock, connections.shared, self, is_raw=is_raw)
-        from_task = self._from_task = Side(task.sock, connections.shared, self, is_raw=is_raw)
+        from_client = self._from_client = RelayEndpoint(client.sock, connections.shared, self, is_raw=is_raw)
+        from_task = self._from_task = RelayEndpoint(task.sock, connections.shared, self, is_raw=is_raw)
         from_client.peer, from_task.peer = from_task, from_client
         for side, connection, waiting in ((from_client, client, task.outbox), (from_task, task, client.outbox)):
             # Always read until EOF, because epoll won't repeat a close event from before the upgrade.
             side.peer_gone = True
             if buffered := waiting + connection.reader.data:
-                side.send_first(buffered)
+                side.queue_initial_bytes(buffered)
             connections.loop.set_handler(connection.sock.fileno(), side.on_event)
 
     @property
@@ -54,14 +54,14 @@ class UpgradedFlow:
         return self.published.idle_s
 
     def start(self) -> None:
-        self._from_client.pump()
-        self._from_task.pump()
+        self._from_client.forward_to_peer()
+        self._from_task.forward_to_peer()
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Do nothing, because the gateway doesn't know the upgraded protocol."""
 
     def close(self) -> None:
-        self._from_client.finish()
+        self._from_client.close_gracefully()
 
     def abort(self) -> None:
         self._from_client.abort()

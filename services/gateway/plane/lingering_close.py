@@ -13,8 +13,8 @@ import contextlib
 import socket
 from collections.abc import Callable
 
-from swarmbus.gateway.plane.framed_tls import FramedTls
-from swarmbus.gateway.plane.relay import Shared
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.relay import SharedWorkerResources
 from swarmbus.gateway.plane.tls_stream import TlsStream
 
 LINGER_S = 2.0
@@ -22,7 +22,12 @@ READS_PER_TURN = 16
 
 
 class LingeringClose:
-    def __init__(self, shared: Shared, sock: socket.socket | FramedTls | TlsStream, closed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        shared: SharedWorkerResources,
+        sock: socket.socket | FramedTlsSocket | TlsStream,
+        closed: Callable[[], None],
+    ) -> None:
         """``closed`` is called when the socket is closed."""
         self._shared = shared
         self._sock = sock

@@ -58,7 +58,7 @@ def _noop() -> None:
     """The no-op callback of a canceled timer."""
 
 
-class Loop:
+class EpollEventLoop:
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self._monotonic = clock.monotonic
@@ -76,7 +76,7 @@ class Loop:
         self.faults = 0
         """The number of exceptions raised by handlers."""
 
-    def watch(self, fd: int, handler: OnEvent, events: int) -> None:
+    def watch_fd(self, fd: int, handler: OnEvent, events: int) -> None:
         self._handlers[fd] = handler
         self._epoll.register(fd, events)
 
@@ -84,7 +84,7 @@ class Loop:
         """Replace the handler of a descriptor that is already watched."""
         self._handlers[fd] = handler
 
-    def rewatch(self, fd: int, handler: OnEvent, events: int) -> None:
+    def watch_or_update_fd(self, fd: int, handler: OnEvent, events: int) -> None:
         """Watch a descriptor with this handler, whether or not it is watched already."""
         self._handlers[fd] = handler
         try:
@@ -92,10 +92,10 @@ class Loop:
         except FileNotFoundError:
             self._epoll.register(fd, events)
 
-    def change(self, fd: int, events: int) -> None:
+    def set_event_mask(self, fd: int, events: int) -> None:
         self._epoll.modify(fd, events)
 
-    def unwatch(self, fd: int) -> None:
+    def unwatch_fd(self, fd: int) -> None:
         """Stop watching a descriptor that stays open."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
@@ -119,12 +119,12 @@ class Loop:
         heapq.heappush(self._timers, (self.now + delay_s, self._timer_count, timer))
         return timer
 
-    def run_isolated(self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    def run_catching_errors(self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run a callback. If it raises an exception, abort the object that it belongs to and don't propagate."""
         try:
             work(*args, **kwargs)
         except Exception:  # noqa: BLE001 - a bug may drop one connection, but not all of the worker's connections
-            self._failed(work)
+            self._handle_callback_error(work)
 
     def stop(self) -> None:
         """Make ``run`` return after this iteration."""
@@ -132,11 +132,11 @@ class Loop:
 
     def run(self) -> None:
         while not self._stopped:
-            self.turn(self._wait_s())
+            self.turn(self._compute_poll_timeout_s())
         self._epoll.close()
 
     def turn(self, wait_s: float) -> None:
-        """Wait up to ``wait_s`` (-1 for no limit) for events, and handle them."""
+        """Wait up to ``acquire_or_get_delay_s`` (-1 for no limit) for events, and handle them."""
         found = self._epoll.poll(wait_s, _EVENTS_PER_TURN)
         self.now = self._monotonic()
         handlers = self._handlers
@@ -146,29 +146,29 @@ class Loop:
                 try:
                     handler(events)
                 except Exception:  # noqa: BLE001 - this is run_isolated, inlined for speed
-                    self._failed(handler)
+                    self._handle_callback_error(handler)
         if self._deferred:
             deferred, self._deferred = self._deferred, []
             for work in deferred:
-                self.run_isolated(work)
-        for timer in self._due():
+                self.run_catching_errors(work)
+        for timer in self._pop_expired_timers():
             if not timer.cancelled:
-                self.run_isolated(timer.callback)
+                self.run_catching_errors(timer.callback)
         if self._pending_close:
             for sock in self._pending_close:
-                self.run_isolated(sock.close)
+                self.run_catching_errors(sock.close)
             self._pending_close.clear()
 
-    def _failed(self, work: Callable[..., None]) -> None:
+    def _handle_callback_error(self, work: Callable[..., None]) -> None:
         """Log the current exception, and call ``abort`` on the object that the callback belongs to, if it has one."""
         self.faults += 1
         if self.faults <= FAULTS_LOGGED_MAX:
             sys.excepthook(*sys.exc_info())
         abort = getattr(getattr(work, "__self__", None), "abort", None)
         if abort is not None and work != abort:
-            self.run_isolated(abort)
+            self.run_catching_errors(abort)
 
-    def _due(self) -> list[Timer]:
+    def _pop_expired_timers(self) -> list[Timer]:
         """Remove and return the expired timers.
 
         Any timers that their callbacks schedule wait for the next iteration, which ensures that each iteration
@@ -179,7 +179,7 @@ class Loop:
             due.append(heapq.heappop(self._timers)[2])
         return due
 
-    def _wait_s(self) -> float:
+    def _compute_poll_timeout_s(self) -> float:
         if self._deferred:
             return 0.0
         timers = self._timers

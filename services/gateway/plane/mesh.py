@@ -22,13 +22,13 @@ import weakref
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.messages import MeshIdentity
-from swarmbus.gateway.plane.peer_pool import PeerPool
-from swarmbus.gateway.plane.relay import Shared
-from swarmbus.gateway.plane.sockets import is_unacknowledged
+from swarmbus.gateway.plane.peer_pool import PeerConnectionPool
+from swarmbus.gateway.plane.relay import SharedWorkerResources
+from swarmbus.gateway.plane.sockets import is_peer_unresponsive
 
 MESH = "mesh"
 """The port key of the listeners that accept connections from other gateways."""
@@ -47,36 +47,36 @@ expensive, and no more secure.
 """
 
 
-class Preface(NamedTuple):
+class RelayHeader(NamedTuple):
     key: str
     task_id: str
     source: Address
     destination: Address
 
 
-class Mesh:
+class GatewayMesh:
     """This node's TLS identity and its connections to other gateways."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: SharedWorkerResources) -> None:
         self._shared = shared
         self._identity: MeshIdentity | None = None
         self._client: ssl.SSLContext | None = None
         self._server: ssl.SSLContext | None = None
         self._sessions: dict[str, ssl.SSLSession] = {}
         """TLS sessions for resumption, by address."""
-        self._peers: dict[tuple[str, str], PeerPool] = {}
+        self._peers: dict[tuple[str, str], PeerConnectionPool] = {}
         """The connection pool for each remote gateway, by address and node ID.
 
         The node ID is part of the key because a host can rejoin the cluster as a different node.
         """
-        self.unresponsive: set[PeerPool] = set()
+        self.unresponsive: set[PeerConnectionPool] = set()
         """The connection pools of the remote gateways that are currently considered unresponsive."""
         self.calls = 0
         """The number of handshakes initiated with other gateways."""
         self._removed: frozenset[str] = frozenset()
-        self._open: weakref.WeakSet[FramedTls] = weakref.WeakSet()
+        self._open: weakref.WeakSet[FramedTlsSocket] = weakref.WeakSet()
 
-    def set_identity(self, identity: MeshIdentity) -> None:
+    def set_tls_identity(self, identity: MeshIdentity) -> None:
         """Switch to new certificates. Raises OSError if they can't be loaded."""
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -89,43 +89,45 @@ class Mesh:
         self._identity, self._client, self._server = identity, client, server
         self._sessions.clear()
         for peer in list(self._peers.values()):
-            peer.renew()
+            peer.discard_idle_connections()
 
-    def peer(self, target: Target) -> PeerPool:
+    def peer(self, target: BackendTarget) -> PeerConnectionPool:
         key = target.via, target.node_id
         peer = self._peers.get(key)
         if peer is None:
-            peer = PeerPool(self._shared, target, self.wrap_outgoing, self.unresponsive, self._remove)
+            peer = PeerConnectionPool(
+                self._shared, target, self.start_client_tls, self.unresponsive, self._remove_peer_pool
+            )
             self._peers[key] = peer
         return peer
 
-    def _remove(self, peer: PeerPool) -> None:
+    def _remove_peer_pool(self, peer: PeerConnectionPool) -> None:
         self.unresponsive.discard(peer)
         self._peers = {key: other for key, other in self._peers.items() if other is not peer}
 
-    def unreachable_targets(self, targets: Iterable[Target]) -> set[Target]:
+    def unreachable_targets(self, targets: Iterable[BackendTarget]) -> set[BackendTarget]:
         """Return the tasks whose gateways are unresponsive, and probe those gateways periodically."""
         found = set()
         for target in targets:
             peer = self._peers.get((target.via, target.node_id))
             if peer is not None and peer in self.unresponsive:
-                peer.check()
+                peer.probe_gateway()
                 found.add(target)
         return found
 
     def cut_off(self, nodes: frozenset[str]) -> None:
         """Disconnect and block the gateways of removed nodes, whose certificates remain valid for some time."""
         self._removed = nodes
-        for connection in [connection for connection in self._open if connection.peer_node in nodes]:
-            connection.cut()
+        for connection in [connection for connection in self._open if connection.peer_node_id in nodes]:
+            connection.block_traffic()
 
-    def cut_unacknowledged(self, nodes: Container[str]) -> None:
+    def reset_stalled_connections(self, nodes: Container[str]) -> None:
         """Reset the connections to these nodes' gateways that have stopped acknowledging sent data."""
-        for connection in [connection for connection in self._open if connection.peer_node in nodes]:
-            if is_unacknowledged(connection):
-                connection.cut()
+        for connection in [connection for connection in self._open if connection.peer_node_id in nodes]:
+            if is_peer_unresponsive(connection):
+                connection.block_traffic()
 
-    def wrap_outgoing(self, sock: socket.socket, target: Target) -> FramedTls:
+    def start_client_tls(self, sock: socket.socket, target: BackendTarget) -> FramedTlsSocket:
         """Start TLS with the gateway of a task's node. Raises OSError if that is impossible or the node was removed."""
         if self._client is None:
             raise OSError(
@@ -135,23 +137,25 @@ class Mesh:
             raise OSError(errno.EHOSTUNREACH, "the target task's node was removed from the cluster")
         self.calls += 1
         session = self._sessions.get(target.via)
-        return self._framed(
+        return self._track_framed_socket(
             self._client.wrap_socket(
                 sock, server_hostname=target.node_id, do_handshake_on_connect=False, session=session
             )
         )
 
-    def wrap_incoming(self, sock: socket.socket) -> FramedTls:
+    def start_server_tls(self, sock: socket.socket) -> FramedTlsSocket:
         """Start TLS on an incoming gateway connection. Raises OSError if this node has no identity yet."""
         if self._server is None:
             raise OSError(
                 errno.ENOTCONN, "this node has no routing mesh certificate yet, so it cannot connect to other nodes"
             )
-        return self._framed(self._server.wrap_socket(sock, server_side=True, do_handshake_on_connect=False))
+        return self._track_framed_socket(
+            self._server.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+        )
 
-    def save_session(self, target: Target, tls: FramedTls) -> None:
+    def save_tls_session(self, target: BackendTarget, tls: FramedTlsSocket) -> None:
         """Store the TLS session for resumption."""
-        session = tls.session_for(self._client)
+        session = tls.get_resumable_session(self._client)
         if session is not None:
             self._sessions[target.via] = session
 
@@ -165,17 +169,17 @@ class Mesh:
             and names.get("commonName") not in self._removed
         )
 
-    def _framed(self, sock: ssl.SSLSocket) -> FramedTls:
-        connection = FramedTls(sock)
+    def _track_framed_socket(self, sock: ssl.SSLSocket) -> FramedTlsSocket:
+        connection = FramedTlsSocket(sock)
         self._open.add(connection)
         return connection
 
 
-def encode_preface(preface: Preface) -> bytes:
+def encode_relay_header(preface: RelayHeader) -> bytes:
     return json.dumps(preface, separators=(",", ":")).encode()
 
 
-def decode_preface(data: bytes) -> Preface:
+def decode_relay_header(data: bytes) -> RelayHeader:
     """Parse the first frame of a relayed connection. Raises ValueError if it is invalid."""
     try:
         key, task_id, source, destination = json.loads(data)
@@ -190,4 +194,4 @@ def decode_preface(data: bytes) -> Preface:
             ipaddress.ip_address(address)
         if not (0 <= port <= PORT_MAX and 0 <= to_port <= PORT_MAX):
             raise ValueError("a port number in the peer gateway's connection header is out of range")
-    return Preface(key, task_id, Address(host, port), Address(to_host, to_port))
+    return RelayHeader(key, task_id, Address(host, port), Address(to_host, to_port))

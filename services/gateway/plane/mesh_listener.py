@@ -14,10 +14,10 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
-from swarmbus.gateway.plane.connections import Connections, Listener
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.plane.connections import ConnectionTracker, Listener
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, Timer
-from swarmbus.gateway.plane.mesh import PREFACE_BYTES_MAX, Preface, decode_preface
+from swarmbus.gateway.plane.mesh import PREFACE_BYTES_MAX, RelayHeader, decode_relay_header
 from swarmbus.gateway.plane.published_port import PublishedPort
 
 PREFACE_TIMEOUT_S = 3.0
@@ -34,10 +34,10 @@ IDLE_MAX = 1000
 class MeshListener(Listener):
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTracker,
         published: PublishedPort,
         sock: socket.socket,
-        admit: Callable[[FramedTls, Preface], None],
+        admit: Callable[[FramedTlsSocket, RelayHeader], None],
     ) -> None:
         self.admit = admit
         self._pending: dict[PendingConnection, None] = {}
@@ -55,14 +55,14 @@ class MeshListener(Listener):
 
         Other gateways switch to another route anyway, and unknown peers could keep the backlog full indefinitely.
         """
-        self._shut_down_shared()
+        self._shut_down_shared_socket()
 
     def close(self) -> None:
         super().close()
         for pending in [*self._pending, *self._idle]:
             pending.close()
 
-    def release(self, tls: FramedTls) -> bool:
+    def release(self, tls: FramedTlsSocket) -> bool:
         """Keep a connection open for the peer gateway's next client."""
         if self._is_closed:
             return False
@@ -70,14 +70,14 @@ class MeshListener(Listener):
             next(iter(self._idle)).close()
         pending = PendingConnection(self._connections, self, tls, is_reused=True)
         self._idle[pending] = None
-        self._connections.loop.rewatch(tls.fileno(), pending.on_event, BOTH_ON_EDGE)
+        self._connections.loop.watch_or_update_fd(tls.fileno(), pending.on_event, BOTH_ON_EDGE)
         pending.on_event(0)
         return True
 
     def _on_accept(self, published: PublishedPort, client: socket.socket, host: str, port: int) -> None:
         del published, host, port
         try:
-            tls = self._connections.mesh.wrap_incoming(client)
+            tls = self._connections.mesh.start_server_tls(client)
         except OSError:
             client.close()
             return
@@ -85,14 +85,14 @@ class MeshListener(Listener):
             next(iter(self._pending)).close()
         pending = PendingConnection(self._connections, self, tls)
         self._pending[pending] = None
-        self._connections.loop.watch(tls.fileno(), pending.on_event, BOTH_ON_EDGE)
+        self._connections.loop.watch_fd(tls.fileno(), pending.on_event, BOTH_ON_EDGE)
 
 
 class PendingConnection:
     """A connection from another gateway that hasn't yet sent the preface frame, which identifies the client and task."""
 
     def __init__(
-        self, connections: Connections, listener: MeshListener, tls: FramedTls, *, is_reused: bool = False
+        self, connections: ConnectionTracker, listener: MeshListener, tls: FramedTlsSocket, *, is_reused: bool = False
     ) -> None:
         """``is_reused`` means that the connection is authenticated and has already served a client."""
         self._connections = connections
@@ -109,14 +109,14 @@ class PendingConnection:
             if not self._handshake_done:
                 self._tls.handshake()
                 self._handshake_done = True
-                if not self._connections.mesh.is_cluster_member(self._tls.peer_names):
+                if not self._connections.mesh.is_cluster_member(self._tls.peer_certificate_subject):
                     raise ConnectionRefusedError("the routing mesh peer is not a node of this cluster")
                 self._tls.reuse = self._listener.release
             if not self._is_drained:
                 self._tls.reset_for_reuse(self._buffer)
                 self._is_drained = True
             count = self._tls.recv_into(self._buffer)
-            preface = decode_preface(bytes(self._buffer[:count]))
+            preface = decode_relay_header(bytes(self._buffer[:count]))
         except BlockingIOError:
             return
         except (OSError, ValueError):
@@ -124,7 +124,7 @@ class PendingConnection:
             return
         self._timer.cancel()
         self._listener.remove(self)
-        self._connections.loop.unwatch(self._tls.fileno())
+        self._connections.loop.unwatch_fd(self._tls.fileno())
         self._listener.admit(self._tls, preface)
 
     def abort(self) -> None:

@@ -1,6 +1,6 @@
 """The protocol between the gateway and its data plane workers, over the Unix socket plane.sock.
 
-Each message is one JSON line of the form ``[kind, field, …]``. ``Listen`` and ``Holding`` are sent together with a
+Each message is one JSON line of the form ``[kind, field, …]``. ``ListenCommand`` and ``ListenerHandoff`` are sent together with a
 listening socket. Workers keep running when the gateway restarts, so the two sides can have different versions. Any
 change here requires a new ``VERSION``, and the gateway replaces a worker that has a different version.
 """
@@ -21,7 +21,7 @@ The gateway replaces a worker from another release, even if the protocol version
 LINE_BYTES_MAX = 32 << 20
 
 
-class Endpoint(NamedTuple):
+class BackendEndpoint(NamedTuple):
     """A task that the data plane can forward connections to."""
 
     task_id: str
@@ -89,11 +89,11 @@ class PortRoute(NamedTuple):
     """A published port and its tasks. The key is ``port/protocol``, plus ``/service`` if the port can be shared."""
 
     key: str
-    endpoints: list[Endpoint]
+    endpoints: list[BackendEndpoint]
     settings: PortSettings
 
 
-class Table(NamedTuple):
+class RouteTableUpdate(NamedTuple):
     """A route table update, with routes to replace and routes to remove.
 
     If ``full`` is set, all routes that aren't listed are removed. ``serial`` is the gateway's sequence number for the
@@ -111,7 +111,7 @@ class Table(NamedTuple):
     """
 
 
-class Listen(NamedTuple):
+class ListenCommand(NamedTuple):
     """Accept connections on the attached socket.
 
     The name has the form ``port/protocol@host``, because a port can listen on several addresses.
@@ -120,7 +120,7 @@ class Listen(NamedTuple):
     name: str
 
 
-class Unlisten(NamedTuple):
+class StopListeningCommand(NamedTuple):
     name: str
 
 
@@ -133,7 +133,7 @@ class MeshIdentity(NamedTuple):
     cluster_id: str
 
 
-class TransparentProxy(NamedTuple):
+class TransparentProxyConfig(NamedTuple):
     """Enable transparent proxying to local tasks on the ports that request it.
 
     ``mark`` is the firewall mark for the outgoing packets. A mark of 0 disables transparent proxying.
@@ -142,20 +142,20 @@ class TransparentProxy(NamedTuple):
     mark: int
 
 
-class SharedFiles(NamedTuple):
+class SharedFilePaths(NamedTuple):
     """The paths of the files that all of the node's workers write: the rate limit table and the access log."""
 
     client_rates: str
     access_log: str
 
 
-class OverlayNamespace(NamedTuple):
+class OverlayNamespacePath(NamedTuple):
     """The path of this node's overlay network namespace, if any. Tasks on other nodes can be reached from there."""
 
     path: str
 
 
-class StaticResponses(NamedTuple):
+class AcmeChallengeResponses(NamedTuple):
     """The complete set of ACME challenge responses that the gateway serves itself, regardless of a port's services.
 
     ``texts`` has response bodies by path for plain HTTP requests, and PEM certificates by hostname for ``acme-tls/1``
@@ -165,36 +165,36 @@ class StaticResponses(NamedTuple):
     texts: dict[str, str]
 
 
-class Drain(NamedTuple):
+class DrainCommand(NamedTuple):
     """The node is stopping. Stop listening, finish open connections within this time, and exit."""
 
     within_s: float
 
 
-class Retire(NamedTuple):
+class RetireWorkerCommand(NamedTuple):
     """Another worker has taken over the listeners. Finish open connections within this time, and exit."""
 
     within_s: float
 
 
-class KeepRunning(NamedTuple):
+class KeepRunningCommand(NamedTuple):
     """The node is stopping temporarily. Keep running without a gateway for this long."""
 
     within_s: float
 
 
-class CountsRequest(NamedTuple):
-    """Request a ``Counts`` reply."""
+class WorkerCountersRequest(NamedTuple):
+    """Request a ``WorkerCounters`` reply."""
 
 
 class HealthRequest(NamedTuple):
-    """Request a ``Health`` reply. Sent every few seconds to detect a hung worker."""
+    """Request a ``WorkerHealthReport`` reply. Sent every few seconds to detect a hung worker."""
 
 
-class Hello(NamedTuple):
+class WorkerHello(NamedTuple):
     """A worker's first message.
 
-    It is followed by a ``Holding`` message for each listening socket, and then ``Held``.
+    It is followed by a ``ListenerHandoff`` message for each listening socket, and then ``ListenerHandoffComplete``.
     """
 
     version: int
@@ -202,24 +202,24 @@ class Hello(NamedTuple):
     worker: int
 
 
-class Holding(NamedTuple):
+class ListenerHandoff(NamedTuple):
     """Passes one of the worker's listening sockets to the gateway, so that the socket outlives the worker."""
 
     name: str
 
 
-class Held(NamedTuple):
-    """Marks the end of the ``Holding`` messages."""
+class ListenerHandoffComplete(NamedTuple):
+    """Marks the end of the ``ListenerHandoff`` messages."""
 
 
-class Applied(NamedTuple):
+class RouteTableApplied(NamedTuple):
     """Confirms that the worker applied a table, and reports the open connections of each draining task."""
 
     serial: int
     draining: dict[str, int]
 
 
-class Counts(NamedTuple):
+class WorkerCounters(NamedTuple):
     """A worker's counters: ``worker`` is keyed by counter name, and ``tasks`` by ``task@port/protocol``.
 
     ``connects`` and ``answers`` are the connect and response latencies, in the format of ``core/latency``.
@@ -231,7 +231,7 @@ class Counts(NamedTuple):
     answers: dict[str, list[float]] = {}
 
 
-class Health(NamedTuple):
+class WorkerHealthReport(NamedTuple):
     faults: int
     """The number of exceptions raised by handlers so far. The worker's log has the details."""
     unserved: dict[str, str]
@@ -239,61 +239,61 @@ class Health(NamedTuple):
 
 
 Message = (
-    Table
-    | Listen
-    | Unlisten
+    RouteTableUpdate
+    | ListenCommand
+    | StopListeningCommand
     | MeshIdentity
-    | TransparentProxy
-    | SharedFiles
-    | OverlayNamespace
-    | StaticResponses
-    | Drain
-    | Retire
-    | KeepRunning
-    | CountsRequest
+    | TransparentProxyConfig
+    | SharedFilePaths
+    | OverlayNamespacePath
+    | AcmeChallengeResponses
+    | DrainCommand
+    | RetireWorkerCommand
+    | KeepRunningCommand
+    | WorkerCountersRequest
     | HealthRequest
-    | Hello
-    | Holding
-    | Held
-    | Applied
-    | Counts
-    | Health
+    | WorkerHello
+    | ListenerHandoff
+    | ListenerHandoffComplete
+    | RouteTableApplied
+    | WorkerCounters
+    | WorkerHealthReport
 )
 KINDS: dict[str, type[Message]] = {
-    "Table": Table,
-    "Listen": Listen,
-    "Unlisten": Unlisten,
+    "Table": RouteTableUpdate,
+    "Listen": ListenCommand,
+    "Unlisten": StopListeningCommand,
     "MeshIdentity": MeshIdentity,
-    "ClientNames": TransparentProxy,
-    "SharedFiles": SharedFiles,
-    "OwnRoom": OverlayNamespace,
-    "LocalAnswers": StaticResponses,
-    "Drain": Drain,
-    "Retire": Retire,
-    "CarryOn": KeepRunning,
-    "AskCounts": CountsRequest,
+    "ClientNames": TransparentProxyConfig,
+    "SharedFiles": SharedFilePaths,
+    "OwnRoom": OverlayNamespacePath,
+    "LocalAnswers": AcmeChallengeResponses,
+    "Drain": DrainCommand,
+    "Retire": RetireWorkerCommand,
+    "CarryOn": KeepRunningCommand,
+    "AskCounts": WorkerCountersRequest,
     "AskHealth": HealthRequest,
-    "Hello": Hello,
-    "Holding": Holding,
-    "Held": Held,
-    "Applied": Applied,
-    "Counts": Counts,
-    "Health": Health,
+    "Hello": WorkerHello,
+    "Holding": ListenerHandoff,
+    "Held": ListenerHandoffComplete,
+    "Applied": RouteTableApplied,
+    "Counts": WorkerCounters,
+    "Health": WorkerHealthReport,
 }
 """The message classes, by the name that is sent on the wire.
 
 A wire name must stay the same when its class is renamed, because the peer may be an older version.
 """
 _NAMES = {kind: name for name, kind in KINDS.items()}
-WITH_SOCKET = (Listen, Holding)
+WITH_SOCKET = (ListenCommand, ListenerHandoff)
 
 
-def route_of(listener: str) -> str:
+def parse_listener_port_key(listener: str) -> str:
     """Return the ``port/protocol`` part of a listener name."""
     return listener.partition("@")[0]
 
 
-def port_key_of(key: str) -> str:
+def route_key_to_port_key(key: str) -> str:
     """Return the ``port/protocol`` key for a route key. They are equal if the port isn't shared."""
     return "/".join(key.split("/")[:2])
 
@@ -313,9 +313,9 @@ def decode(line: bytes) -> Message:
         message = KINDS[kind](*fields)
     except (ValueError, KeyError, TypeError) as error:
         raise MalformedLine(f"{type(error).__name__}: {line[:80]!r}") from error
-    if isinstance(message, Table):
+    if isinstance(message, RouteTableUpdate):
         routes = [
-            PortRoute(key, [Endpoint(*endpoint) for endpoint in endpoints], PortSettings(*settings))
+            PortRoute(key, [BackendEndpoint(*endpoint) for endpoint in endpoints], PortSettings(*settings))
             for key, endpoints, settings in message.routes
         ]
         return message._replace(routes=routes)

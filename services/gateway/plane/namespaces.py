@@ -19,7 +19,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 _OWN_NAMESPACE = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
-def sockets_in(path: str, host: str, count: int) -> list[socket.socket]:
+def create_sockets_in_namespace(path: str, host: str, count: int) -> list[socket.socket]:
     """Create ``count`` sockets in the network namespace at ``path``.
 
     Raises OSError if the namespace doesn't exist or can't be entered. Only the sockets keep a reference to the
@@ -38,6 +38,6 @@ def sockets_in(path: str, host: str, count: int) -> list[socket.socket]:
         os.close(namespace_fd)
 
 
-def reset(sock: socket.socket) -> None:
+def reset_connection(sock: socket.socket) -> None:
     """Reset a connection at both ends. Local readers get an error."""
     _LIBC.connect(sock.fileno(), _UNSPEC_ADDRESS, len(_UNSPEC_ADDRESS))

@@ -11,20 +11,20 @@ import socket
 from collections.abc import Callable, Container
 from functools import partial
 
-from swarmbus.gateway.core.load_balancer import Pool, RandomSource, Target
+from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.connections import Connections, Listener
-from swarmbus.gateway.plane.flow import Flow, send_rejection
-from swarmbus.gateway.plane.framed_tls import FramedTls
-from swarmbus.gateway.plane.loop import Loop, Timer
-from swarmbus.gateway.plane.mesh import DATAGRAMS, MESH, Preface
+from swarmbus.gateway.plane.connections import ConnectionTracker, Listener
+from swarmbus.gateway.plane.flow import TcpProxyFlow, send_rejection
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
+from swarmbus.gateway.plane.loop import EpollEventLoop, Timer
+from swarmbus.gateway.plane.mesh import DATAGRAMS, MESH, RelayHeader
 from swarmbus.gateway.plane.mesh_listener import MeshListener
-from swarmbus.gateway.plane.messages import PortSettings, port_key_of, route_of
+from swarmbus.gateway.plane.messages import PortSettings, parse_listener_port_key, route_key_to_port_key
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.sni_routing import TlsHandshake
-from swarmbus.gateway.plane.tls_stream import context_from
+from swarmbus.gateway.plane.tls_stream import create_server_tls_context
 from swarmbus.gateway.plane.udp import DatagramPath, UdpListener, UdpSession
-from swarmbus.gateway.plane.udp_multiplexer import Trunk, TrunkEnd
+from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel, OutgoingUdpTunnel
 
 PORT_SHARE = 3 / 4
 """The fraction of a worker's connection limit that one port may use, unless its settings specify a limit."""
@@ -38,35 +38,35 @@ AWAITING_MAX = 1024
 GONE_MAX = 4096
 
 
-class Ports:
-    def __init__(self, loop: Loop, dice: RandomSource, connections_max: int) -> None:
+class PublishedPortTable:
+    def __init__(self, loop: EpollEventLoop, dice: RandomSource, connections_max: int) -> None:
         self._ports: dict[str, PublishedPort] = {}
-        self.connections = Connections(loop, self._ports, connections_max)
+        self.connections = ConnectionTracker(loop, self._ports, connections_max)
         self.listeners: dict[str, Listener | UdpListener] = {}
         self._loop = loop
         self._dice = dice
-        self._removed_targets: list[Target] = []
+        self._removed_targets: list[BackendTarget] = []
         """Tasks that were removed from their routes but still have connections."""
         self._closes_lost = False
-        self._awaiting_route = AwaitingRoute(loop, self._reject)
-        self._trunks: dict[str, Trunk] = {}
+        self._awaiting_route = RouteWaitQueue(loop, self._reject_relayed_connection)
+        self._trunks: dict[str, OutgoingUdpTunnel] = {}
         """The connections that carry UDP datagrams to other gateways, by the address of the remote gateway."""
 
-    def route(self, key: str, targets: list[Target], settings: PortSettings) -> None:
+    def route(self, key: str, targets: list[BackendTarget], settings: PortSettings) -> None:
         """Route a port's new connections to these tasks. Connections to removed tasks stay open."""
-        published = self._get_port(key)
+        published = self._get_or_create_port(key)
         published.configure(settings)
         if settings.tls_ends or published.pool.targets.keys() != {target.task_id for target in targets}:
             published.unserved = ""
-        if port_key_of(key) != key:
-            published.certificate = self._certificate(published, settings)
-            published.join(self._get_port(port_key_of(key)))
+        if route_key_to_port_key(key) != key:
+            published.certificate = self._get_tls_context(published, settings)
+            published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))
         for target in targets:
-            target.port_key = port_key_of(key)
-        for target in published.pool.replace(targets, self._loop.now, published.rules):
-            self._track_removed(target)
+            target.port_key = route_key_to_port_key(key)
+        for target in published.pool.replace(targets, self._loop.now, published.load_balancing_policy):
+            self._track_removed_backend(target)
         for client, preface in self._awaiting_route.pop_routable(key, published.pool.targets):
-            self._admit_from_mesh(client, preface)
+            self._handle_relayed_connection(client, preface)
 
     def unroute(self, key: str) -> None:
         """Remove a port's route, if it exists.
@@ -76,30 +76,30 @@ class Ports:
         published = self._ports.get(key)
         if published is None:
             return
-        for target in published.pool.replace([], self._loop.now, published.rules):
-            self._track_removed(target)
-        if port_key_of(key) == key:
+        for target in published.pool.replace([], self._loop.now, published.load_balancing_policy):
+            self._track_removed_backend(target)
+        if route_key_to_port_key(key) == key:
             published.configure(PortSettings())
-            self._remove_unused(published)
+            self._remove_port_if_unused(published)
         else:
             published.leave()
             del self._ports[key]
-            self._remove_unused(self._ports[port_key_of(key)])
+            self._remove_port_if_unused(self._ports[route_key_to_port_key(key)])
 
-    def routed(self) -> list[str]:
+    def list_route_keys(self) -> list[str]:
         return [key for key, published in self._ports.items() if key != MESH and not published.members]
 
     def listen(self, name: str, sock: socket.socket) -> None:
         """Accept connections on this socket, replacing any listener with the same name."""
         self.unlisten(name)
-        key = route_of(name)
-        published, connections = self._get_port(key), self.connections
+        key = parse_listener_port_key(name)
+        published, connections = self._get_or_create_port(key), self.connections
         if key == MESH:
-            self.listeners[name] = MeshListener(connections, published, sock, self._admit_from_mesh)
+            self.listeners[name] = MeshListener(connections, published, sock, self._handle_relayed_connection)
         elif sock.type == socket.SOCK_DGRAM:
-            self.listeners[name] = UdpListener(connections, published, sock, self._open_channel)
+            self.listeners[name] = UdpListener(connections, published, sock, self._open_udp_tunnel_channel)
         else:
-            self.listeners[name] = Listener(connections, published, sock, self._admit)
+            self.listeners[name] = Listener(connections, published, sock, self._handle_client_connection)
 
     def unlisten(self, name: str) -> None:
         """Stop accepting on a socket. Its existing connections stay open."""
@@ -107,15 +107,15 @@ class Ports:
         if listener is None:
             return
         listener.close()
-        self._remove_unused(listener.published)
+        self._remove_port_if_unused(listener.published)
 
     def end(self, *, listening: bool) -> None:
         """Stop accepting. If ``listening`` is set, shut down the sockets for all processes that share them."""
         for listener in list(self.listeners.values()):
             if listening or isinstance(listener, UdpListener):
-                self._loop.run_isolated(listener.end)
+                self._loop.run_catching_errors(listener.end)
             else:
-                self._loop.run_isolated(listener.close)
+                self._loop.run_catching_errors(listener.close)
         self.listeners.clear()
 
     def draining(self) -> dict[str, int]:
@@ -132,122 +132,124 @@ class Ports:
         now = self._loop.now
         return {key: port.unserved for key, port in self._ports.items() if port.unserved and port.unserved_until > now}
 
-    def targets(self) -> list[Target]:
+    def targets(self) -> list[BackendTarget]:
         """Return every task that is in a route or still has connections."""
         return [
             target for port in self._ports.values() for target in port.pool.targets.values()
         ] + self._removed_targets
 
-    def _track_removed(self, target: Target) -> None:
+    def _track_removed_backend(self, target: BackendTarget) -> None:
         """Track a task that was removed from its route, for as long as it has connections."""
-        self._awaiting_route.mark_removed(target.task_id)
+        self._awaiting_route.mark_task_removed(target.task_id)
         if target.open:
             target.draining = True
             self._removed_targets.append(target)
             if not self._closes_lost:
                 self._closes_lost = True
-                self._loop.call_later(CHECK_LOST_S, self._close_lost)
+                self._loop.call_later(CHECK_LOST_S, self._close_dead_host_connections)
 
-    def _close_lost(self) -> None:
+    def _close_dead_host_connections(self) -> None:
         """Close connections to removed tasks whose hosts are down.
 
         Otherwise, these connections would stay open until the kernel's TCP timeout of 15 minutes.
         """
         nodes = {target.node_id for target in self._removed_targets if target.open and not target.local}
-        self.connections.mesh.cut_unacknowledged(nodes)
-        self.connections.namespaces.cut_unacknowledged(nodes)
+        self.connections.mesh.reset_stalled_connections(nodes)
+        self.connections.namespaces.reset_stalled_connections(nodes)
         self._closes_lost = bool(nodes)
         if nodes:
-            self._loop.call_later(CHECK_LOST_S, self._close_lost)
+            self._loop.call_later(CHECK_LOST_S, self._close_dead_host_connections)
 
-    def _certificate(self, published: PublishedPort, settings: PortSettings) -> object:
+    def _get_tls_context(self, published: PublishedPort, settings: PortSettings) -> object:
         """Return a service's TLS context, or None if it doesn't terminate TLS here or has no usable certificate."""
         # An empty PEM means that the ACME certificate isn't issued yet. The leader reports that, so no error is
         # recorded here.
         if not settings.tls_ends or not settings.tls_pem:
             return None
         try:
-            return context_from(settings.tls_pem, for_http=bool(settings.http_head_bytes_max))
+            return create_server_tls_context(settings.tls_pem, for_http=bool(settings.http_head_bytes_max))
         except OSError as error:
-            published.record_unserved(f"the certificate in its secret is invalid: {error}", float("inf"))
+            published.record_failure_reason(f"the certificate in its secret is invalid: {error}", float("inf"))
             return None
 
-    def _remove_unused(self, published: PublishedPort) -> None:
+    def _remove_port_if_unused(self, published: PublishedPort) -> None:
         is_used = published.listeners or published.pool.targets or published.members
         if not is_used and self._ports.get(published.key) is published:
             del self._ports[published.key]
 
-    def _get_port(self, key: str) -> PublishedPort:
+    def _get_or_create_port(self, key: str) -> PublishedPort:
         """Return the port with this key, creating one without tasks if necessary."""
         if key not in self._ports:
-            pool = Pool(self._dice, self._loop.now)
+            pool = BackendPool(self._dice, self._loop.now)
             self._ports[key] = PublishedPort(key, pool, max(1, int(self.connections.connections_max * PORT_SHARE)))
         return self._ports[key]
 
     # -- new connections
 
-    def _admit(self, published: PublishedPort, client: socket.socket, host: str, port: int) -> None:
+    def _handle_client_connection(self, published: PublishedPort, client: socket.socket, host: str, port: int) -> None:
         connections, settings = self.connections, published.settings
         connections.accepted += 1
         if settings.is_tls:
             handshake = TlsHandshake(connections, published, client, host, port)
             connections.start_flow(handshake, handshake.start)
         elif settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http_flow import HttpFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
+            from swarmbus.gateway.plane.http_flow import HttpProxyFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
 
-            http = HttpFlow(connections, published, client, Address(host, port), limits=settings, scheme="http")
+            http = HttpProxyFlow(connections, published, client, Address(host, port), limits=settings, scheme="http")
             connections.start_flow(http, http.start)
         else:
-            flow = Flow(connections, published, client, host, port)
+            flow = TcpProxyFlow(connections, published, client, host, port)
             connections.start_flow(flow, flow.start)
 
-    def _admit_from_mesh(self, client: FramedTls, preface: Preface) -> None:
+    def _handle_relayed_connection(self, client: FramedTlsSocket, preface: RelayHeader) -> None:
         if preface.key == DATAGRAMS:
-            end = TrunkEnd(self.connections, self._get_port(MESH), client, self._find_local_task)
+            end = IncomingUdpTunnel(self.connections, self._get_or_create_port(MESH), client, self._find_local_task)
             self.connections.start_flow(end, end.start)
             return
-        found = self._find_task(preface)
+        found = self._find_relay_target(preface)
         if found is None and self._awaiting_route.add(client, preface):
             return
         if found is None or not found[1].local:
-            self._reject(client)
+            self._reject_relayed_connection(client)
             return
         published, target = found
         source, destination = preface.source, preface.destination
-        flow = Flow(self.connections, published, client, source.host, source.port, only=target, destination=destination)
+        flow = TcpProxyFlow(
+            self.connections, published, client, source.host, source.port, only=target, destination=destination
+        )
         self.connections.start_flow(flow, flow.dial)
 
-    def _reject(self, client: FramedTls) -> None:
+    def _reject_relayed_connection(self, client: FramedTlsSocket) -> None:
         send_rejection(client)
         self.connections.rejected += 1
         self._loop.close_later(client)
 
-    def _find_local_task(self, preface: Preface) -> tuple[PublishedPort, Target] | None:
+    def _find_local_task(self, preface: RelayHeader) -> tuple[PublishedPort, BackendTarget] | None:
         """Return the local task that a relayed connection requests, or None if the route table has no such task."""
-        found = self._find_task(preface)
+        found = self._find_relay_target(preface)
         return None if found is None or not found[1].local else found
 
-    def _find_task(self, preface: Preface) -> tuple[PublishedPort, Target] | None:
+    def _find_relay_target(self, preface: RelayHeader) -> tuple[PublishedPort, BackendTarget] | None:
         """Return the task that a relayed connection requests, on any node, or None if it isn't in the route table."""
         published = self._ports.get(preface.key)
         target = None if published is None else published.pool.targets.get(preface.task_id)
         return None if published is None or target is None else (published, target)
 
-    def _open_channel(self, exchange: UdpSession, preface: Preface) -> DatagramPath:
+    def _open_udp_tunnel_channel(self, exchange: UdpSession, preface: RelayHeader) -> DatagramPath:
         """Return a datagram path to a task through the gateway on its node. Raises OSError if there is none."""
         target = exchange.target
         trunk = self._trunks.get(target.via)
         if trunk is None:
-            trunk = self._trunks[target.via] = Trunk(self.connections, target, self._remove_trunk)
+            trunk = self._trunks[target.via] = OutgoingUdpTunnel(self.connections, target, self._remove_udp_tunnel)
             trunk.dial()
         return trunk.open_channel(exchange, preface)
 
-    def _remove_trunk(self, trunk: Trunk) -> None:
+    def _remove_udp_tunnel(self, trunk: OutgoingUdpTunnel) -> None:
         """Stop tracking a connection that carries datagrams to another gateway. Safe to call more than once."""
         self._trunks = {via: other for via, other in self._trunks.items() if other is not trunk}
 
 
-class AwaitingRoute:
+class RouteWaitQueue:
     """Holds connections that another gateway relays for a task that isn't in this gateway's route table yet.
 
     A route table update reaches different gateways a few milliseconds apart. During that time, this gateway may not
@@ -256,21 +258,21 @@ class AwaitingRoute:
     Invariant: a connection never waits for a task that was already removed from the table.
     """
 
-    def __init__(self, loop: Loop, reject: Callable[[FramedTls], None]) -> None:
+    def __init__(self, loop: EpollEventLoop, reject: Callable[[FramedTlsSocket], None]) -> None:
         self._loop = loop
         self._reject = reject
-        self._waiting: dict[FramedTls, tuple[Preface, Timer]] = {}
+        self._waiting: dict[FramedTlsSocket, tuple[RelayHeader, Timer]] = {}
         self._gone: dict[str, None] = {}
         """Tasks that were removed from the route table, oldest first."""
 
-    def add(self, client: FramedTls, preface: Preface) -> bool:
+    def add(self, client: FramedTlsSocket, preface: RelayHeader) -> bool:
         """Hold a connection until its task appears. Return False if the task was removed or the queue is full."""
         if preface.task_id in self._gone or len(self._waiting) >= AWAITING_MAX:
             return False
         self._waiting[client] = preface, self._loop.call_later(ROUTE_WITHIN_S, partial(self._expire, client))
         return True
 
-    def pop_routable(self, key: str, tasks: Container[str]) -> list[tuple[FramedTls, Preface]]:
+    def pop_routable(self, key: str, tasks: Container[str]) -> list[tuple[FramedTlsSocket, RelayHeader]]:
         """Remove and return the connections that are waiting for these tasks of a port."""
         due = [
             (client, preface)
@@ -281,12 +283,12 @@ class AwaitingRoute:
             self._waiting.pop(client)[1].cancel()
         return due
 
-    def mark_removed(self, task_id: str) -> None:
+    def mark_task_removed(self, task_id: str) -> None:
         """Record that a task was removed from the route table."""
         self._gone[task_id] = None
         if len(self._gone) > GONE_MAX:
             del self._gone[next(iter(self._gone))]
 
-    def _expire(self, client: FramedTls) -> None:
+    def _expire(self, client: FramedTlsSocket) -> None:
         del self._waiting[client]
         self._reject(client)

@@ -18,7 +18,7 @@ import ipaddress
 import sys
 from typing import Protocol
 
-from swarmbus.gateway.core.load_balancer import Pool, Rules
+from swarmbus.gateway.core.load_balancer import BackendPool, LoadBalancingPolicy
 from swarmbus.gateway.core.virtual_hosts import VirtualHosts
 from swarmbus.gateway.plane.messages import PortSettings
 
@@ -28,7 +28,7 @@ UNSERVED_S = 300.0
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class Listening(Protocol):
+class PortListener(Protocol):
     """A listening socket of a port."""
 
     published: PublishedPort
@@ -39,7 +39,7 @@ class Listening(Protocol):
     def has_backlog(self) -> bool:
         """Whether a client is waiting in the backlog."""
 
-    def refresh(self) -> None:
+    def pause_or_resume(self) -> None:
         """Pause or resume accepting, depending on capacity."""
 
 
@@ -63,13 +63,13 @@ class PublishedPort:
         "unserved_until",
     )
 
-    def __init__(self, key: str, pool: Pool, share: int = sys.maxsize) -> None:
+    def __init__(self, key: str, pool: BackendPool, share: int = sys.maxsize) -> None:
         """``share`` is the connection limit if the port's settings don't specify one."""
         self._share = self.capacity = share
         self.key = key
         self.pool = pool
         self.settings = PortSettings()
-        self.listeners: list[Listening] = []
+        self.listeners: list[PortListener] = []
         self.open = 0
         """The number of open connections."""
         self.idle_s = 0.0
@@ -87,18 +87,18 @@ class PublishedPort:
         self.unserved_until = 0.0
         self._trusted: tuple[Network, ...] = ()
 
-    def join(self, shared_port: PublishedPort) -> None:
+    def join_shared_port(self, shared_port: PublishedPort) -> None:
         """Add this service to a shared port, or update that port after this service's settings have changed."""
         self.shared_port = shared_port
         shared_port.members[self.key] = self
-        shared_port.refresh_members()
+        shared_port.refresh_shared_port()
 
     def leave(self) -> None:
         if self.shared_port is not None:
             del self.shared_port.members[self.key]
-            self.shared_port.refresh_members()
+            self.shared_port.refresh_shared_port()
 
-    def refresh_members(self) -> None:
+    def refresh_shared_port(self) -> None:
         """Update a shared port after the services that use it have changed.
 
         The port takes its settings from one of the services. All of them have the same values for the settings that
@@ -128,25 +128,25 @@ class PublishedPort:
         self._trusted = tuple(ipaddress.ip_network(network) for network in settings.proxy_from)
         self.idle_s = settings.idle_timeout_s
         self.capacity = settings.connections_max or self._share
-        self.refresh()
+        self.pause_or_resume_listeners()
 
     @property
-    def rules(self) -> Rules:
+    def load_balancing_policy(self) -> LoadBalancingPolicy:
         settings = self.settings
-        return Rules(settings.algorithm, settings.slow_start_s, settings.local_first)
+        return LoadBalancingPolicy(settings.algorithm, settings.slow_start_s, settings.local_first)
 
     @property
-    def is_full(self) -> bool:
+    def is_at_connection_limit(self) -> bool:
         return self.open >= self.capacity
 
-    def expects_header(self, host: str) -> bool:
+    def expects_proxy_header(self, host: str) -> bool:
         """Return whether connections from this address start with a PROXY header."""
         if not self._trusted:
             return False
         address = ipaddress.ip_address(host)
         return any(address.version == network.version and address in network for network in self._trusted)
 
-    def record_unserved(self, reason: str, now: float) -> None:
+    def record_failure_reason(self, reason: str, now: float) -> None:
         self.unserved = reason
         self.unserved_until = now + UNSERVED_S
 
@@ -155,18 +155,18 @@ class PublishedPort:
             self.shared_port.add_connection()
             return
         self.open += 1
-        if self.is_full:
-            self.refresh()
+        if self.is_at_connection_limit:
+            self.pause_or_resume_listeners()
 
     def remove_connection(self) -> None:
         if self.shared_port is not None:
             self.shared_port.remove_connection()
             return
-        was_full = self.is_full
+        was_full = self.is_at_connection_limit
         self.open -= 1
         if was_full:
-            self.refresh()
+            self.pause_or_resume_listeners()
 
-    def refresh(self) -> None:
+    def pause_or_resume_listeners(self) -> None:
         for listener in self.listeners:
-            listener.refresh()
+            listener.pause_or_resume()

@@ -1,6 +1,6 @@
 """Relays the bytes of a connection in each direction. Small messages are copied, and bulk transfers use splice(2).
 
-Both sockets use edge-triggered epoll, so ``Side.pump`` must transfer data until a read or write would block. If it
+Both sockets use edge-triggered epoll, so ``Side.forward_to_peer`` must transfer data until a read or write would block. If it
 reaches its iteration limit first, it schedules itself to run again.
 
 Invariants:
@@ -21,7 +21,7 @@ import struct
 from contextlib import suppress
 from typing import Protocol
 
-from swarmbus.gateway.plane.loop import GONE, READ, WRITE, Loop
+from swarmbus.gateway.plane.loop import GONE, READ, WRITE, EpollEventLoop
 
 CHUNK_BYTES = 1 << 16
 PIPE_BYTES = 1 << 20
@@ -40,7 +40,7 @@ SMALL_BYTES = 1 << 14
 read, write = os.read, os.write
 
 
-class Pipes:
+class SplicePipePool:
     def __init__(self) -> None:
         self._free: list[tuple[int, int]] = []
         self._pipe_count = 0
@@ -76,18 +76,18 @@ class Pipes:
             self.release(self._free.pop(), is_empty=False)
 
 
-class Shared:
+class SharedWorkerResources:
     """Resources that all connections of a worker share."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: EpollEventLoop) -> None:
         self.loop = loop
-        self.pipes = Pipes()
+        self.pipes = SplicePipePool()
         self.buffer = bytearray(CHUNK_BYTES)
         self.view = memoryview(self.buffer)
 
 
-class Stream(Protocol):
-    """The socket interface that ``Side`` uses to relay data."""
+class RelaySocket(Protocol):
+    """The socket interface that ``RelayEndpoint`` uses to relay data."""
 
     def recv_into(self, buffer: bytearray) -> int:
         """Read the available data. Return 0 at EOF."""
@@ -108,12 +108,12 @@ class Stream(Protocol):
         """Close the socket."""
 
 
-class SideOwner(Protocol):
+class RelayCallbacks(Protocol):
     def over(self) -> None:
         """Handle the closing of both sockets."""
 
 
-class Side:
+class RelayEndpoint:
     """One end of an established connection. Data read from it is written to ``peer``."""
 
     __slots__ = (
@@ -135,9 +135,11 @@ class Side:
         "peer_gone",
     )
 
-    peer: Side
+    peer: RelayEndpoint
 
-    def __init__(self, sock: Stream, shared: Shared, owner: SideOwner, *, is_raw: bool = True) -> None:
+    def __init__(
+        self, sock: RelaySocket, shared: SharedWorkerResources, owner: RelayCallbacks, *, is_raw: bool = True
+    ) -> None:
         """``is_raw`` means that neither end uses TLS, so data can be transferred directly between the descriptors."""
         self._sock = sock
         self._is_raw = is_raw
@@ -166,7 +168,7 @@ class Side:
         self.bytes_transferred = 0
         """The number of bytes forwarded from this side to the peer."""
 
-    def send_first(self, data: bytes) -> None:
+    def queue_initial_bytes(self, data: bytes) -> None:
         """Queue bytes from the gateway to send to the peer before any relayed data.
 
         They aren't counted in ``bytes_transferred``.
@@ -182,7 +184,7 @@ class Side:
         inline for speed.
         """
         if events != READ_AND_WRITE or not self.can_use_fast_path or not self.peer.can_use_fast_path:
-            self._on_other_event(events)
+            self._handle_event_slow_path(events)
             return
         try:
             data = read(self._fd, SMALL_BYTES)
@@ -201,21 +203,21 @@ class Side:
         self.ended = not data
         if sent < len(data):
             self._pending = memoryview(data)[sent:]
-        self.pump()
+        self.forward_to_peer()
 
-    def _on_other_event(self, events: int) -> None:
+    def _handle_event_slow_path(self, events: int) -> None:
         if self.dead:
             return
         if events & GONE:
             self.peer_gone = True
         if events & READ_OR_GONE:
-            self.pump()
+            self.forward_to_peer()
         if events & WRITE and not self.dead:
             peer = self.peer
             if peer._pending is not None or peer._piped or (peer.ended and not peer._shut):
-                peer.pump()
+                peer.forward_to_peer()
 
-    def pump(self) -> None:
+    def forward_to_peer(self) -> None:
         """Move bytes from this side to the peer until a read or write would block."""
         if self.dead:
             return
@@ -228,37 +230,37 @@ class Side:
                     self._propagate_eof()
                     return
                 elif self._full_reads >= FULL_READS_BEFORE_SPLICE:
-                    self._splice()
-                elif not self._copy():
+                    self._splice_into_pipe()
+                elif not self._copy_to_peer():
                     self.can_use_fast_path = self._is_raw
                     return
         except BlockingIOError:
             if self._pipe is not None and not self._piped:
-                self._return_pipe()
+                self._return_pipe_to_pool()
             self.can_use_fast_path = self._is_raw and self._pending is None and not self._piped and not self._full_reads
             return
         except OSError:
             self._on_socket_error()
             return
-        self._shared.loop.call_soon(self.pump)
+        self._shared.loop.call_soon(self.forward_to_peer)
 
     def abort(self) -> None:
         """Close both directions immediately, and reset each socket that is still open."""
         for side in (self, self.peer):
             if not side.dead:
                 side._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-        self.finish()
+        self.close_gracefully()
 
-    def finish(self) -> None:
+    def close_gracefully(self) -> None:
         """Close both directions gracefully, so that both ends see a normal EOF."""
         peer = self.peer
         for side in (self, peer):
             if not side.dead:
-                side._release()
+                side._release_resources()
         self._owner.over()
         del self.peer, peer.peer  # Break the reference cycle, so that both sides are freed immediately.
 
-    def _copy(self) -> bool:
+    def _copy_to_peer(self) -> bool:
         """Read once and forward the data. Return False if there is nothing more to read until the next epoll event."""
         shared = self._shared
         count = self._sock.recv_into(shared.buffer)
@@ -279,7 +281,7 @@ class Side:
         self._full_reads = 0
         return sent < count or self.peer_gone or not self._is_raw
 
-    def _splice(self) -> None:
+    def _splice_into_pipe(self) -> None:
         """Move up to one pipe's capacity from the socket into the pipe, without leaving the kernel."""
         if self._pipe is None:
             self._pipe = self._shared.pipes.acquire()
@@ -306,18 +308,18 @@ class Side:
         self.bytes_transferred += sent
         self._piped -= sent
         if not self._piped and self._full_reads < FULL_READS_BEFORE_SPLICE:
-            self._return_pipe()
+            self._return_pipe_to_pool()
 
     def _propagate_eof(self) -> None:
         if self._shut:
             return
         if self._pipe is not None:
-            self._return_pipe()
+            self._return_pipe_to_pool()
         if not self.peer._shut or not self._is_raw:
             self.peer._sock.shutdown(socket.SHUT_WR)
         self._shut = True
         if self.peer._shut:
-            self.finish()
+            self.close_gracefully()
 
     def _on_socket_error(self) -> None:
         """Handle a socket error.
@@ -326,13 +328,13 @@ class Side:
         """
         peer_failed = self.ended or self._pending is not None or self._piped
         if peer_failed and self.peer._shut:
-            self.finish()
+            self.close_gracefully()
             return
         if peer_failed:
-            self.peer._send_last()
+            self.peer._forward_remaining_data()
         self.abort()
 
-    def _send_last(self) -> None:
+    def _forward_remaining_data(self) -> None:
         """Forward the data that this side sent before it disconnected, as far as possible without blocking."""
         self.peer_gone = True
         with suppress(OSError):
@@ -342,17 +344,17 @@ class Side:
                 elif self.ended:
                     return
                 else:
-                    self._copy()
+                    self._copy_to_peer()
 
-    def _return_pipe(self) -> None:
+    def _return_pipe_to_pool(self) -> None:
         assert self._pipe is not None, "there is a pipe to return"
         self._shared.pipes.release(self._pipe, is_empty=not self._piped)
         self._pipe = None
 
-    def _release(self) -> None:
+    def _release_resources(self) -> None:
         self.dead = True
         self.can_use_fast_path = False
         if self._pipe is not None:
-            self._return_pipe()
+            self._return_pipe_to_pool()
         self._pending = None
         self._shared.loop.close_later(self._sock)

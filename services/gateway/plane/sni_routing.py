@@ -18,11 +18,11 @@ import ssl
 from swarmbus.gateway.core import client_hello, proxy_header
 from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello
 from swarmbus.gateway.core.proxy_header import Address, InvalidHeader
-from swarmbus.gateway.plane.connections import Connections
-from swarmbus.gateway.plane.flow import Flow
+from swarmbus.gateway.plane.connections import ConnectionTracker
+from swarmbus.gateway.plane.flow import TcpProxyFlow
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.tls_stream import TlsStream, context_from
+from swarmbus.gateway.plane.tls_stream import TlsStream, create_server_tls_context
 
 HANDSHAKE_TIMEOUT_S = 10.0
 ACME_ALPN = "acme-tls/1"
@@ -30,7 +30,7 @@ ACME_ALPN = "acme-tls/1"
 
 class TlsHandshake:
     def __init__(
-        self, connections: Connections, published: PublishedPort, client: socket.socket, host: str, port: int
+        self, connections: ConnectionTracker, published: PublishedPort, client: socket.socket, host: str, port: int
     ) -> None:
         self.published = published
         self.is_counted = True
@@ -43,7 +43,7 @@ class TlsHandshake:
         self._connections = connections
         self._client = client
         self._source = Address(host, port)
-        self._expects_header = published.expects_header(host)
+        self._expects_header = published.expects_proxy_header(host)
         self._at_eof = False
         """Whether the client has finished sending."""
         self._tls: TlsStream | None = None
@@ -55,9 +55,9 @@ class TlsHandshake:
         )
 
     def start(self) -> None:
-        self._connections.loop.watch(self._client.fileno(), self._on_event, BOTH_ON_EDGE)
+        self._connections.loop.watch_fd(self._client.fileno(), self._on_event, BOTH_ON_EDGE)
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Do nothing, because no request is in progress."""
 
     def close(self) -> None:
@@ -72,9 +72,9 @@ class TlsHandshake:
     def _on_event(self, events: int) -> None:
         self._at_eof = self._at_eof or bool(events & GONE)
         try:
-            if self._expects_header and not self._read_header():
+            if self._expects_header and not self._read_proxy_header():
                 return
-            if self._tls is None and not self._choose():
+            if self._tls is None and not self._select_service_by_sni():
                 return
             if self._tls is not None:
                 self._tls.handshake()
@@ -88,31 +88,31 @@ class TlsHandshake:
             self._connections.rejected += 1
             self.abort()
 
-    def _read_header(self) -> bool:
+    def _read_proxy_header(self) -> bool:
         """Consume the PROXY protocol header if it has arrived completely, and return whether it has."""
         data = self._client.recv(proxy_header.HEADER_BYTES_MAX, socket.MSG_PEEK)
         if not data:
             raise ConnectionResetError("client disconnected before sending data")
         header = proxy_header.parse(data)
         if header is None:
-            self._wait_for_more()
+            self._raise_if_client_closed()
             return False
         self._client.recv(header.length)
         self._source = header.source or self._source
         self._expects_header = False
         return True
 
-    def _choose(self) -> bool:
+    def _select_service_by_sni(self) -> bool:
         """Select the service by SNI. Return False if more data is needed or the connection was passed through."""
         data = self._client.recv(HELLO_BYTES_MAX, socket.MSG_PEEK)
         if not data:
             raise ConnectionResetError("client disconnected before sending data")
-        name = client_hello.server_name(data)
+        name = client_hello.parse_server_name(data)
         if name is None:
-            self._wait_for_more()
+            self._raise_if_client_closed()
             return False
-        if name in self._connections.static_responses and ACME_ALPN.encode() in client_hello.protocols(data):
-            self._serve_challenge(self._connections.static_responses[name])
+        if name in self._connections.static_responses and ACME_ALPN.encode() in client_hello.parse_alpn_protocols(data):
+            self._serve_acme_challenge(self._connections.static_responses[name])
             return True
         service = self.published.virtual_hosts.owner_of_name(name)
         if service is None:
@@ -126,37 +126,37 @@ class TlsHandshake:
         self._tls = TlsStream(self._client, service.certificate)
         return True
 
-    def _serve_challenge(self, pem: str) -> None:
+    def _serve_acme_challenge(self, pem: str) -> None:
         """Present the challenge certificate to an ACME server."""
-        context = context_from(pem, for_http=False)
+        context = create_server_tls_context(pem, for_http=False)
         context.set_alpn_protocols([ACME_ALPN])
         self._is_acme_challenge = True
         self._tls = TlsStream(self._client, context)
 
-    def _wait_for_more(self) -> None:
+    def _raise_if_client_closed(self) -> None:
         if self._at_eof:
             raise ConnectionResetError("client disconnected during the TLS handshake")
 
     def _pass_through(self, service: PublishedPort) -> None:
         """Pass the encrypted connection through to a service."""
-        self._release()
-        flow = Flow(self._connections, service, self._client, self._source.host, self._source.port)
+        self._stop_tracking_connection()
+        flow = TcpProxyFlow(self._connections, service, self._client, self._source.host, self._source.port)
         self._connections.start_flow(flow, flow.dial)
 
     def _forward_decrypted(self, tls: TlsStream) -> None:
-        self._release()
+        self._stop_tracking_connection()
         settings = self._service.settings
         if settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http_flow import HttpFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
+            from swarmbus.gateway.plane.http_flow import HttpProxyFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
 
-            http = HttpFlow(self._connections, self.published, tls, self._source, limits=settings, scheme="https")
+            http = HttpProxyFlow(self._connections, self.published, tls, self._source, limits=settings, scheme="https")
             self._connections.start_flow(http, http.start)
             return
-        flow = Flow(self._connections, self._service, tls, self._source.host, self._source.port)
+        flow = TcpProxyFlow(self._connections, self._service, tls, self._source.host, self._source.port)
         self._connections.start_flow(flow, flow.dial)
 
-    def _release(self) -> None:
+    def _stop_tracking_connection(self) -> None:
         """Stop tracking the connection, so that the object that proxies it after the handshake can take over."""
         self._timer.cancel()
-        self._connections.loop.unwatch(self._client.fileno() if self._tls is None else self._tls.fileno())
+        self._connections.loop.unwatch_fd(self._client.fileno() if self._tls is None else self._tls.fileno())
         self._connections.remove(self)

@@ -6,7 +6,7 @@ import socket
 import struct
 from typing import Protocol
 
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 
 KEEPALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
 """The TCP keepalive settings. An idle connection is dropped only after the peer hasn't responded for two minutes."""
@@ -21,7 +21,7 @@ _IP_TRANSPARENT, _IP_BIND_ADDRESS_NO_PORT, _IPV6_TRANSPARENT = 19, 24, 75
 _LOOPBACK = ("127.", "::1")
 
 
-class BareSocket(socket.socket):
+class LightweightSocket(socket.socket):
     """A socket without Python's ``makefile`` bookkeeping, which adds 5% to the cost of a short connection."""
 
     __slots__ = ()
@@ -30,7 +30,7 @@ class BareSocket(socket.socket):
 
 
 def new_socket(host: str) -> socket.socket:
-    sock: socket.socket = BareSocket(socket.AF_INET6 if ":" in host else socket.AF_INET, _NONBLOCKING)
+    sock: socket.socket = LightweightSocket(socket.AF_INET6 if ":" in host else socket.AF_INET, _NONBLOCKING)
     return sock
 
 
@@ -40,7 +40,7 @@ def accept(listener: socket.socket, family: int) -> tuple[socket.socket, tuple[s
     Raises the same exceptions as ``socket.accept``.
     """
     number, address = listener._accept()  # type: ignore[attr-defined]  # socket.accept calls this private method too
-    client: socket.socket = BareSocket(family, socket.SOCK_STREAM, 0, number)
+    client: socket.socket = LightweightSocket(family, socket.SOCK_STREAM, 0, number)
     client.setblocking(False)
     return client, address[:2]
 
@@ -49,7 +49,7 @@ def set_nodelay(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def keep_alive(sock: socket.socket) -> None:
+def enable_keepalive(sock: socket.socket) -> None:
     """Enable TCP keepalive and TCP_NODELAY. Accepted sockets inherit both from their listener."""
     set_nodelay(sock)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -57,7 +57,7 @@ def keep_alive(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-class Connected(Protocol):
+class SocketLike(Protocol):
     """A socket or a socket-like object."""
 
     def fileno(self) -> int:
@@ -67,18 +67,18 @@ class Connected(Protocol):
         """Return the value of an option."""
 
 
-def is_unacknowledged(sock: Connected) -> bool:
+def is_peer_unresponsive(sock: SocketLike) -> bool:
     """Return whether the peer appears to be down: the kernel has retransmitted data for ten seconds without an ACK."""
     return sock.fileno() >= 0 and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2] >= _RETRANSMITS_MAX
 
 
-def sent_last(sock: Connected) -> bool:
+def was_last_activity_send(sock: SocketLike) -> bool:
     """Return whether data was sent on a connection more recently than it was received."""
     sent_ms, _, received_ms = _TCP_INFO_TIMES.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56))
     return bool(sent_ms < received_ms)
 
 
-def bind_transparent(client: str, target: Target, sock: socket.socket, mark: int) -> bool:
+def bind_transparent(client: str, target: BackendTarget, sock: socket.socket, mark: int) -> bool:
     """Bind a socket to the client's address, so that a local task sees the original source address.
 
     Return False if replies couldn't be routed back, which is the case if the address families differ or either address

@@ -20,20 +20,20 @@ without its own TLS is most likely to support.
 """
 
 
-def context_from(pem: str, *, for_http: bool) -> ssl.SSLContext:
+def create_server_tls_context(pem: str, *, for_http: bool) -> ssl.SSLContext:
     """Return a server context for a PEM certificate chain and key. Raises ssl.SSLError if they are invalid."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_alpn_protocols(["http/1.1"] if for_http else ALPN_PROTOCOLS)
     memory = os.memfd_create("certificate", os.MFD_CLOEXEC)
     try:
         os.write(memory, pem.encode())
-        context.load_cert_chain(f"/proc/self/fd/{memory}", password=_no_password)
+        context.load_cert_chain(f"/proc/self/fd/{memory}", password=_empty_password_callback)
     finally:
         os.close(memory)
     return context
 
 
-def _no_password() -> str:
+def _empty_password_callback() -> str:
     """Return an empty password, so that OpenSSL doesn't prompt for one on the terminal."""
     return ""
 

@@ -17,14 +17,14 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from swarmbus.gateway.core.load_balancer import Target
+from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.connections import Connections
+from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.loop import READ
-from swarmbus.gateway.plane.mesh import Preface
+from swarmbus.gateway.plane.mesh import RelayHeader
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.sockets import bind_transparent
-from swarmbus.gateway.plane.udp_socket import DATAGRAM_BYTES_MAX, Source, UdpSocket
+from swarmbus.gateway.plane.udp_socket import DATAGRAM_BYTES_MAX, DatagramSource, UdpSocket
 
 IDLE_S = 60.0
 CLIENTS_MAX = 10_000
@@ -39,7 +39,7 @@ class DatagramPath(Protocol):
         """Close the connection to the task."""
 
 
-class SessionOwner(Protocol):
+class UdpSessionCallbacks(Protocol):
     """The client-facing side of UDP sessions."""
 
     def send_reply(self, data: bytes, source: Any) -> None:
@@ -49,13 +49,13 @@ class SessionOwner(Protocol):
         """Remove a session that has closed."""
 
 
-OpenPath = Callable[["UdpSession", Preface], DatagramPath]
+OpenPath = Callable[["UdpSession", RelayHeader], DatagramPath]
 """Opens a client's connection to a task through the gateway on the task's node. Raises OSError on failure."""
 
 
 class UdpListener:
     def __init__(
-        self, connections: Connections, published: PublishedPort, sock: socket.socket, through_gateway: OpenPath
+        self, connections: ConnectionTracker, published: PublishedPort, sock: socket.socket, through_gateway: OpenPath
     ) -> None:
         self.published = published
         self.is_paused = False
@@ -63,17 +63,17 @@ class UdpListener:
         self._connections = connections
         self._through_gateway = through_gateway
         self._sock = UdpSocket(sock)
-        self._sessions: OrderedDict[Source, UdpSession] = OrderedDict()
+        self._sessions: OrderedDict[DatagramSource, UdpSession] = OrderedDict()
         self._is_ending = False
         published.listeners.append(self)
-        connections.loop.watch(sock.fileno(), self.on_event, READ)
+        connections.loop.watch_fd(sock.fileno(), self.on_event, READ)
 
     @property
     def sock(self) -> socket.socket:
         """The underlying socket, for passing to other processes."""
         return self._sock.sock
 
-    def refresh(self) -> None:
+    def pause_or_resume(self) -> None:
         """Do nothing. A UDP listener never pauses, and drops datagrams when it is out of capacity."""
 
     def on_event(self, events: int) -> None:
@@ -86,9 +86,9 @@ class UdpListener:
                 return
             except OSError:
                 continue  # The error reports that an earlier reply was undeliverable, so ignore it.
-            self._connections.loop.run_isolated(self._receive, data, source)
+            self._connections.loop.run_catching_errors(self._forward_datagram, data, source)
 
-    def send_reply(self, data: bytes, source: Source) -> None:
+    def send_reply(self, data: bytes, source: DatagramSource) -> None:
         """Send a task's datagram to a client, or drop it if the kernel's buffer is full."""
         try:
             self._sock.send_reply(data, source)
@@ -109,7 +109,7 @@ class UdpListener:
         self.on_event(READ)
         self._is_ending = True
         self.published.listeners.remove(self)
-        self._connections.loop.unwatch(self.sock.fileno())
+        self._connections.loop.unwatch_fd(self.sock.fileno())
         if not self._sessions:
             self.sock.close()
 
@@ -122,10 +122,10 @@ class UdpListener:
         for session in list(self._sessions.values()):
             session.close()
 
-    def _receive(self, data: bytes, source: Source) -> None:
+    def _forward_datagram(self, data: bytes, source: DatagramSource) -> None:
         sessions = self._sessions
         session = sessions.get(source)
-        if session is not None and not session.is_current:
+        if session is not None and not session.is_backend_eligible:
             session.close()
             session = None
         if session is None:
@@ -136,10 +136,10 @@ class UdpListener:
             sessions.move_to_end(source)
         session.send(data)
 
-    def _open_session(self, source: Source) -> UdpSession | None:
+    def _open_session(self, source: DatagramSource) -> UdpSession | None:
         connections, published = self._connections, self.published
         client = Address(*source.client[:2])
-        target = connections.choose(published, client.host)
+        target = connections.choose_backend(published, client.host)
         if target is None:
             connections.rejected += 1
             return None
@@ -148,7 +148,7 @@ class UdpListener:
                 connections.rejected += 1
                 return None
             next(iter(self._sessions.values())).close()
-        preface = Preface(published.key, target.task_id, client, self._sock.original_destination(source))
+        preface = RelayHeader(published.key, target.task_id, client, self._sock.original_destination(source))
         open_path = self._through_gateway if target.via else None
         session = open_session(connections, published, target, self, source, preface, open_path)
         if session is not None:
@@ -158,12 +158,12 @@ class UdpListener:
 
 
 def open_session(
-    connections: Connections,
+    connections: ConnectionTracker,
     published: PublishedPort,
-    target: Target,
-    owner: SessionOwner,
+    target: BackendTarget,
+    owner: UdpSessionCallbacks,
     source: object,
-    preface: Preface,
+    preface: RelayHeader,
     open_path: OpenPath | None = None,
 ) -> UdpSession | None:
     """Open a UDP session between a client and a task. Return None if that fails.
@@ -173,10 +173,12 @@ def open_session(
     session = UdpSession(owner, connections, published, target, source)
     try:
         session.path = (
-            DirectPath(connections, session, preface.source.host) if open_path is None else open_path(session, preface)
+            DirectUdpConnection(connections, session, preface.source.host)
+            if open_path is None
+            else open_path(session, preface)
         )
     except OSError:
-        published.pool.failed(target, connections.loop.now, timed_out=False)
+        published.pool.record_failure(target, connections.loop.now, timed_out=False)
         return None
     target.open += 1
     target.connections += 1
@@ -184,12 +186,12 @@ def open_session(
     return session
 
 
-class DirectPath:
+class DirectUdpConnection:
     """One client's direct socket to a task."""
 
     __slots__ = ("_connections", "_session", "_sock")
 
-    def __init__(self, connections: Connections, session: UdpSession, client: str) -> None:
+    def __init__(self, connections: ConnectionTracker, session: UdpSession, client: str) -> None:
         """``client`` is the source address for transparent proxying. Raises OSError."""
         target = session.target
         host = target.dial_at
@@ -206,7 +208,7 @@ class DirectPath:
         self._connections = connections
         self._session = session
         self._sock = sock
-        connections.loop.watch(sock.fileno(), self._on_event, READ)
+        connections.loop.watch_fd(sock.fileno(), self._on_event, READ)
 
     def send(self, data: bytes) -> None:
         """Send a datagram. Raises BlockingIOError if the buffer is full, and another OSError if nothing listens."""
@@ -252,7 +254,12 @@ class UdpSession:
     path: DatagramPath
 
     def __init__(
-        self, owner: SessionOwner, connections: Connections, published: PublishedPort, target: Target, source: Any
+        self,
+        owner: UdpSessionCallbacks,
+        connections: ConnectionTracker,
+        published: PublishedPort,
+        target: BackendTarget,
+        source: Any,
     ) -> None:
         """``source`` is the key by which ``owner`` identifies the client."""
         self.published = published
@@ -278,7 +285,7 @@ class UdpSession:
         return False
 
     @property
-    def is_current(self) -> bool:
+    def is_backend_eligible(self) -> bool:
         """Whether the task still accepts new traffic. If not, the client's next datagram goes to another task."""
         target = self.target
         return not target.draining and self.published.pool.targets.get(target.task_id) is target
@@ -299,7 +306,7 @@ class UdpSession:
         """Send the task's datagram to the client."""
         if not self._has_reply:
             self._has_reply = True
-            self.published.pool.succeeded(self.target)
+            self.published.pool.record_success(self.target)
             self.published.unserved = ""
         self.bytes_transferred += len(data)
         self.target.bytes_out += len(data)
@@ -309,12 +316,14 @@ class UdpSession:
         """Handle an unreachable port. The client's next datagram goes to another task."""
         self.was_unreachable = True
         target, now = self.target, self._connections.loop.now
-        self.published.pool.failed(target, now, timed_out=True)
-        self.published.record_unserved(f"no task responds: nothing is listening on {target.addr}:{target.port}", now)
-        target.switch_address()
+        self.published.pool.record_failure(target, now, timed_out=True)
+        self.published.record_failure_reason(
+            f"no task responds: nothing is listening on {target.addr}:{target.port}", now
+        )
+        target.switch_to_alternate_address()
         self.close()
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Do nothing, because UDP has no way to notify a client that the gateway is stopping."""
 
     def abort(self) -> None:

@@ -17,15 +17,22 @@ import socket
 import struct
 from collections.abc import Callable
 
-from swarmbus.gateway.core.load_balancer import Pool, RandomSource, Target
+from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.connections import Connections
-from swarmbus.gateway.plane.dialer import Dialer
-from swarmbus.gateway.plane.framed_tls import FramedTls
+from swarmbus.gateway.plane.connections import ConnectionTracker
+from swarmbus.gateway.plane.dialer import BackendDialer
+from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, Timer
-from swarmbus.gateway.plane.mesh import ACCEPTED, DATAGRAMS, PREFACE_BYTES_MAX, Preface, decode_preface, encode_preface
+from swarmbus.gateway.plane.mesh import (
+    ACCEPTED,
+    DATAGRAMS,
+    PREFACE_BYTES_MAX,
+    RelayHeader,
+    decode_relay_header,
+    encode_relay_header,
+)
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import Shared
+from swarmbus.gateway.plane.relay import SharedWorkerResources
 from swarmbus.gateway.plane.udp import UdpSession, open_session
 
 WAITING_BYTES_MAX = 1 << 20
@@ -49,7 +56,9 @@ Receive = Callable[[int, int, bytes], None]
 class Multiplexer:
     """A connection between gateways that carries messages for many channels."""
 
-    def __init__(self, shared: Shared, receive: Receive, lost: Callable[[], None], first: bytes = b"") -> None:
+    def __init__(
+        self, shared: SharedWorkerResources, receive: Receive, lost: Callable[[], None], first: bytes = b""
+    ) -> None:
         """``receive`` is called with each message's type, channel, and payload.
 
         ``lost`` is called once, when the connection is lost.
@@ -61,16 +70,16 @@ class Multiplexer:
         self._loop = shared.loop
         self._receive = receive
         self._lost = lost
-        self._tls: FramedTls | None = None
+        self._tls: FramedTlsSocket | None = None
         self._inbox = bytearray()
         self._outbox = bytearray(first)
 
-    def use(self, tls: FramedTls) -> None:
+    def attach_connection(self, tls: FramedTlsSocket) -> None:
         """Attach a connection that the event loop already watches, and send any buffered messages."""
         self._tls = tls
         tls.reuse = None
         self._loop.set_handler(tls.fileno(), self.on_event)
-        self._pump()
+        self._flush_and_read()
 
     def send(self, kind: int, channel: int, data: bytes = b"") -> None:
         """Queue a message. Raises BlockingIOError if the buffer is full."""
@@ -81,7 +90,7 @@ class Multiplexer:
         was_empty = not self._outbox
         self._outbox += _HEAD.pack(kind, channel, len(data)) + data
         if was_empty and self._tls is not None:
-            self._loop.call_soon(self._pump)
+            self._loop.call_soon(self._flush_and_read)
 
     def close(self) -> None:
         """Close the connection without calling ``lost``. Safe to call more than once."""
@@ -92,30 +101,30 @@ class Multiplexer:
 
     def on_event(self, events: int) -> None:
         del events
-        self._pump()
+        self._flush_and_read()
 
     def abort(self) -> None:
         """Close the connection and call the ``lost`` callback."""
-        self._end()
+        self._close_and_report_loss()
 
-    def _pump(self) -> None:
+    def _flush_and_read(self) -> None:
         if self._tls is None:
             return
         try:
             self._flush(self._tls)
             is_empty = self._read(self._tls)
         except OSError:
-            self._end()
+            self._close_and_report_loss()
             return
         if not is_empty:
-            self._loop.call_soon(self._pump)
+            self._loop.call_soon(self._flush_and_read)
 
-    def _end(self) -> None:
+    def _close_and_report_loss(self) -> None:
         if not self.is_closed:
             self.close()
             self._lost()
 
-    def _flush(self, tls: FramedTls) -> None:
+    def _flush(self, tls: FramedTlsSocket) -> None:
         try:
             while self._outbox:
                 sent = tls.send(bytes(self._outbox[:SEND_BYTES]))
@@ -124,7 +133,7 @@ class Multiplexer:
         except BlockingIOError:
             return
 
-    def _read(self, tls: FramedTls) -> bool:
+    def _read(self, tls: FramedTlsSocket) -> bool:
         """Read and handle the available messages. Return False if more data may be available."""
         shared = self._shared
         for _ in range(READS_PER_TURN):
@@ -136,12 +145,12 @@ class Multiplexer:
                 raise ConnectionResetError("peer gateway closed the connection")
             self.bytes_transferred += count
             self._inbox += shared.view[:count]
-            self._apply_messages()
+            self._dispatch_messages()
             if self.is_closed:
                 return True
         return False
 
-    def _apply_messages(self) -> None:
+    def _dispatch_messages(self) -> None:
         inbox, start = self._inbox, 0
         while len(inbox) - start >= _HEAD.size:
             kind, channel, size = _HEAD.unpack_from(inbox, start)
@@ -154,22 +163,24 @@ class Multiplexer:
         del inbox[:start]
 
 
-class Trunk(Dialer):
+class OutgoingUdpTunnel(BackendDialer):
     """The outgoing end of the connection that carries UDP datagrams to another node's gateway."""
 
     __slots__ = ("_channels", "_closed", "_multiplexer", "_next_channel", "_unused")
 
-    def __init__(self, connections: Connections, target: Target, closed: Callable[[Trunk], None]) -> None:
+    def __init__(
+        self, connections: ConnectionTracker, target: BackendTarget, closed: Callable[[OutgoingUdpTunnel], None]
+    ) -> None:
         """``target`` can be any task on the remote node. It only identifies that node's gateway."""
-        gateway = Target("", target.addr, target.port, node_id=target.node_id, via=target.via)
-        super().__init__(connections, PublishedPort(DATAGRAMS, Pool(RandomSource(0))), _NO_ADDRESS, gateway)
-        self._multiplexer = Multiplexer(connections.shared, self._apply, self._lost)
+        gateway = BackendTarget("", target.addr, target.port, node_id=target.node_id, via=target.via)
+        super().__init__(connections, PublishedPort(DATAGRAMS, BackendPool(RandomSource(0))), _NO_ADDRESS, gateway)
+        self._multiplexer = Multiplexer(connections.shared, self._handle_message, self._on_connection_lost)
         self._channels: dict[int, UdpSession] = {}
         self._next_channel = 0
         self._unused: Timer | None = None
         self._closed = closed
 
-    def open_channel(self, session: UdpSession, preface: Preface) -> Channel:
+    def open_channel(self, session: UdpSession, preface: RelayHeader) -> UdpTunnelChannel:
         """Open a channel to a task for a client's datagrams. Raises OSError if the gateway is unreachable."""
         if self._multiplexer.is_closed:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "the gateway on the task's node is not responding")
@@ -178,9 +189,9 @@ class Trunk(Dialer):
             self._unused = None
         self._next_channel += 1
         number = self._next_channel
-        self._multiplexer.send(_OPEN, number, encode_preface(preface))
+        self._multiplexer.send(_OPEN, number, encode_relay_header(preface))
         self._channels[number] = session
-        return Channel(self, number)
+        return UdpTunnelChannel(self, number)
 
     def send(self, channel: int, data: bytes) -> None:
         """Queue a datagram on a channel. Raises BlockingIOError if the buffer is full."""
@@ -194,18 +205,18 @@ class Trunk(Dialer):
 
     def abort(self) -> None:
         self._release_target()
-        self._lost()
+        self._on_connection_lost()
 
     @property
     def _original_destination(self) -> Address:
         return _NO_ADDRESS
 
-    def _connected(self, events: int) -> None:
-        assert isinstance(self._upstream, FramedTls), "gateway connections use TLS"
-        self._connections.stop_timeout(self)
-        self._connections.remove_attempt(self)
+    def _on_connected(self, events: int) -> None:
+        assert isinstance(self._upstream, FramedTlsSocket), "gateway connections use TLS"
+        self._connections.cancel_connect_timeout(self)
+        self._connections.remove_connect_attempt(self)
         self._upstream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ACK_TIMEOUT)
-        self._multiplexer.use(self._upstream)
+        self._multiplexer.attach_connection(self._upstream)
 
     def _drop_client(self) -> None:
         """Fail all sessions, because the gateway is unreachable."""
@@ -213,7 +224,7 @@ class Trunk(Dialer):
         for session in list(self._channels.values()):
             session.on_unreachable()
 
-    def _lost(self) -> None:
+    def _on_connection_lost(self) -> None:
         self._close()
         for session in list(self._channels.values()):
             session.close()
@@ -222,7 +233,7 @@ class Trunk(Dialer):
         self._closed(self)
         self._multiplexer.close()
 
-    def _apply(self, kind: int, channel: int, data: bytes) -> None:
+    def _handle_message(self, kind: int, channel: int, data: bytes) -> None:
         session = self._channels.get(channel)
         if session is None:
             return  # The session was closed while this message was in transit.
@@ -234,10 +245,10 @@ class Trunk(Dialer):
             session.close()
 
 
-class Channel:
+class UdpTunnelChannel:
     __slots__ = ("_number", "_trunk")
 
-    def __init__(self, trunk: Trunk, number: int) -> None:
+    def __init__(self, trunk: OutgoingUdpTunnel, number: int) -> None:
         self._trunk = trunk
         self._number = number
 
@@ -249,7 +260,7 @@ class Channel:
         self._trunk.close_channel(self._number)
 
 
-class TrunkEnd:
+class IncomingUdpTunnel:
     """The incoming end of a connection that carries UDP datagrams from another gateway.
 
     Each channel on the connection represents one client of a local task.
@@ -257,10 +268,10 @@ class TrunkEnd:
 
     def __init__(
         self,
-        connections: Connections,
+        connections: ConnectionTracker,
         published: PublishedPort,
-        tls: FramedTls,
-        find_local_task: Callable[[Preface], tuple[PublishedPort, Target] | None],
+        tls: FramedTlsSocket,
+        find_local_task: Callable[[RelayHeader], tuple[PublishedPort, BackendTarget] | None],
     ) -> None:
         """``published`` is the port on which other gateways connect.
 
@@ -274,7 +285,7 @@ class TrunkEnd:
         self.idle_since = 0.0
         self._connections = connections
         self._channels: dict[int, UdpSession] = {}
-        self._multiplexer = Multiplexer(connections.shared, self._apply, self.close, first=ACCEPTED)
+        self._multiplexer = Multiplexer(connections.shared, self._handle_message, self.close, first=ACCEPTED)
         self._tls = tls
         self._find_local_task = find_local_task
 
@@ -283,8 +294,8 @@ class TrunkEnd:
         return self._multiplexer.bytes_transferred
 
     def start(self) -> None:
-        self._connections.loop.watch(self._tls.fileno(), self._multiplexer.on_event, BOTH_ON_EDGE)
-        self._multiplexer.use(self._tls)
+        self._connections.loop.watch_fd(self._tls.fileno(), self._multiplexer.on_event, BOTH_ON_EDGE)
+        self._multiplexer.attach_connection(self._tls)
 
     def close(self) -> None:
         """Close the connection. The peer gateway reroutes its clients."""
@@ -295,7 +306,7 @@ class TrunkEnd:
         for session in list(self._channels.values()):
             session.close()
 
-    def announce_end(self) -> None:
+    def announce_shutdown(self) -> None:
         """Do nothing, because UDP clients need no notice."""
 
     def abort(self) -> None:
@@ -312,10 +323,10 @@ class TrunkEnd:
         if self._channels.pop(session.source, None) is not None:
             self._multiplexer.send(_UNREACHABLE if session.was_unreachable else _CLOSE, session.source)
 
-    def _apply(self, kind: int, channel: int, data: bytes) -> None:
+    def _handle_message(self, kind: int, channel: int, data: bytes) -> None:
         session = self._channels.get(channel)
         if kind == _OPEN and session is None:
-            self._open(channel, data)
+            self._open_channel(channel, data)
         elif session is None:
             return  # The session was closed while this message was in transit.
         elif kind == _DATA:
@@ -323,12 +334,12 @@ class TrunkEnd:
         else:
             session.close()
 
-    def _open(self, channel: int, payload: bytes) -> None:
+    def _open_channel(self, channel: int, payload: bytes) -> None:
         connections = self._connections
         session = None
         if len(payload) <= PREFACE_BYTES_MAX and not connections.is_full:
             try:
-                preface = decode_preface(payload)
+                preface = decode_relay_header(payload)
             except ValueError:
                 self.close()
                 return

@@ -20,7 +20,7 @@ _V6 = struct.Struct("=16sI")
 _CONTROL_BYTES = socket.CMSG_SPACE(max(_V4.size, _V6.size))
 
 
-class Source(NamedTuple):
+class DatagramSource(NamedTuple):
     """A client, and the local address that it sent to."""
 
     client: tuple[Any, ...]
@@ -41,15 +41,15 @@ class UdpSocket:
         elif self._is_wildcard:
             sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
-    def receive(self) -> tuple[bytes, Source]:
+    def receive(self) -> tuple[bytes, DatagramSource]:
         """Return a datagram and its source. Raises BlockingIOError if there is none, or another OSError."""
         if not self._is_wildcard:
             data, client = self.sock.recvfrom(DATAGRAM_BYTES_MAX)
-            return data, Source(client, b"")
+            return data, DatagramSource(client, b"")
         data, control, _, client = self.sock.recvmsg(DATAGRAM_BYTES_MAX, _CONTROL_BYTES)
-        return data, Source(client, _local_address_from(control))
+        return data, DatagramSource(client, _parse_pktinfo_address(control))
 
-    def send_reply(self, data: bytes, source: Source) -> None:
+    def send_reply(self, data: bytes, source: DatagramSource) -> None:
         """Send a reply from the local address that the client sent to. Raises OSError on failure."""
         client, local_address = source
         if not local_address:
@@ -63,13 +63,13 @@ class UdpSocket:
                 [data], [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, _V6.pack(local_address, 0))], 0, client
             )
 
-    def original_destination(self, source: Source) -> Address:
+    def original_destination(self, source: DatagramSource) -> Address:
         return Address(
             str(ipaddress.ip_address(source.local_address)) if source.local_address else self._host, self._port
         )
 
 
-def _local_address_from(control: Iterable[tuple[int, int, bytes]]) -> bytes:
+def _parse_pktinfo_address(control: Iterable[tuple[int, int, bytes]]) -> bytes:
     for level, kind, content in control:
         if (level, kind) == (socket.IPPROTO_IP, _IP_PKTINFO):
             return bytes(_V4.unpack(content)[1])

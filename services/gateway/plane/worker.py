@@ -1,7 +1,7 @@
 """A data plane worker: a process that proxies traffic on published ports and serves a control socket (plane.sock).
 
 The gateway starts each worker in a separate process session, and the worker keeps proxying while the gateway is down.
-The worker exits after a ``Drain`` or ``Retire`` message, or if no gateway reconnects in time.
+The worker exits after a ``DrainCommand`` or ``RetireWorkerCommand`` message, or if no gateway reconnects in time.
 
 Invariants:
 
@@ -19,38 +19,38 @@ import struct
 import sys
 from functools import partial
 
-from swarmbus.gateway.core.latency import Latency
-from swarmbus.gateway.core.load_balancer import RandomSource, Target
-from swarmbus.gateway.plane.channel import Channel, ChannelLost
+from swarmbus.gateway.core.latency import LatencyHistogram
+from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
+from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.connections import ProxiedFlow
-from swarmbus.gateway.plane.flow import Flow
-from swarmbus.gateway.plane.loop import READ, WRITE, Loop, Timer
+from swarmbus.gateway.plane.flow import TcpProxyFlow
+from swarmbus.gateway.plane.loop import READ, WRITE, EpollEventLoop, Timer
 from swarmbus.gateway.plane.messages import (
     BUILD,
-    Applied,
-    Counts,
-    CountsRequest,
-    Drain,
-    Endpoint,
-    Health,
+    AcmeChallengeResponses,
+    BackendEndpoint,
+    DrainCommand,
     HealthRequest,
-    Held,
-    Hello,
-    Holding,
-    KeepRunning,
-    Listen,
+    KeepRunningCommand,
+    ListenCommand,
+    ListenerHandoff,
+    ListenerHandoffComplete,
     MeshIdentity,
     Message,
-    OverlayNamespace,
-    Retire,
-    SharedFiles,
-    StaticResponses,
-    Table,
-    TransparentProxy,
-    Unlisten,
+    OverlayNamespacePath,
+    RetireWorkerCommand,
+    RouteTableApplied,
+    RouteTableUpdate,
+    SharedFilePaths,
+    StopListeningCommand,
+    TransparentProxyConfig,
+    WorkerCounters,
+    WorkerCountersRequest,
+    WorkerHealthReport,
+    WorkerHello,
 )
-from swarmbus.gateway.plane.ports import Ports
-from swarmbus.gateway.plane.udp_multiplexer import TrunkEnd
+from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel
 from swarmbus.kit.runtime.clock import Clock
 
 ORPHAN_CHECK_S = 1.0
@@ -73,21 +73,23 @@ a response.
 """
 
 
-class Worker:
+class DataPlaneWorker:
     def __init__(self, control_socket: socket.socket, path: str, number: int, *, orphan_s: float, clock: Clock) -> None:
         """``control_socket`` must already be listening on ``path``."""
-        self._loop = Loop(clock)
+        self._loop = EpollEventLoop(clock)
         self._number = number
         self._orphan_s = orphan_s
         self._orphan_deadline = 0.0
         self._absence_s = orphan_s
         """How long to wait for the gateway to reconnect, as most recently requested."""
-        self._ports = Ports(self._loop, RandomSource(os.getpid() ^ int(clock.monotonic() * 1e9)), _connections_max())
+        self._ports = PublishedPortTable(
+            self._loop, RandomSource(os.getpid() ^ int(clock.monotonic() * 1e9)), _raise_connection_limit()
+        )
         self._connections = self._ports.connections
         self._path = path
         self._inode = os.stat(path).st_ino
         self._control_socket = control_socket
-        self._channel: Channel | None = None
+        self._channel: WorkerControlChannel | None = None
         self._orphaned: Timer | None = None
         self._serial = 0
         self._reported: dict[str, int] = {}
@@ -98,8 +100,8 @@ class Worker:
 
     def run(self) -> None:
         self._reset_watchdog()
-        self._loop.watch(self._control_socket.fileno(), self._on_control_connect, READ)
-        self._orphan()
+        self._loop.watch_fd(self._control_socket.fileno(), self._on_control_connect, READ)
+        self._start_orphan_timeout()
         self._loop.run()
 
     def _reset_watchdog(self) -> None:
@@ -113,137 +115,141 @@ class Worker:
     def _on_control_connect(self, events: int) -> None:
         del events
         sock, _ = self._control_socket.accept()
-        if _uid_of(sock) not in {0, os.geteuid()}:  # Defense in depth: the socket's directory has mode 0700.
+        if _get_peer_uid(sock) not in {0, os.geteuid()}:  # Defense in depth: the socket's directory has mode 0700.
             sock.close()
             return
-        self._drop_channel()
+        self._close_control_channel()
         if self._orphaned is not None:
             self._orphaned.cancel()
         self._absence_s = self._orphan_s
-        self._channel = Channel(sock)
-        self._loop.watch(sock.fileno(), self._on_channel, READ)
-        self._send(Hello(BUILD, os.getpid(), self._number))
+        self._channel = WorkerControlChannel(sock)
+        self._loop.watch_fd(sock.fileno(), self._on_control_channel_event, READ)
+        self._send_to_gateway(WorkerHello(BUILD, os.getpid(), self._number))
         for name, listener in list(self._ports.listeners.items()):
-            self._send(Holding(name), listener.sock)
-        self._send(Held())
+            self._send_to_gateway(ListenerHandoff(name), listener.sock)
+        self._send_to_gateway(ListenerHandoffComplete())
 
-    def _on_channel(self, events: int) -> None:
+    def _on_control_channel_event(self, events: int) -> None:
         channel = self._channel
         if channel is None:
             return
         try:
             if events & WRITE:
                 channel.flush()
-                self._watch_channel(channel)
+                self._update_channel_event_mask(channel)
             received = channel.receive()
         except ChannelLost:
-            self._lose_channel()
+            self._on_control_channel_lost()
             return
         for message, listener in received:
-            self._loop.run_isolated(self._apply, message, listener)
+            self._loop.run_catching_errors(self._handle_control_message, message, listener)
 
-    def _apply(self, message: Message, listener: socket.socket | None) -> None:
+    def _handle_control_message(self, message: Message, listener: socket.socket | None) -> None:
         match message:
-            case Table():
-                self._apply_table(message)
-            case Listen(name=name):
+            case RouteTableUpdate():
+                self._apply_route_table(message)
+            case ListenCommand(name=name):
                 assert listener is not None, "the channel guarantees a socket"
                 self._ports.listen(name, listener)
-            case Unlisten(name=name):
+            case StopListeningCommand(name=name):
                 self._ports.unlisten(name)
             case MeshIdentity():
-                self._set_identity(message)
-            case TransparentProxy() | StaticResponses() | SharedFiles() | OverlayNamespace():
-                self._configure(message)
-            case CountsRequest():
-                self._send(self._counts())
+                self._set_mesh_identity(message)
+            case TransparentProxyConfig() | AcmeChallengeResponses() | SharedFilePaths() | OverlayNamespacePath():
+                self._apply_config_message(message)
+            case WorkerCountersRequest():
+                self._send_to_gateway(self._collect_counters())
             case HealthRequest():
-                self._send(Health(self._loop.faults, self._ports.unserved()))
-            case KeepRunning() | Drain() | Retire():
+                self._send_to_gateway(WorkerHealthReport(self._loop.faults, self._ports.unserved()))
+            case KeepRunningCommand() | DrainCommand() | RetireWorkerCommand():
                 self._handle_shutdown(message)
             case _:
-                self._lose_channel()
+                self._on_control_channel_lost()
 
-    def _handle_shutdown(self, message: KeepRunning | Drain | Retire) -> None:
+    def _handle_shutdown(self, message: KeepRunningCommand | DrainCommand | RetireWorkerCommand) -> None:
         match message:
-            case KeepRunning(within_s=within_s):
+            case KeepRunningCommand(within_s=within_s):
                 self._absence_s = within_s
-            case Drain(within_s=within_s):
-                self._end(within_s)
-            case Retire(within_s=within_s):
-                self._retire(within_s)
+            case DrainCommand(within_s=within_s):
+                self._drain_and_exit(within_s)
+            case RetireWorkerCommand(within_s=within_s):
+                self._hand_over_to_new_worker(within_s)
 
-    def _configure(self, message: TransparentProxy | StaticResponses | SharedFiles | OverlayNamespace) -> None:
+    def _apply_config_message(
+        self, message: TransparentProxyConfig | AcmeChallengeResponses | SharedFilePaths | OverlayNamespacePath
+    ) -> None:
         match message:
-            case TransparentProxy(mark=mark):
+            case TransparentProxyConfig(mark=mark):
                 self._connections.client_mark = mark
-            case StaticResponses(texts=texts):
+            case AcmeChallengeResponses(texts=texts):
                 self._connections.static_responses = texts
-            case SharedFiles():
+            case SharedFilePaths():
                 self._connections.files = message
-            case OverlayNamespace(path=path):
+            case OverlayNamespacePath(path=path):
                 self._connections.namespaces.own = path
 
-    def _set_identity(self, identity: MeshIdentity) -> None:
+    def _set_mesh_identity(self, identity: MeshIdentity) -> None:
         try:
-            self._connections.mesh.set_identity(identity)
+            self._connections.mesh.set_tls_identity(identity)
         except OSError as error:
             sys.stderr.write(f"failed to load the mesh certificate: {error}\n")
 
-    def _apply_table(self, table: Table) -> None:
+    def _apply_route_table(self, table: RouteTableUpdate) -> None:
         ports = self._ports
         named = {route.key for route in table.routes}
-        gone = [key for key in ports.routed() if key not in named] if table.full else table.removed
+        gone = [key for key in ports.list_route_keys() if key not in named] if table.full else table.removed
         for key in gone:
-            self._loop.run_isolated(ports.unroute, key)
+            self._loop.run_catching_errors(ports.unroute, key)
         for route in table.routes:
-            self._loop.run_isolated(ports.route, route.key, [_target(end) for end in route.endpoints], route.settings)
+            self._loop.run_catching_errors(
+                ports.route, route.key, [_target(end) for end in route.endpoints], route.settings
+            )
         if table.full or table.removed_nodes:
             for transport in (self._connections.mesh, self._connections.namespaces):
                 transport.cut_off(frozenset(table.removed_nodes))
-        self._connections.once_settled(partial(self._confirm, table.serial))
+        self._connections.call_after_draining_dials(partial(self._acknowledge_route_table, table.serial))
 
-    def _confirm(self, serial: int) -> None:
+    def _acknowledge_route_table(self, serial: int) -> None:
         """Confirm a route table to the gateway.
 
         At this point, new connections aren't sent to draining tasks, and no connection attempts to them are in
         progress.
         """
         self._serial = serial
-        self._report()
+        self._report_applied_table()
 
-    def _report(self) -> None:
+    def _report_applied_table(self) -> None:
         """Report the applied route table, and keep reporting while draining tasks have connections."""
         counts = self._ports.draining()
         self._reported = counts
-        self._send(Applied(self._serial, counts))
+        self._send_to_gateway(RouteTableApplied(self._serial, counts))
         if not self._reporting and any(counts.values()):
             self._reporting = True
-            self._loop.call_later(REPORT_INTERVAL_S, self._report_changes)
+            self._loop.call_later(REPORT_INTERVAL_S, self._report_draining_changes)
 
-    def _report_changes(self) -> None:
+    def _report_draining_changes(self) -> None:
         self._reporting = False
         counts = self._ports.draining()
         if counts != self._reported:
-            self._report()
+            self._report_applied_table()
         elif any(counts.values()):
             self._reporting = True
-            self._loop.call_later(REPORT_INTERVAL_S, self._report_changes)
+            self._loop.call_later(REPORT_INTERVAL_S, self._report_draining_changes)
 
-    def _counts(self) -> Counts:
+    def _collect_counters(self) -> WorkerCounters:
         ports, connections = self._ports, self._connections
         tasks: dict[str, dict[str, int]] = {}
-        connects: dict[str, Latency] = {}
-        responses: dict[str, Latency] = {}
+        connects: dict[str, LatencyHistogram] = {}
+        responses: dict[str, LatencyHistogram] = {}
         for target in ports.targets():
             name = f"{target.task_id}@{target.port_key}"
-            connects.setdefault(name, Latency()).add(target.connect_latency.numbers)
+            connects.setdefault(name, LatencyHistogram()).add(target.connect_latency.sum_and_bucket_counts)
             if any(target.response_latency.counts):
-                responses.setdefault(name, Latency()).add(target.response_latency.numbers)
+                responses.setdefault(name, LatencyHistogram()).add(target.response_latency.sum_and_bucket_counts)
             numbers = tasks.setdefault(name, {})
             for counter in ("open", "connections", "failures", "ejections", "bytes_in", "bytes_out"):
                 numbers[counter] = numbers.get(counter, 0) + getattr(target, counter)
-        return Counts(
+        return WorkerCounters(
             {
                 "open": len(connections.flows),
                 "accepted": connections.accepted,
@@ -254,11 +260,11 @@ class Worker:
                 "listeners": len(ports.listeners),
             },
             tasks,
-            {name: latency.numbers for name, latency in connects.items()},
-            {name: latency.numbers for name, latency in responses.items()},
+            {name: latency.sum_and_bucket_counts for name, latency in connects.items()},
+            {name: latency.sum_and_bucket_counts for name, latency in responses.items()},
         )
 
-    def _send(self, message: Message, listener: socket.socket | None = None) -> None:
+    def _send_to_gateway(self, message: Message, listener: socket.socket | None = None) -> None:
         channel = self._channel
         if channel is None:
             return
@@ -266,39 +272,39 @@ class Worker:
             channel.send(message, listener)
         except ChannelLost:
             return  # Reading from the channel detects the same error, after it handles the remaining messages.
-        self._watch_channel(channel)
+        self._update_channel_event_mask(channel)
 
-    def _watch_channel(self, channel: Channel) -> None:
-        self._loop.change(channel.sock.fileno(), READ | WRITE if channel.has_pending_output else READ)
+    def _update_channel_event_mask(self, channel: WorkerControlChannel) -> None:
+        self._loop.set_event_mask(channel.sock.fileno(), READ | WRITE if channel.has_pending_output else READ)
 
-    def _drop_channel(self) -> None:
+    def _close_control_channel(self) -> None:
         if self._channel is not None:
-            self._loop.unwatch(self._channel.sock.fileno())
+            self._loop.unwatch_fd(self._channel.sock.fileno())
             self._channel.close()
             self._channel = None
 
-    def _lose_channel(self) -> None:
+    def _on_control_channel_lost(self) -> None:
         if self._channel is not None:
-            self._drop_channel()
-            self._orphan()
+            self._close_control_channel()
+            self._start_orphan_timeout()
 
-    def _orphan(self) -> None:
+    def _start_orphan_timeout(self) -> None:
         """Start waiting for a gateway to connect, with a timeout."""
         if self._orphaned is not None:
             self._orphaned.cancel()
         self._orphan_deadline = self._loop.now + self._absence_s
-        self._orphaned = self._loop.call_later(min(ORPHAN_CHECK_S, self._absence_s), self._check_orphaned)
+        self._orphaned = self._loop.call_later(min(ORPHAN_CHECK_S, self._absence_s), self._shut_down_if_orphaned)
 
-    def _check_orphaned(self) -> None:
+    def _shut_down_if_orphaned(self) -> None:
         """Shut down if no gateway has connected in time, or if the control socket was deleted.
 
         The socket is deleted when the node's state directory is removed.
         """
         left_s = self._orphan_deadline - self._loop.now
         if left_s <= 0 or not self._owns_control_socket():
-            self._end(ORPHAN_DRAIN_S)
+            self._drain_and_exit(ORPHAN_DRAIN_S)
         else:
-            self._orphaned = self._loop.call_later(min(ORPHAN_CHECK_S, left_s), self._check_orphaned)
+            self._orphaned = self._loop.call_later(min(ORPHAN_CHECK_S, left_s), self._shut_down_if_orphaned)
 
     def _owns_control_socket(self) -> bool:
         try:
@@ -306,14 +312,14 @@ class Worker:
         except OSError:
             return False
 
-    def _end(self, within_s: float) -> None:
+    def _drain_and_exit(self, within_s: float) -> None:
         if self._stop_accepting(end_listening=True):
             if self._owns_control_socket():
                 os.unlink(self._path)
             self._end_at = self._loop.now + within_s
-            self._finish()
+            self._stop_when_drained()
 
-    def _retire(self, within_s: float) -> None:
+    def _hand_over_to_new_worker(self, within_s: float) -> None:
         """Stop accepting connections, because a new worker is about to take over the control socket's path.
 
         Open connections are served for at most ``within_s``, and only while a control socket exists at that path.
@@ -322,17 +328,17 @@ class Worker:
             for flow in list(self._connections.flows):
                 # Close each connection that relays UDP from another gateway, because new UDP clients would keep
                 # arriving over it.
-                if isinstance(flow, TrunkEnd):
-                    self._loop.run_isolated(flow.close)
+                if isinstance(flow, IncomingUdpTunnel):
+                    self._loop.run_catching_errors(flow.close)
             self._end_at = self._loop.now + within_s
-            self._loop.call_later(ORPHAN_CHECK_S, self._check_retired)
+            self._loop.call_later(ORPHAN_CHECK_S, self._check_handover_finished)
 
-    def _check_retired(self) -> None:
+    def _check_handover_finished(self) -> None:
         if self._connections.flows and self._loop.now < self._end_at and os.path.exists(self._path):
-            self._loop.call_later(ORPHAN_CHECK_S, self._check_retired)
+            self._loop.call_later(ORPHAN_CHECK_S, self._check_handover_finished)
         else:
             self._end_at = min(self._end_at, self._loop.now + ORPHAN_DRAIN_S)
-            self._finish()
+            self._stop_when_drained()
 
     def _stop_accepting(self, *, end_listening: bool) -> bool:
         """Stop accepting connections. Return False if the worker had already stopped."""
@@ -341,31 +347,33 @@ class Worker:
         self._ending = True
         self._ports.end(listening=end_listening)
         for flow in self._connections.flows:
-            self._loop.run_isolated(flow.announce_end)
-        self._loop.unwatch(self._control_socket.fileno())
+            self._loop.run_catching_errors(flow.announce_shutdown)
+        self._loop.unwatch_fd(self._control_socket.fileno())
         self._control_socket.close()
         return True
 
-    def _finish(self) -> None:
+    def _stop_when_drained(self) -> None:
         """Close idle connections, and stop the worker when no connections are left or the deadline has passed."""
         for flow in list(self._connections.flows):
             moved, sweeps = self._idle_sweeps.get(flow, (-1, 0))
             self._idle_sweeps[flow] = (flow.bytes_transferred, sweeps + 1 if flow.bytes_transferred == moved else 0)
             if self._loop.now >= self._end_at:
-                self._loop.run_isolated(flow.abort)
-            elif self._idle_sweeps[flow][1] >= IDLE_SWEEPS and not (isinstance(flow, Flow) and flow.awaits_response):
-                self._loop.run_isolated(flow.close)
+                self._loop.run_catching_errors(flow.abort)
+            elif self._idle_sweeps[flow][1] >= IDLE_SWEEPS and not (
+                isinstance(flow, TcpProxyFlow) and flow.awaits_response
+            ):
+                self._loop.run_catching_errors(flow.close)
         if self._connections.flows:
-            self._loop.call_later(SWEEP_S, self._finish)
+            self._loop.call_later(SWEEP_S, self._stop_when_drained)
         else:
-            self._drop_channel()
+            self._close_control_channel()
             if self._connections.access_log is not None:
                 self._connections.access_log.close()
             self._loop.stop()
 
 
-def _target(end: Endpoint) -> Target:
-    return Target(
+def _target(end: BackendEndpoint) -> BackendTarget:
+    return BackendTarget(
         end.task_id,
         end.addr,
         end.port,
@@ -379,12 +387,12 @@ def _target(end: Endpoint) -> Target:
     )
 
 
-def _uid_of(sock: socket.socket) -> int:
+def _get_peer_uid(sock: socket.socket) -> int:
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return int(struct.unpack("3i", credentials)[1])
 
 
-def _connections_max() -> int:
+def _raise_connection_limit() -> int:
     """Raise the open file limit to its maximum, and return the number of connections that it allows."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

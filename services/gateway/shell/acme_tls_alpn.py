@@ -23,14 +23,15 @@ _OCTETS = b"\x04\x20"
 """The DER prefix of an OCTET STRING that contains a SHA-256 digest."""
 
 
-def challenge_responses(challenges: Mapping[str, str], now: float) -> dict[str, str]:
+def build_challenge_responses(challenges: Mapping[str, str], now: float) -> dict[str, str]:
     """Return the challenge responses for workers: text for each path, and a PEM certificate and key for each hostname."""
     return {
-        key: text if key.startswith("/") else challenge_certificate(key, text, now) for key, text in challenges.items()
+        key: text if key.startswith("/") else create_challenge_certificate(key, text, now)
+        for key, text in challenges.items()
     }
 
 
-def challenge_certificate(name: str, text: str, now: float) -> str:
+def create_challenge_certificate(name: str, text: str, now: float) -> str:
     """Return a PEM certificate and key for a hostname's challenge, whose key authorization is ``text``."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "acme-tls/1")])

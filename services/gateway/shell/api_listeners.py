@@ -18,19 +18,19 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.gateway.core import role_permissions
-from swarmbus.gateway.core.authorization import Denied, ListenerKind, Policy, Principal, decide
-from swarmbus.gateway.core.forwarding import Origin
+from swarmbus.gateway.core.authorization import AuthorizationState, Denied, ListenerKind, Principal, authorize_call
+from swarmbus.gateway.core.forwarding import RequestOrigin
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
-from swarmbus.gateway.core.stack_permissions import rule_for
-from swarmbus.gateway.shell.proxy import Proxy, Request
-from swarmbus.gateway.shell.user_requests import UserRequests
+from swarmbus.gateway.core.stack_permissions import get_stack_access_rule
+from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
+from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.kit.bus.api import Caller, Context, Meta, RawCallHandler, RawFeedHandler
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import consensus
 from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo
 from swarmbus.kit.messages.method import USER, Call, Cast, Empty, Feed, Owner
-from swarmbus.kit.messages.registry import METHODS, methods_of
+from swarmbus.kit.messages.registry import METHODS, list_declared_methods
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
@@ -42,7 +42,7 @@ _NOT_A_MANAGER_MESSAGE = "this node is a worker; ask a manager"
 AnyForwarded = Call[Any, Any] | Feed[Any, Any]
 ForwardedT = TypeVar("ForwardedT", Call[Any, Any], Feed[Any, Any])
 ReplyT = TypeVar("ReplyT", bound=Value)
-ReadPolicy = Callable[[], Policy]
+ReadPolicy = Callable[[], AuthorizationState]
 
 
 def forwarded_methods() -> tuple[AnyForwarded, ...]:
@@ -50,7 +50,7 @@ def forwarded_methods() -> tuple[AnyForwarded, ...]:
 
     Raft consensus methods are excluded, because Raft members use a separate port.
     """
-    raft_methods = methods_of(consensus)
+    raft_methods = list_declared_methods(consensus)
     return tuple(
         method
         for method in METHODS
@@ -66,12 +66,12 @@ def open_to_users(method: ForwardedT) -> ForwardedT:
     return replace(method, roles=method.roles | {USER}) if method.name in MINIMUM_ROLE else method
 
 
-class Admission:
+class ApiRequestAuthorizer:
     def __init__(
         self,
         endpoint: ListenerKind,
         policy: ReadPolicy,
-        proxy: Proxy,
+        proxy: ApiProxy,
         clock: Clock,
         request_timeout_s: float,
         note_use: Callable[[User], None] = lambda _: None,
@@ -80,59 +80,65 @@ class Admission:
         self._endpoint = endpoint
         self._policy = policy
         self._proxy = proxy
-        self._users = UserRequests(proxy, clock)
+        self._users = UserRequestHandler(proxy, clock)
         self._clock = clock
         self._request_timeout_s = request_timeout_s
         self._note_use = note_use
 
-    def register(self, table: Table) -> None:
+    def register_forwarded_methods(self, table: Table) -> None:
         for method in forwarded_methods():
             if isinstance(method, Call):
-                table.forward_call(self._offered(method), self._call_handler(method), self._parts_handler(method))
+                table.forward_call(
+                    self._adapt_method_to_listener(method),
+                    self._make_call_handler(method),
+                    self._make_multipart_handler(method),
+                )
             else:
-                table.forward_feed(self._offered(method), self._feed_handler(method))
-        table.forward_call(self._offered(WHOAMI), self._handle_whoami)
+                table.forward_feed(self._adapt_method_to_listener(method), self._make_stream_handler(method))
+        table.forward_call(self._adapt_method_to_listener(WHOAMI), self._handle_whoami)
 
-    def register_local(self, table: Table, method: Call[Empty, ReplyT], reply: Callable[[], Awaitable[ReplyT]]) -> None:
+    def register_local_method(
+        self, table: Table, method: Call[Empty, ReplyT], reply: Callable[[], Awaitable[ReplyT]]
+    ) -> None:
         """Register a method that this gateway handles itself, for authorized callers."""
 
         async def handle(context: Context, request: Empty) -> ReplyT:
-            user = self.admit(method, context, b"").user
+            user = self.authorize_request(method, context, b"").user
             if user is not None and user.stacks:
-                rule_for(method.name, user)
+                get_stack_access_rule(method.name, user)
             return await reply()
 
-        table.on_call(self._offered(method), handle)
+        table.on_call(self._adapt_method_to_listener(method), handle)
 
     async def _handle_whoami(self, context: Context, body: bytes) -> bytes:
         """Return the caller's identity. Raises an error if the caller isn't authorized."""
-        user = self.admit(WHOAMI, context, body).user
+        user = self.authorize_request(WHOAMI, context, body).user
         if user is None:
             return encode(CallerInfo())
         return encode(CallerInfo(name=user.name, role=user.role, stacks=user.stacks, ends_at=user.ends_at))
 
-    def _offered(self, method: ForwardedT) -> ForwardedT:
+    def _adapt_method_to_listener(self, method: ForwardedT) -> ForwardedT:
         return open_to_users(method) if self._endpoint is ListenerKind.REMOTE else method
 
-    def admit(self, method: AnyForwarded, context: Context, body: bytes) -> Request:
+    def authorize_request(self, method: AnyForwarded, context: Context, body: bytes) -> ProxiedApiRequest:
         """Authorize a request and attach the caller's identity to it. Raises an error if the request is denied."""
-        decision = decide(
+        decision = authorize_call(
             method.name,
             method.roles,
             listener=self._endpoint,
-            peer=_identity_of(context.peer),
-            stamp=_identity_of(context.meta.caller) if context.meta.caller is not None else None,
+            peer=_caller_to_principal(context.peer),
+            stamp=_caller_to_principal(context.meta.caller) if context.meta.caller is not None else None,
             forwarded=context.meta.forwarded,
             policy=self._policy(),
         )
         if isinstance(decision, Denied):
             raise decision.error
         if decision.forwarded:
-            origin = Origin.MANAGER_GATEWAY
+            origin = RequestOrigin.MANAGER_GATEWAY
         elif self._endpoint is ListenerKind.LOCAL or decision.user is not None:
-            origin = Origin.USER
+            origin = RequestOrigin.USER
         else:
-            origin = Origin.NODE if decision.principal.role else Origin.JOINER
+            origin = RequestOrigin.NODE if decision.principal.role else RequestOrigin.JOINER
         original_caller = (
             context.meta.caller if decision.forwarded and context.meta.caller is not None else context.peer
         )
@@ -140,7 +146,7 @@ class Admission:
             original_caller = Caller(addr=f"uid:{decision.user.name}")
             self._note_use(decision.user)
         timeout_s = context.remaining_s if context.remaining_s is not None else self._request_timeout_s
-        return Request(
+        return ProxiedApiRequest(
             name=method.name,
             owner=method.owner,
             origin=origin,
@@ -148,7 +154,7 @@ class Admission:
             may_repeat=isinstance(method, Feed) or method.idempotent or bool(context.meta.request_id),
             body=body,
             meta=Meta(
-                caller=_stamp(decision.principal, original_caller),
+                caller=_build_forwarded_caller(decision.principal, original_caller),
                 forwarded=decision.forwarded,
                 cause=context.meta.cause,
                 request_id=context.meta.request_id,
@@ -157,18 +163,18 @@ class Admission:
             user=decision.user,
         )
 
-    def _call_handler(self, method: Call[Any, Any]) -> RawCallHandler:
+    def _make_call_handler(self, method: Call[Any, Any]) -> RawCallHandler:
         async def handle(context: Context, body: bytes) -> bytes:
-            request = self.admit(method, context, body)
+            request = self.authorize_request(method, context, body)
             if request.user is not None:
                 return await self._users.call(method, request, request.user)
             return await self._proxy.call(request)
 
         return handle
 
-    def _parts_handler(self, method: Call[Any, Any]) -> RawFeedHandler:
+    def _make_multipart_handler(self, method: Call[Any, Any]) -> RawFeedHandler:
         async def handle(context: Context, body: bytes) -> AsyncIterator[bytes]:
-            request = self.admit(method, context, body)
+            request = self.authorize_request(method, context, body)
             user = request.user
             stream = self._proxy.parts(request) if user is None else self._users.parts(method, request, user)
             async with aclosing(stream) as parts:
@@ -177,9 +183,9 @@ class Admission:
 
         return handle
 
-    def _feed_handler(self, method: Feed[Any, Any]) -> RawFeedHandler:
+    def _make_stream_handler(self, method: Feed[Any, Any]) -> RawFeedHandler:
         async def handle(context: Context, body: bytes) -> AsyncIterator[bytes]:
-            request = self.admit(method, context, body)
+            request = self.authorize_request(method, context, body)
             user = request.user
             feed = self._proxy.feed(request) if user is None else self._users.feed(method, request, user)
             async with aclosing(feed) as items:
@@ -198,7 +204,9 @@ class Admission:
         """
         policy = self._policy()
         if policy.users is not None:
-            error = role_permissions.authorization_error(method.name, policy.users.get(user.public_key), policy.now)
+            error = role_permissions.find_authorization_error(
+                method.name, policy.users.get(user.public_key), policy.now
+            )
             if error is not None:
                 raise error
 
@@ -206,34 +214,34 @@ class Admission:
 def reject_manager_methods(table: Table, manager_addresses: Callable[[], tuple[str, ...]]) -> None:
     """Reject every manager method with an error that refers the caller to a manager."""
 
-    def rejection() -> FailedPrecondition:
+    def not_a_manager_error() -> FailedPrecondition:
         addresses = ", ".join(manager_addresses())
         return FailedPrecondition(f"{_NOT_A_MANAGER_MESSAGE} ({addresses})" if addresses else _NOT_A_MANAGER_MESSAGE)
 
     async def reject_call(context: Context, body: bytes) -> bytes:
         del context, body
-        raise rejection()
+        raise not_a_manager_error()
 
-    def reject_feed(context: Context, body: bytes) -> AsyncIterator[bytes]:
+    def reject_stream(context: Context, body: bytes) -> AsyncIterator[bytes]:
         del context, body
-        raise rejection()
+        raise not_a_manager_error()
 
     for method in forwarded_methods():
         if isinstance(method, Call):
-            table.forward_call(method, reject_call, reject_feed)
+            table.forward_call(method, reject_call, reject_stream)
         else:
-            table.forward_feed(method, reject_feed)
+            table.forward_feed(method, reject_stream)
     table.forward_call(VERSION, reject_call)
     table.forward_call(WHOAMI, reject_call)
 
 
-def _identity_of(caller: Caller) -> Principal:
+def _caller_to_principal(caller: Caller) -> Principal:
     return Principal(
         node_id=caller.node_id, role=caller.role, cluster_id=caller.cluster_id, public_key=caller.public_key
     )
 
 
-def _stamp(identity: Principal, original_caller: Caller) -> Caller:
+def _build_forwarded_caller(identity: Principal, original_caller: Caller) -> Caller:
     return Caller(
         node_id=identity.node_id,
         role=identity.role,

@@ -22,15 +22,20 @@ from swarmbus.gateway.core.authorization import ListenerKind
 from swarmbus.gateway.shell import default_socket
 from swarmbus.gateway.shell.api_listeners import open_to_users, reject_manager_methods
 from swarmbus.gateway.shell.dns import DnsServer
-from swarmbus.gateway.shell.ingress import Ingress, KernelStatus, Plane, PlaneHealth
+from swarmbus.gateway.shell.ingress import (
+    DataPlaneHealth,
+    DataPlaneInterface,
+    IngressController,
+    KernelForwardingStatus,
+)
 from swarmbus.gateway.shell.manager_listeners import ManagerListeners
 from swarmbus.gateway.shell.mesh_certificate import MeshCertificate
-from swarmbus.gateway.shell.plane_workers import ACCESS_LOG, Confirmed, PlaneWorkers
+from swarmbus.gateway.shell.plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool
 from swarmbus.kit.bus.api import Context, Listener
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.session import ManagerLink
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import control, routes
 from swarmbus.kit.messages.control import VersionReply
 from swarmbus.kit.messages.method import PROTOCOL, Empty
@@ -45,31 +50,40 @@ if TYPE_CHECKING:
 
 class GatewayApp:
     def __init__(
-        self, settings: GatewaySettings, runtime: Runtime, *, make_plane: Callable[[Confirmed], Plane] | None = None
+        self,
+        settings: GatewaySettings,
+        runtime: AppDependencies,
+        *,
+        make_plane: Callable[[Confirmed], DataPlaneInterface] | None = None,
     ) -> None:
         """``make_plane`` creates a substitute for the data plane, so that the app can run without worker processes."""
         self._settings = settings
         self._runtime = runtime
         self._owner = TaskOwner("gateway")
-        self._dns = DnsServer(self._routes, runtime.rng)
-        self._ingress = Ingress(self._on_table, self._mesh_port, self._kernel_status, self._plane_health)
+        self._dns = DnsServer(self._list_published_routes, runtime.rng)
+        self._ingress = IngressController(
+            self._on_route_table_change,
+            self._mesh_port,
+            self._get_kernel_forwarding_status,
+            self._get_data_plane_health,
+        )
         self._mesh: MeshCertificate | None = None
         self._discovery: DiscoveryServer | None = None
-        self._plane = (make_plane or self._make_workers)(self._ingress.confirmed)
-        self._ingress.use(self._plane)
+        self._plane = (make_plane or self._create_data_plane)(self._ingress.on_route_table_applied)
+        self._ingress.set_data_plane(self._plane)
         self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng)
         self._role: Role | None = None
         self._manager: ManagerListeners | None = None
         self._local: list[Listener] = []
         self._log = Log("gateway")
 
-    def _make_workers(self, confirmed: Confirmed) -> Plane:
+    def _create_data_plane(self, confirmed: Confirmed) -> DataPlaneInterface:
         settings, runtime = self._settings, self._runtime
         facts = runtime.node.facts
-        plane = PlaneWorkers(
+        plane = DataPlaneWorkerPool(
             settings.run_dir,
             settings.ingress_host,
-            workers=settings.workers,
+            workers=settings.worker_count,
             orphan_s=settings.plane_orphan_s,
             clock=runtime.clock,
             confirmed=confirmed,
@@ -80,26 +94,28 @@ class GatewayApp:
             on_problems_changed=self._ingress.on_problems_changed,
             access_log=settings.state_dir / ACCESS_LOG,
         )
-        self._mesh = MeshCertificate(settings.run_dir, facts.cluster_id, runtime.clock, plane.set_identity)
+        self._mesh = MeshCertificate(settings.run_dir, facts.cluster_id, runtime.clock, plane.set_mesh_identity)
         return plane
 
-    def _routes(self) -> list[Route]:
+    def _list_published_routes(self) -> list[Route]:
         """Return the routes of the ports that services publish, excluding ports that only redirect to HTTPS."""
         return [route for route in self._ingress.table.routes.values() if not route.redirect_port]
 
     def _mesh_port(self) -> int:
-        return self._plane.mesh_port if isinstance(self._plane, PlaneWorkers) else 0
+        return self._plane.mesh_port if isinstance(self._plane, DataPlaneWorkerPool) else 0
 
-    def _kernel_status(self) -> KernelStatus:
-        if not isinstance(self._plane, PlaneWorkers):
-            return KernelStatus()
+    def _get_kernel_forwarding_status(self) -> KernelForwardingStatus:
+        if not isinstance(self._plane, DataPlaneWorkerPool):
+            return KernelForwardingStatus()
         plane = self._plane
-        return KernelStatus(plane.kernel.ports, plane.kernel.failure or plane.names.failure)
+        return KernelForwardingStatus(
+            plane.nftables_data_plane.ports, plane.nftables_data_plane.failure or plane.names.failure
+        )
 
-    def _plane_health(self) -> PlaneHealth:
-        if not isinstance(self._plane, PlaneWorkers):
-            return PlaneHealth()
-        return PlaneHealth(self._plane.problems.found, self._plane.problems.workers_lost)
+    def _get_data_plane_health(self) -> DataPlaneHealth:
+        if not isinstance(self._plane, DataPlaneWorkerPool):
+            return DataPlaneHealth()
+        return DataPlaneHealth(self._plane.problems.found, self._plane.problems.workers_lost)
 
     async def start(self) -> None:
         plane = self._owner.spawn("plane", self._plane.start())
@@ -108,25 +124,27 @@ class GatewayApp:
         if self._settings.listen_discovery:
             from swarmbus.gateway.shell.discovery import DiscoveryServer  # noqa: PLC0415 - imported on demand, because few nodes run a discovery server
 
-            self._discovery = DiscoveryServer(self._routes, self._ingress.status)
+            self._discovery = DiscoveryServer(self._list_published_routes, self._ingress.status)
             await self._discovery.open(*parse_address(self._settings.listen_discovery, path="listen-discovery"))
         if self._settings.listen_dns:
             await self._dns.open(*parse_address(self._settings.listen_dns, path="listen-dns"))
         self._owner.spawn("ingress", self._ingress.run(self._link))
-        self._owner.spawn("facts", self._watch_facts())
+        self._owner.spawn("facts", self._watch_node_info())
         if self._settings.claim_well_known_socket:
             self._owner.spawn(
                 "well-known",
-                default_socket.keep_claimed(self._settings.control_socket, is_open=lambda: bool(self._local)),
+                default_socket.maintain_default_symlink(
+                    self._settings.control_socket, is_open=lambda: bool(self._local)
+                ),
             )
         if self._mesh is not None:
-            self._owner.spawn("mesh", self._mesh.keep_renewed(self._link))
+            self._owner.spawn("mesh", self._mesh.run_renewal_loop(self._link))
 
     async def serve(self) -> None:
         """Wait until any component fails, and raise its exception."""
         failures = [
             self._owner.spawn("own-failure", self._owner.failed()),
-            self._owner.spawn("plane-failure", self._plane.failed()),
+            self._owner.spawn("plane-failure", self._plane.wait_for_failure()),
         ]
         done, _ = await asyncio.wait(failures, return_when=asyncio.FIRST_COMPLETED)
         raise done.pop().result()
@@ -150,18 +168,18 @@ class GatewayApp:
             )
             await self._plane.detach(back_within_s)
 
-    async def _watch_facts(self) -> None:
+    async def _watch_node_info(self) -> None:
         serial = self._runtime.node.facts.identity_serial
         async for facts in self._runtime.node.changes():
             self._link.set_managers(facts.managers)
             if self._mesh is not None and facts.identity_serial != serial:
-                self._mesh.renew()
+                self._mesh.request_renewal()
             serial = facts.identity_serial
             if facts.role is not self._role:
                 await self._close_listeners()
                 await self._open_listeners(facts.role)
             elif self._manager is not None:
-                self._manager.facts_changed()
+                self._manager.refresh_join_info()
 
     async def _open_listeners(self, role: Role) -> None:
         """Open the API listeners for a node role.
@@ -172,29 +190,33 @@ class GatewayApp:
         local_table = Table(trusted=True)
         if role is Role.MANAGER:
             manager = self._manager = ManagerListeners(self._settings, self._runtime)
-            manager.revoke(self._ingress.table.revoked)
-            remote = Table(introduce=manager.introduce)
-            manager.admission(ListenerKind.REMOTE).register(remote)
-            remote.on_call(open_to_users(control.VERSION), self._version)
-            manager.admission(ListenerKind.REMOTE).register_local(remote, routes.STATUS, self._ingress.status)
+            manager.revoke_public_keys(self._ingress.table.revoked)
+            remote = Table(introduce=manager.authenticate_user)
+            manager.create_request_authorizer(ListenerKind.REMOTE).register_forwarded_methods(remote)
+            remote.on_call(open_to_users(control.VERSION), self._handle_version_request)
+            manager.create_request_authorizer(ListenerKind.REMOTE).register_local_method(
+                remote, routes.STATUS, self._ingress.status
+            )
             await manager.open(remote)
-            self._owner.spawn("manager-failure", _fail_with(manager))
-            manager.admission(ListenerKind.LOCAL).register(local_table)
-            manager.admission(ListenerKind.LOCAL).register_local(local_table, routes.STATUS, self._ingress.status)
-            local_table.on_call(control.VERSION, self._version)
+            self._owner.spawn("manager-failure", _propagate_failure(manager))
+            manager.create_request_authorizer(ListenerKind.LOCAL).register_forwarded_methods(local_table)
+            manager.create_request_authorizer(ListenerKind.LOCAL).register_local_method(
+                local_table, routes.STATUS, self._ingress.status
+            )
+            local_table.on_call(control.VERSION, self._handle_version_request)
         else:
             reject_manager_methods(local_table, self._manager_addresses)
-            local_table.on_call(routes.STATUS, self._status)
+            local_table.on_call(routes.STATUS, self._handle_ingress_status)
         bus = self._runtime.bus
         self._local = [
             await bus.listen_local(self._settings.socket("gateway"), local_table),
             await bus.listen_local(self._settings.control_socket, local_table, keeper=self._settings.socket("keeper")),
         ]
         if self._settings.claim_well_known_socket:
-            default_socket.claim(self._settings.control_socket)
+            default_socket.claim_default_symlink(self._settings.control_socket)
 
     async def _close_listeners(self) -> None:
-        default_socket.release(self._settings.control_socket)
+        default_socket.remove_default_symlink(self._settings.control_socket)
         for listener in self._local:
             await listener.close()
         self._local = []
@@ -202,22 +224,22 @@ class GatewayApp:
             await self._manager.close()
             self._manager = None
 
-    def _on_table(self, keys: frozenset[bytes]) -> None:
+    def _on_route_table_change(self, keys: frozenset[bytes]) -> None:
         """Handle a route table change. ``keys`` are the public keys of removed nodes."""
-        self._dns.refresh()
+        self._dns.rebuild_zone()
         if self._manager is not None:
-            self._manager.revoke(keys)
+            self._manager.revoke_public_keys(keys)
 
     def _manager_addresses(self) -> tuple[str, ...]:
         return tuple(manager.addr for manager in self._runtime.node.facts.managers)
 
-    async def _status(self, context: Context, request: Empty) -> IngressStatus:
+    async def _handle_ingress_status(self, context: Context, request: Empty) -> IngressStatus:
         return await self._ingress.status()
 
-    async def _version(self, context: Context, request: Empty) -> VersionReply:
+    async def _handle_version_request(self, context: Context, request: Empty) -> VersionReply:
         own, now = self._runtime.node.facts.node_id, self._runtime.clock.wall()
         return VersionReply(version=VERSION, protocol=PROTOCOL, node_id=own, at=now)
 
 
-async def _fail_with(manager: ManagerListeners) -> None:
+async def _propagate_failure(manager: ManagerListeners) -> None:
     raise await manager.failed()

@@ -25,18 +25,18 @@ RECLAIM_INTERVAL_S = 2.0
 _log = Log("doors")
 
 
-def claim(control_socket: str, link: Path | None = None) -> bool:
+def claim_default_symlink(control_socket: str, link: Path | None = None) -> bool:
     """Point the default link at this control socket, unless it points to another socket that is in use.
 
     Return whether the link now points to this control socket.
     """
     link = link or Path(well_known_socket())
     try:
-        if _points_to(link, control_socket):
+        if _symlink_points_to(link, control_socket):
             return True
         if is_listening(link):
             return False
-        _prepare(link.parent)
+        _create_private_directory(link.parent)
         temporary = link.with_name(f".{link.name}.{os.getpid()}")
         temporary.unlink(missing_ok=True)
         temporary.symlink_to(control_socket)
@@ -47,7 +47,7 @@ def claim(control_socket: str, link: Path | None = None) -> bool:
     return True
 
 
-async def keep_claimed(
+async def maintain_default_symlink(
     control_socket: str,
     *,
     is_open: Callable[[], bool],
@@ -59,17 +59,17 @@ async def keep_claimed(
     while True:
         await asyncio.sleep(interval_s)
         if is_open() and link.parent.parent.is_dir():
-            claim(control_socket, link)
+            claim_default_symlink(control_socket, link)
 
 
-def release(control_socket: str, link: Path | None = None) -> None:
+def remove_default_symlink(control_socket: str, link: Path | None = None) -> None:
     """Remove the link if it points to this control socket. Idempotent."""
     link = link or Path(well_known_socket())
-    if _points_to(link, control_socket):
+    if _symlink_points_to(link, control_socket):
         link.unlink(missing_ok=True)
 
 
-def _prepare(directory: Path) -> None:
+def _create_private_directory(directory: Path) -> None:
     """Create the directory, private to this user. Raises PermissionError if another user owns it."""
     if not directory.exists():
         make_directory(directory)
@@ -77,5 +77,5 @@ def _prepare(directory: Path) -> None:
         raise PermissionError(f"the control socket's directory {directory} belongs to another user")
 
 
-def _points_to(link: Path, control_socket: str) -> bool:
+def _symlink_points_to(link: Path, control_socket: str) -> bool:
     return link.is_symlink() and os.readlink(link) == control_socket

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from swarmbus.gateway.core import discovery
 from swarmbus.kit.messages.routes import IngressStatus, Route
-from swarmbus.kit.runtime.telemetry.exposition import exposition
-from swarmbus.kit.runtime.telemetry.http_server import HttpListener, Page
+from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
+from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
 
 JSON = "application/json"
 
@@ -20,7 +20,7 @@ class DiscoveryServer:
     def __init__(self, routes: Callable[[], Iterable[Route]], status: Callable[[], Awaitable[IngressStatus]]) -> None:
         self._routes = routes
         self._status = status
-        self._http = HttpListener("discovery", self.page, keep_alive=True)
+        self._http = HttpListener("discovery", self.render_page, keep_alive=True)
 
     async def open(self, host: str, port: int) -> None:
         """Start listening. Raises FailedPrecondition if the address can't be bound."""
@@ -34,14 +34,14 @@ class DiscoveryServer:
         """Stop listening. Safe to call more than once."""
         await self._http.close()
 
-    async def page(self, path: str) -> Page:
+    async def render_page(self, path: str) -> PageResponse:
         match path:
             case "/metrics":
-                families = discovery.families(await self._status(), self._routes())
-                return Page(exposition(families), "text/plain; version=0.0.4")
+                families = discovery.build_metric_families(await self._status(), self._routes())
+                return PageResponse(format_prometheus_metrics(families), "text/plain; version=0.0.4")
             case "/v1/discovery/prometheus":
-                return Page(discovery.prometheus_targets(self._routes()).decode(), JSON)
+                return PageResponse(discovery.render_prometheus_targets(self._routes()).decode(), JSON)
             case "/v1/discovery/traefik":
-                return Page(discovery.traefik_document(self._routes()).decode(), JSON)
+                return PageResponse(discovery.render_traefik_config(self._routes()).decode(), JSON)
             case _:
-                return Page("", is_found=False)
+                return PageResponse("", is_found=False)

@@ -15,7 +15,7 @@ import socket
 import struct
 from collections.abc import Callable, Iterable
 
-from swarmbus.gateway.core.dns import Zone, respond
+from swarmbus.gateway.core.dns import Zone, build_dns_response
 from swarmbus.gateway.plane.udp_socket import UdpSocket
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.dns import QUERY_BYTES_MAX
@@ -38,25 +38,25 @@ class DnsServer:
     async def open(self, host: str, port: int) -> None:
         """Start listening on UDP and TCP. Raises FailedPrecondition if the address can't be bound."""
         try:
-            self._server = await asyncio.start_server(self._serve, host, port)
+            self._server = await asyncio.start_server(self._serve_tcp_connection, host, port)
             port = self._server.sockets[0].getsockname()[1]
-            self._open_datagrams(host, port)
+            self._open_udp_socket(host, port)
         except OSError as error:
             await self.close()
             raise FailedPrecondition(f"cannot listen on {host}:{port} for DNS: {error.strerror}") from None
-        self.refresh()
+        self.rebuild_zone()
 
     @property
     def port(self) -> int:
         assert self._server is not None, "the server is open"
         return int(self._server.sockets[0].getsockname()[1])
 
-    def refresh(self) -> None:
+    def rebuild_zone(self) -> None:
         if self._server is not None:
             self._zone = Zone(self._routes())
 
     def respond(self, query: bytes, *, is_stream: bool) -> bytes | None:
-        return respond(query, self._zone, self._rng.shuffle, is_stream=is_stream)
+        return build_dns_response(query, self._zone, self._rng.shuffle, is_stream=is_stream)
 
     async def close(self) -> None:
         """Stop listening and close all connections. Safe to call more than once."""
@@ -71,7 +71,7 @@ class DnsServer:
             await self._server.wait_closed()
             self._server = None
 
-    def _open_datagrams(self, host: str, port: int) -> None:
+    def _open_udp_socket(self, host: str, port: int) -> None:
         sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
         try:
             sock.bind((host, port))
@@ -79,9 +79,9 @@ class DnsServer:
             sock.close()
             raise
         self._datagrams = UdpSocket(sock)
-        asyncio.get_running_loop().add_reader(sock, self._on_datagrams, self._datagrams)
+        asyncio.get_running_loop().add_reader(sock, self._handle_udp_queries, self._datagrams)
 
-    def _on_datagrams(self, datagrams: UdpSocket) -> None:
+    def _handle_udp_queries(self, datagrams: UdpSocket) -> None:
         """Respond to a limited batch of UDP queries."""
         for _ in range(DATAGRAMS_PER_TURN):
             try:
@@ -95,7 +95,7 @@ class DnsServer:
                 with contextlib.suppress(OSError):  # If the response is dropped, the resolver retries.
                     datagrams.send_reply(reply, source)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_tcp_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._streams) >= STREAMS_MAX:
             writer.transport.abort()
             return

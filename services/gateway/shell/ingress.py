@@ -19,9 +19,9 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from swarmbus.gateway.core.latency import BOUNDS_S, Latency
-from swarmbus.gateway.core.route_table import Change, Gap, RouteReplica
-from swarmbus.gateway.plane.messages import Counts
+from swarmbus.gateway.core.latency import BOUNDS_S, LatencyHistogram
+from swarmbus.gateway.core.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
+from swarmbus.gateway.plane.messages import WorkerCounters
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, send_on_change
 from swarmbus.kit.bus.session import ManagerLink
@@ -42,20 +42,20 @@ from swarmbus.kit.wire.chunking import join_stream_parts
 _TRAFFIC = ("open", "connections", "failures", "ejections", "bytes_in", "bytes_out")
 
 
-class KernelStatus(NamedTuple):
+class KernelForwardingStatus(NamedTuple):
     """The ports that the kernel forwards with nftables, and the reason if that forwarding has failed."""
 
     ports: tuple[str, ...] = ()
     failure: str = ""
 
 
-class PlaneHealth(NamedTuple):
+class DataPlaneHealth(NamedTuple):
     problems: tuple[PortProblem, ...] = ()
     workers_lost: int = 0
 
 
-class Plane(Protocol):
-    """The data plane interface that the ingress and the gateway app use. ``PlaneWorkers`` implements it."""
+class DataPlaneInterface(Protocol):
+    """The data plane interface that the ingress and the gateway app use. ``DataPlaneWorkerPool`` implements it."""
 
     closed_ports: dict[str, str]
     """The ports in the route table that aren't open on this node, with the reason for each."""
@@ -63,13 +63,13 @@ class Plane(Protocol):
     async def start(self) -> None:
         """Return when all workers are ready."""
 
-    async def failed(self) -> BaseException:
+    async def wait_for_failure(self) -> BaseException:
         """Wait for a fatal error and return it."""
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: RouteTableChange) -> None:
         """Apply a route table change."""
 
-    async def counts(self) -> list[Counts]:
+    async def counts(self) -> list[WorkerCounters]:
         """Return the counters of every worker that responds in time."""
 
     async def drain(self, within_s: float) -> None:
@@ -79,13 +79,13 @@ class Plane(Protocol):
         """Leave the workers running until the next gateway connects, for at most ``back_within_s`` if it is set."""
 
 
-class Ingress:
+class IngressController:
     def __init__(
         self,
         revoked: Callable[[frozenset[bytes]], None],
         mesh_port: Callable[[], int] = lambda: 0,
-        kernel: Callable[[], KernelStatus] = KernelStatus,
-        health: Callable[[], PlaneHealth] = PlaneHealth,
+        kernel: Callable[[], KernelForwardingStatus] = KernelForwardingStatus,
+        health: Callable[[], DataPlaneHealth] = DataPlaneHealth,
     ) -> None:
         """``revoked`` is called with the public keys of removed nodes.
 
@@ -94,9 +94,9 @@ class Ingress:
         self._kernel = kernel
         self._health = health
         self._mesh_port = mesh_port
-        self.table = RouteReplica()
+        self.table = RouteTableReplica()
         self._revoked = revoked
-        self._plane: Plane | None = None
+        self._plane: DataPlaneInterface | None = None
         self._confirmed: AckRoutes | None = None
         self._has_table = False
         """Whether the current leader's first route table has arrived.
@@ -106,10 +106,10 @@ class Ingress:
         self._changed = asyncio.Event()
         self._log = Log("ingress")
 
-    def use(self, plane: Plane) -> None:
+    def set_data_plane(self, plane: DataPlaneInterface) -> None:
         self._plane = plane
 
-    def confirmed(self, epoch: int, draining: dict[str, int]) -> None:
+    def on_route_table_applied(self, epoch: int, draining: dict[str, int]) -> None:
         """Record that every worker has applied the route table update with this sequence number."""
         if self._has_table:
             self._confirmed = AckRoutes(epoch=epoch, connections=draining)
@@ -124,8 +124,8 @@ class Ingress:
         while True:
             connection: Connection | None = None
             try:
-                connection = await link.connection()
-                await self._watch_and_confirm(connection, link.succeeded)
+                connection = await link.wait_for_connection()
+                await self._watch_and_confirm(connection, link.record_success)
             except SwarmError as error:
                 self._log.debug("lost the stream of ingress route table updates from the leader", cause=str(error))
                 if connection is not None:
@@ -140,8 +140,10 @@ class Ingress:
         self._confirmed = None
         self._has_table = False
         async with TaskOwner("ingress") as owner:
-            watch = owner.spawn("watch", self._watch(connection, succeeded))
-            confirm = owner.spawn("confirm", send_on_change(self._changed, partial(self._confirm, connection)))
+            watch = owner.spawn("watch", self._watch_route_table(connection, succeeded))
+            confirm = owner.spawn(
+                "confirm", send_on_change(self._changed, partial(self._send_acks_to_leader, connection))
+            )
             done, _ = await asyncio.wait((watch, confirm), return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 await task
@@ -171,8 +173,8 @@ class Ingress:
                 TaskTraffic(
                     task_id=name.partition("@")[0],
                     port=name.partition("@")[2],
-                    connects=_latency(each.connects.get(name) for each in counts),
-                    answers=_latency(each.answers.get(name) for each in counts),
+                    connects=_merge_latency_histograms(each.connects.get(name) for each in counts),
+                    answers=_merge_latency_histograms(each.answers.get(name) for each in counts),
                     **sums,
                 )
                 for name, sums in sorted(tasks.items())
@@ -181,7 +183,7 @@ class Ingress:
             **totals,
         )
 
-    async def _watch(self, connection: Connection, succeeded: Callable[[], None]) -> None:
+    async def _watch_route_table(self, connection: Connection, succeeded: Callable[[], None]) -> None:
         """Apply route table updates. If an update was missed, reopen the stream to get a full table."""
         back_off = BackOff()
         while True:
@@ -189,7 +191,7 @@ class Ingress:
             async with connection.open(routes.WATCH, request) as parts, aclosing(join_stream_parts(parts)) as updates:
                 async for update in updates:
                     change = self.table.apply(update)
-                    if isinstance(change, Gap):
+                    if isinstance(change, MissedRouteUpdate):
                         self._log.warning(
                             "missed an ingress route table update from the leader",
                             expected=change.expected,
@@ -211,14 +213,14 @@ class Ingress:
                     raise Unavailable("the leader closed the route table stream")
             await back_off.wait()
 
-    async def _confirm(self, connection: Connection) -> None:
+    async def _send_acks_to_leader(self, connection: Connection) -> None:
         """Report the sequence number of the applied route table, and any port problems, to the leader."""
         confirmed = self._confirmed or AckRoutes(epoch=-1)
         await connection.call(routes.ACK, msgspec.structs.replace(confirmed, problems=self._health().problems))
 
 
-def _latency(numbers: Iterable[list[float] | None]) -> LatencyCounts:
-    total = Latency()
+def _merge_latency_histograms(numbers: Iterable[list[float] | None]) -> LatencyCounts:
+    total = LatencyHistogram()
     for each in numbers:
         if each is not None:
             total.add(each)

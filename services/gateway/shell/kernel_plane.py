@@ -19,14 +19,14 @@ from collections.abc import Callable, Mapping, Sequence
 from swarmbus.gateway.core import nftables_rules
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.runtime.host import system_commands
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 REFRESH_S = 5.0
 
 
-class KernelPlane:
+class NftablesDataPlane:
     def __init__(self, node_id: str, on_applied: Callable[[], None]) -> None:
         """``on_applied`` is called after a route table is applied."""
         self.serial = 0
@@ -50,7 +50,7 @@ class KernelPlane:
         self._log = Log("kernel")
 
     def start(self) -> None:
-        self._is_used = os.geteuid() == 0 and system_commands.path_of("nft") is not None
+        self._is_used = os.geteuid() == 0 and system_commands.find_command_path("nft") is not None
         self._owner.spawn("keep", self._reconcile_loop())
 
     def apply(self, serial: int, routes: Sequence[Route], listen_addresses: Mapping[str, Sequence[str]]) -> None:
@@ -71,7 +71,7 @@ class KernelPlane:
             return {}
         return {
             backend.task_id: 1
-            for route in nftables_rules.nftables_routes(self._routes)
+            for route in nftables_rules.filter_nftables_routes(self._routes)
             for backend in nftables_rules.local_backends(route, self._node_id)
             if backend.draining
         }
@@ -83,8 +83,10 @@ class KernelPlane:
         """Stop updating the rules. If ``remove`` is set, delete them from the kernel."""
         await self._owner.close()
         if remove and self._listing:
-            with contextlib.suppress(ProgramFailed):
-                await system_commands.run("nft", "-f", "-", input_text=nftables_rules.script((), self._node_id, {}))
+            with contextlib.suppress(SystemCommandFailed):
+                await system_commands.run(
+                    "nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), self._node_id, {})
+                )
 
     async def _reconcile_loop(self) -> None:
         while True:
@@ -92,41 +94,44 @@ class KernelPlane:
                 async with asyncio.timeout(REFRESH_S if self._listing or self.failure else None):
                     await self._changed.wait()
             except TimeoutError:
-                await self._refresh()
+                await self._verify_and_restore_rules()
                 continue
             self._changed.clear()
-            serial, script = self._newest, nftables_rules.script(self._routes, self._node_id, self._listen_addresses)
+            serial, script = (
+                self._newest,
+                nftables_rules.build_nftables_script(self._routes, self._node_id, self._listen_addresses),
+            )
             if script != self._script:
-                await self._load(script)
+                await self._load_nftables_script(script)
             self.serial = serial
             self._on_applied()
 
-    async def _load(self, script: str) -> None:
+    async def _load_nftables_script(self, script: str) -> None:
         """Load an nftables script. If that fails, clear the rules, so that the gateway's workers handle all traffic."""
-        is_requested = bool(nftables_rules.nftables_routes(self._routes))
+        is_requested = bool(nftables_rules.filter_nftables_routes(self._routes))
         if not is_requested and not self._is_used:
             self.failure = ""
             return
         self._listing, self.ports = "", ()
         try:
             if os.geteuid() != 0:
-                raise ProgramFailed("forwarding ports with nftables needs root")
+                raise SystemCommandFailed("forwarding ports with nftables needs root")
             await system_commands.run("nft", "-f", "-", input_text=script)
             self._script = script
             self._is_used = is_requested
             if is_requested:
-                self._listing = await self._list_table()
+                self._listing = await self._dump_nftables_table()
                 self.ports = tuple(
                     route.port_key
-                    for route in nftables_rules.nftables_routes(self._routes)
+                    for route in nftables_rules.filter_nftables_routes(self._routes)
                     if self._listen_addresses.get(route.port_key)
                     and nftables_rules.local_backends(route, self._node_id)
                 )
             self._clear_failure()
-        except ProgramFailed as error:
-            await self._fall_back(error, is_requested=is_requested)
+        except SystemCommandFailed as error:
+            await self._fall_back_to_userspace(error, is_requested=is_requested)
 
-    async def _fall_back(self, error: ProgramFailed, *, is_requested: bool) -> None:
+    async def _fall_back_to_userspace(self, error: SystemCommandFailed, *, is_requested: bool) -> None:
         self._script = ""
         if is_requested and self.failure != str(error):
             self._log.warning(
@@ -134,26 +139,28 @@ class KernelPlane:
             )
         self.failure = str(error) if is_requested else ""
         if is_requested and self._is_used:
-            with contextlib.suppress(ProgramFailed):
-                await system_commands.run("nft", "-f", "-", input_text=nftables_rules.script((), self._node_id, {}))
+            with contextlib.suppress(SystemCommandFailed):
+                await system_commands.run(
+                    "nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), self._node_id, {})
+                )
 
     def _clear_failure(self) -> None:
         if self.failure:
             self._log.info("nftables port forwarding recovered")
         self.failure = ""
 
-    async def _refresh(self) -> None:
-        script = nftables_rules.script(self._routes, self._node_id, self._listen_addresses)
+    async def _verify_and_restore_rules(self) -> None:
+        script = nftables_rules.build_nftables_script(self._routes, self._node_id, self._listen_addresses)
         try:
-            if self._listing and await self._list_table() == self._listing:
+            if self._listing and await self._dump_nftables_table() == self._listing:
                 return
-        except ProgramFailed:
+        except SystemCommandFailed:
             self._log.debug("node's nftables table is missing")
         if self._listing:
             self._log.warning("nftables rules for published ports were modified externally, restoring them")
-        await self._load(script)
+        await self._load_nftables_script(script)
 
-    async def _list_table(self) -> str:
+    async def _dump_nftables_table(self) -> str:
         return await system_commands.run(
             "nft", "--stateless", "list", "table", "inet", nftables_rules.table_name(self._node_id)
         )

@@ -13,31 +13,31 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 
-class Leadership:
+class RaftLeaderTracker:
     """Holds the latest Raft status. ``ManagerListeners`` runs the background task that updates it."""
 
     def __init__(self, raft: SharedConnection, known_managers: Callable[[], tuple[ManagerPeer, ...]]) -> None:
         self._raft = raft
         self._known_managers = known_managers
         self._status: RaftStatus | None = None
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
         self.on_change: Callable[[], None] = _noop
 
     async def watch(self) -> None:
         back_off = BackOff()
         while True:
             with contextlib.suppress(SwarmError):
-                connection = await self._raft.connection()
+                connection = await self._raft.get_connection()
                 async with connection.open(store.STATUS_FEED, Empty()) as statuses:
                     async for status in statuses:
                         back_off.reset()
-                        self._apply(status)
+                        self._apply_raft_status(status)
             await back_off.wait()
 
-    async def changed(self) -> None:
+    async def wait_for_status_change(self) -> None:
         await self._changes.wait()
 
     async def wait_for_change(self, timeout_s: float) -> bool:
@@ -75,9 +75,9 @@ class Leadership:
             peers += [member.peer for member in status.members]
         return peers + list(self._known_managers())
 
-    def _apply(self, status: RaftStatus) -> None:
+    def _apply_raft_status(self, status: RaftStatus) -> None:
         self._status = status
-        self._changes.announce()
+        self._changes.notify_all()
         self.on_change()
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from swarmbus.gateway.plane.sockets import keep_alive
+from swarmbus.gateway.plane.sockets import enable_keepalive
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.states import Protocol
@@ -44,7 +44,7 @@ def resolve_host(host: str) -> str:
         raise Unavailable(f"{host} cannot be resolved: {error}") from None
 
 
-def bind_addresses(route: Route, host: str, node_id: str) -> Sequence[BindAddress]:
+def get_bind_addresses(route: Route, host: str, node_id: str) -> Sequence[BindAddress]:
     """Return the addresses on which this node serves a port. ``host`` applies if the port specifies no addresses."""
     if route.nodes is not None and node_id not in route.nodes:
         return ()
@@ -55,7 +55,7 @@ def bind_addresses(route: Route, host: str, node_id: str) -> Sequence[BindAddres
     return (BindAddress(host, False),)
 
 
-def listen(
+def create_listening_socket(
     host: str, port: int, protocol: Protocol, *, dual_stack: bool = False, is_first: bool = False
 ) -> socket.socket:
     """Return a listening socket that can share its port with the gateway's other sockets. Raises OSError.
@@ -73,7 +73,7 @@ def listen(
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, not is_first)
         if kind == socket.SOCK_STREAM:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            keep_alive(listener)
+            enable_keepalive(listener)
         listener.bind((host, port))
         if kind == socket.SOCK_STREAM:
             listener.listen(BACKLOG)

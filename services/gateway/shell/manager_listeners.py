@@ -15,18 +15,18 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmbus.gateway.config import GatewaySettings
-from swarmbus.gateway.core.authorization import Denied, ListenerKind, Policy, Principal, decide
-from swarmbus.gateway.shell.api_listeners import FORWARDED_OWNERS, Admission
-from swarmbus.gateway.shell.leadership import Leadership
-from swarmbus.gateway.shell.proxy import Proxy
+from swarmbus.gateway.core.authorization import AuthorizationState, Denied, ListenerKind, Principal, authorize_call
+from swarmbus.gateway.shell.api_listeners import FORWARDED_OWNERS, ApiRequestAuthorizer
+from swarmbus.gateway.shell.leadership import RaftLeaderTracker
+from swarmbus.gateway.shell.proxy import ApiProxy
 from swarmbus.gateway.shell.user_last_seen import LastSeenTracker
-from swarmbus.gateway.shell.users import Users
+from swarmbus.gateway.shell.users import UserAccountCache
 from swarmbus.kit.bus.api import Caller, Listener
 from swarmbus.kit.bus.identity import ROOTS_FILE
 from swarmbus.kit.bus.join_endpoint import JoinEndpoint, open_join_endpoint
 from swarmbus.kit.bus.reconnect import SharedConnection, local
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.control import VERSION
 from swarmbus.kit.messages.identity import JoinInfo
 from swarmbus.kit.messages.method import MANAGER, USER, Owner
@@ -38,7 +38,7 @@ DRAIN_S = 1.0
 
 
 class ManagerListeners:
-    def __init__(self, settings: GatewaySettings, runtime: Runtime) -> None:
+    def __init__(self, settings: GatewaySettings, runtime: AppDependencies) -> None:
         self._settings = settings
         self._runtime = runtime
         self._revoked: frozenset[bytes] = frozenset()
@@ -46,9 +46,11 @@ class ManagerListeners:
             owner: SharedConnection(local(runtime.bus, settings.socket(owner.value)))
             for owner in sorted(FORWARDED_OWNERS)
         }
-        self._leadership = Leadership(self._processes[Owner.RAFT], lambda: runtime.node.facts.managers)
-        self._proxy = Proxy(runtime.bus, runtime.clock, runtime.node.facts.node_id, self._processes, self._leadership)
-        self._users = Users(self._processes[Owner.RAFT], runtime.clock)
+        self._leadership = RaftLeaderTracker(self._processes[Owner.RAFT], lambda: runtime.node.facts.managers)
+        self._proxy = ApiProxy(
+            runtime.bus, runtime.clock, runtime.node.facts.node_id, self._processes, self._leadership
+        )
+        self._users = UserAccountCache(self._processes[Owner.RAFT], runtime.clock)
         facts = runtime.node.facts
         me = Caller(node_id=facts.node_id, role=MANAGER, cluster_id=facts.cluster_id)
         self._last_use = LastSeenTracker(self._proxy, runtime.clock, me)
@@ -57,17 +59,24 @@ class ManagerListeners:
         self._join_endpoint: JoinEndpoint | None = None
         self._log = Log("doors")
 
-    def admission(self, endpoint: ListenerKind) -> Admission:
+    def create_request_authorizer(self, endpoint: ListenerKind) -> ApiRequestAuthorizer:
         timeout_s = self._settings.request_timeout_s
-        return Admission(endpoint, self._policy, self._proxy, self._runtime.clock, timeout_s, self._last_use.record)
+        return ApiRequestAuthorizer(
+            endpoint,
+            self._build_authorization_state,
+            self._proxy,
+            self._runtime.clock,
+            timeout_s,
+            self._last_use.record,
+        )
 
-    def introduce(self, peer: Caller) -> Caller:
+    def authenticate_user(self, peer: Caller) -> Caller:
         """Authenticate a peer that claims to be a user, and return its identity. Raises an error if it is denied."""
         if peer.role or peer.process != USER:
             return peer
-        policy = self._policy()
+        policy = self._build_authorization_state()
         identity = Principal(role=USER, cluster_id=policy.me.cluster_id, public_key=peer.public_key)
-        decision = decide(
+        decision = authorize_call(
             VERSION.name,
             VERSION.roles,
             listener=ListenerKind.REMOTE,
@@ -88,7 +97,7 @@ class ManagerListeners:
         self._owner.spawn("store", self._users.watch())
         self._owner.spawn("last-use", self._last_use.write_loop())
         self._listener = await self._runtime.bus.listen_remote(remote.host, remote.port, table)
-        self._join_endpoint = await open_join_endpoint(self._runtime.bus, join_address, self._join_reply())
+        self._join_endpoint = await open_join_endpoint(self._runtime.bus, join_address, self._build_join_reply())
         for key in self._revoked:
             self._listener.revoke(key)
         self._owner.spawn("roles", self._disconnect_demoted(self._listener))
@@ -99,12 +108,12 @@ class ManagerListeners:
             join_door=self._join_endpoint.endpoint,
         )
 
-    def facts_changed(self) -> None:
+    def refresh_join_info(self) -> None:
         """Update the root certificates and managers that the join endpoint serves."""
         if self._join_endpoint is not None:
-            self._join_endpoint.show(self._join_reply())
+            self._join_endpoint.show(self._build_join_reply())
 
-    def revoke(self, keys: frozenset[bytes]) -> None:
+    def revoke_public_keys(self, keys: frozenset[bytes]) -> None:
         """Block all peers that use these public keys."""
         newly_revoked, self._revoked = keys - self._revoked, keys
         if self._listener is not None:
@@ -121,7 +130,7 @@ class ManagerListeners:
                 listener.demote(node_id)
                 self._log.info("manager demoted", demoted=node_id)
             known = now or known
-            await self._leadership.changed()
+            await self._leadership.wait_for_status_change()
 
     async def failed(self) -> BaseException:
         return await self._owner.failed()
@@ -137,10 +146,10 @@ class ManagerListeners:
         for process in self._processes.values():
             await process.close()
 
-    def _policy(self) -> Policy:
+    def _build_authorization_state(self) -> AuthorizationState:
         facts = self._runtime.node.facts
         me = Principal(node_id=facts.node_id, role=MANAGER, cluster_id=facts.cluster_id)
-        return Policy(
+        return AuthorizationState(
             me=me,
             revoked=self._revoked,
             managers=self._leadership.managers,
@@ -148,6 +157,6 @@ class ManagerListeners:
             now=self._runtime.clock.wall(),
         )
 
-    def _join_reply(self) -> JoinInfo:
+    def _build_join_reply(self) -> JoinInfo:
         facts = self._runtime.node.facts
         return JoinInfo(roots=(Path(facts.certificates_dir) / ROOTS_FILE).read_bytes(), managers=facts.managers)

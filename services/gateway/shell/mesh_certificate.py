@@ -50,16 +50,16 @@ class MeshCertificate:
         self._renewal_requested = asyncio.Event()
         self._log = Log("mesh")
 
-    def renew(self) -> None:
+    def request_renewal(self) -> None:
         """Request a new certificate soon, because the root certificates or the node's role may have changed."""
         self._renewal_requested.set()
 
-    async def keep_renewed(self, link: ManagerLink) -> None:
+    async def run_renewal_loop(self, link: ManagerLink) -> None:
         back_off = BackOff()
         while True:
             self._renewal_requested.clear()
             try:
-                lifetime_s = await self._obtain(link)
+                lifetime_s = await self._obtain_and_install(link)
             except (SwarmError, OSError) as error:  # OSError is raised if the disk is full, for example.
                 self._log.debug("failed to obtain the routing mesh certificate", cause=str(error))
                 await back_off.wait()
@@ -69,13 +69,13 @@ class MeshCertificate:
                 async with asyncio.timeout(max(RENEW_INTERVAL_MIN_S, min(RENEW_INTERVAL_MAX_S, lifetime_s * RENEW_AT))):
                     await self._renewal_requested.wait()
 
-    async def _obtain(self, link: ManagerLink) -> float:
+    async def _obtain_and_install(self, link: ManagerLink) -> float:
         """Obtain and install a new certificate. Return its remaining lifetime in seconds."""
         key = ec.generate_private_key(ec.SECP256R1())
         public = key.public_key().public_bytes(
             serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
         )
-        connection = await link.connection()
+        connection = await link.wait_for_connection()
         issued = await connection.call(identity.ISSUE_TLS, identity.IssueTlsRequest(public_key=public))
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from swarmbus.gateway.plane.messages import Health
+from swarmbus.gateway.plane.messages import WorkerHealthReport
 from swarmbus.kit.messages.routes import CAUSE_CHARACTERS_MAX, PROBLEMS_MAX, PortProblem, Route
 from swarmbus.kit.runtime.clock import Clock
 
 LOSS_REPORTED_S = 600.0
 
 
-class PlaneProblems:
+class PortProblemTracker:
     def __init__(self, clock: Clock, changed: Callable[[], None], node_id: str = "") -> None:
         """``changed`` is called when the list of problems in ``found`` changes."""
         self._node_id = node_id
@@ -22,17 +22,17 @@ class PlaneProblems:
         self.workers_lost = 0
         self._clock = clock
         self._changed = changed
-        self._health: dict[int, Health] = {}
+        self._health: dict[int, WorkerHealthReport] = {}
         self._loss = ""
         self._loss_reported_until = 0.0
 
-    def lost(self, worker: int, reason: str) -> None:
+    def on_worker_lost(self, worker: int, reason: str) -> None:
         self.workers_lost += 1
         self._health.pop(worker, None)
         self._loss = f"a data plane worker failed and was replaced, and its connections were dropped: {reason}"
         self._loss_reported_until = self._clock.monotonic() + LOSS_REPORTED_S
 
-    def apply(self, worker: int, health: Health) -> int:
+    def apply(self, worker: int, health: WorkerHealthReport) -> int:
         """Record a worker's health report.
 
         Return the number of connections that the worker dropped because of internal errors since its last report.
@@ -45,13 +45,13 @@ class PlaneProblems:
         """Recompute the problems of these routes. ``closed`` maps each port that isn't open to the reason."""
         loss = self._loss if self._clock.monotonic() < self._loss_reported_until else ""
         local_routes = (route for route in routes if route.nodes is None or self._node_id in route.nodes)
-        found = problems(local_routes, closed, [health.unserved for health in self._health.values()], loss)
+        found = collect_port_problems(local_routes, closed, [health.unserved for health in self._health.values()], loss)
         if found != self.found:
             self.found = found
             self._changed()
 
 
-def problems(
+def collect_port_problems(
     routes: Iterable[Route], closed: Mapping[str, str], unserved: Sequence[Mapping[str, str]], lost: str
 ) -> tuple[PortProblem, ...]:
     """Return the problems with published ports, starting with any that affect the whole node.

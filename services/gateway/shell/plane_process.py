@@ -18,14 +18,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-from swarmbus.kit.bus.local_connect import credentials_of
+from swarmbus.kit.bus.local_connect import get_peer_credentials
 from swarmbus.kit.runtime.host.processes import watch_exit
 
 _SOURCE = str(Path(__file__).parents[3])
 _REPORT_BYTES_MAX = 4000
 
 
-def connect(path: Path) -> socket.socket | None:
+def connect_to_worker(path: Path) -> socket.socket | None:
     """Connect to a worker's control socket. Return None if no worker listens on this path."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -36,7 +36,7 @@ def connect(path: Path) -> socket.socket | None:
     return sock
 
 
-def start(path: Path, number: int, *, orphan_s: float) -> int:
+def start_worker(path: Path, number: int, *, orphan_s: float) -> int:
     """Start a worker that listens on this path, and return its PID.
 
     The new socket replaces that of any previous worker, which has exited or is finishing its last connections.
@@ -48,7 +48,7 @@ def start(path: Path, number: int, *, orphan_s: float) -> int:
         temporary.chmod(0o600)
         control_socket.listen(4)
         temporary.replace(path)
-        with log_path(path).open("wb") as report:
+        with crash_log_path(path).open("wb") as report:
             process = subprocess.Popen(
                 [
                     sys.executable, "-P", "-S", "-s", "-m", "swarmbus.gateway.plane",
@@ -71,10 +71,10 @@ def peer_pid(sock: socket.socket) -> int:
 
     That process is the worker or, if the worker is still starting, its parent.
     """
-    return credentials_of(sock)[0]
+    return get_peer_credentials(sock)[0]
 
 
-def kill(path: Path, pid: int) -> None:
+def kill_worker(path: Path, pid: int) -> None:
     """Send SIGKILL to a worker, if the process with this PID is still the worker for this socket path.
 
     This is needed because a hung worker can't handle a request to exit.
@@ -93,13 +93,13 @@ def kill(path: Path, pid: int) -> None:
         os.close(process)
 
 
-def log_path(path: Path) -> Path:
+def crash_log_path(path: Path) -> Path:
     """Return the path of a worker's crash log."""
     return path.with_suffix(".log")
 
 
 def last_log_lines(path: Path) -> str:
-    report = log_path(path)
+    report = crash_log_path(path)
     return report.read_bytes()[-_REPORT_BYTES_MAX:].decode(errors="replace").strip() if report.exists() else ""
 
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection
 
 from swarmbus.gateway.plane.messages import (
-    Endpoint,
+    BackendEndpoint,
     PortRoute,
     PortSettings,
 )
@@ -15,7 +15,7 @@ from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 
-def plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
+def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
     """Convert a route to the data plane's format. The connection limit is divided among the node's ``workers``."""
     ingress = route.ingress
     http = ingress.http
@@ -45,7 +45,7 @@ def plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
         [] if http is None else [protocol.lower() for protocol in (WEBSOCKET, *http.upgrades)],
         route.is_uncertified,
     )
-    endpoints = [end for backend in route.backends if (end := _endpoint(backend, node_id)) is not None]
+    endpoints = [end for backend in route.backends if (end := _build_backend_endpoint(backend, node_id)) is not None]
     return PortRoute(route.key, endpoints, settings)
 
 
@@ -55,7 +55,7 @@ def _may_use_loopback(backend: Backend, node_id: str) -> bool:
     return is_assigned and backend.addr != LOOPBACK
 
 
-def task_ports(routes: Collection[Route], node_id: str) -> frozenset[str]:
+def get_local_task_ports(routes: Collection[Route], node_id: str) -> frozenset[str]:
     """Return the ports, such as ``20001/tcp``, at which a published port would intercept connections to a local task."""
     if not any(route.published_port in TASK_PORTS for route in routes):
         return frozenset()
@@ -67,13 +67,13 @@ def task_ports(routes: Collection[Route], node_id: str) -> frozenset[str]:
     )
 
 
-def _endpoint(backend: Backend, node_id: str) -> Endpoint | None:
+def _build_backend_endpoint(backend: Backend, node_id: str) -> BackendEndpoint | None:
     """Return the endpoint through which a node reaches a task, or None if the task is unreachable."""
     local = backend.node_id == node_id
     is_relayed = backend.is_private and not local
     if is_relayed and not backend.via:
         return None
-    return Endpoint(
+    return BackendEndpoint(
         backend.task_id,
         backend.addr,
         backend.port,

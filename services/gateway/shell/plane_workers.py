@@ -1,6 +1,6 @@
 """Manages this node's data plane workers, the separate processes that proxy traffic on published ports.
 
-``PlaneWorkers`` sends each worker the route table and its listening sockets, and collects the workers' confirmations.
+``DataPlaneWorkerPool`` sends each worker the route table and its listening sockets, and collects the workers' confirmations.
 The gateway app creates it, and the ingress uses it. Workers that an earlier gateway left running are adopted.
 
 Invariants:
@@ -21,38 +21,38 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from swarmbus.gateway.core import nftables_rules
-from swarmbus.gateway.core.route_table import Change
+from swarmbus.gateway.core.route_table import RouteTableChange
 from swarmbus.gateway.plane import messages
 from swarmbus.gateway.plane.mesh import MESH
 from swarmbus.gateway.plane.messages import (
-    Applied,
-    Counts,
-    CountsRequest,
-    Drain,
-    Health,
-    KeepRunning,
-    Listen,
+    AcmeChallengeResponses,
+    DrainCommand,
+    KeepRunningCommand,
+    ListenCommand,
     MeshIdentity,
     Message,
-    OverlayNamespace,
-    SharedFiles,
-    StaticResponses,
-    Table,
-    Unlisten,
+    OverlayNamespacePath,
+    RouteTableApplied,
+    RouteTableUpdate,
+    SharedFilePaths,
+    StopListeningCommand,
+    WorkerCounters,
+    WorkerCountersRequest,
+    WorkerHealthReport,
 )
 from swarmbus.gateway.shell import plane_process
-from swarmbus.gateway.shell.acme_tls_alpn import challenge_responses
-from swarmbus.gateway.shell.kernel_plane import KernelPlane
+from swarmbus.gateway.shell.acme_tls_alpn import build_challenge_responses
+from swarmbus.gateway.shell.kernel_plane import NftablesDataPlane
 from swarmbus.gateway.shell.listeners import (
     ADDRESS_UNAVAILABLE_ERRORS,
     BindAddress,
-    bind_addresses,
-    listen,
+    create_listening_socket,
+    get_bind_addresses,
     resolve_host,
 )
-from swarmbus.gateway.shell.plane_problems import PlaneProblems
-from swarmbus.gateway.shell.plane_routes import plane_route, task_ports
-from swarmbus.gateway.shell.shared_ports import SharedPorts
+from swarmbus.gateway.shell.plane_problems import PortProblemTracker
+from swarmbus.gateway.shell.plane_routes import get_local_task_ports, to_data_plane_route
+from swarmbus.gateway.shell.shared_ports import ShareablePortCache
 from swarmbus.gateway.shell.transparent_proxy import TransparentProxyRules
 from swarmbus.gateway.shell.worker_link import SILENT_S, WorkerLink
 from swarmbus.kit.messages.routes import Route
@@ -60,7 +60,7 @@ from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.address_monitor import ADDRESSES, monitor_addresses
 from swarmbus.kit.runtime.host.overlay_support import overlay_namespace_path
-from swarmbus.kit.runtime.host.port_owners import listener_on
+from swarmbus.kit.runtime.host.port_owners import describe_port_owner
 from swarmbus.kit.runtime.host.processes import wait_for_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -79,7 +79,7 @@ KILL_GRACE_S = 5.0
 Confirmed = Callable[[int, dict[str, int]], None]
 
 
-class PlaneWorkers:
+class DataPlaneWorkerPool:
     def __init__(
         self,
         run_dir: Path,
@@ -111,7 +111,7 @@ class PlaneWorkers:
         self._clock = clock
         self._host = host = resolve_host(host)
         self._node_id = node_id
-        self._shared = SharedPorts(cluster_id)
+        self._shared = ShareablePortCache(cluster_id)
         self._reserved_ports, self._task_ports = reserved_ports, frozenset[str]()
         self._identity: MeshIdentity | None = None
         self.mesh_port = mesh_port
@@ -131,7 +131,7 @@ class PlaneWorkers:
         Until then, a worker that an earlier gateway started keeps its existing routes.
         """
         self._removed_nodes: list[str] = []
-        self._files = SharedFiles(str(run_dir / "client-rates"), str(access_log or run_dir / ACCESS_LOG))
+        self._files = SharedFilePaths(str(run_dir / "client-rates"), str(access_log or run_dir / ACCESS_LOG))
         self._static_responses: dict[str, str] = {}
         """The ACME challenge responses that workers serve directly, by path or hostname."""
         self._epoch = 0
@@ -141,11 +141,11 @@ class PlaneWorkers:
 
         It starts above any number that an earlier gateway sent to a worker that is still running.
         """
-        self._applied: dict[int, Applied] = {}
-        self._counts: dict[int, asyncio.Future[Counts]] = {}
+        self._applied: dict[int, RouteTableApplied] = {}
+        self._counts: dict[int, asyncio.Future[WorkerCounters]] = {}
         self._owner = TaskOwner("plane")
-        self._kernel = KernelPlane(node_id, self._confirm)
-        self._names = TransparentProxyRules(node_id, self._send_mark)
+        self._kernel = NftablesDataPlane(node_id, self._acknowledge_table_if_applied)
+        self._names = TransparentProxyRules(node_id, self._send_firewall_mark)
         self._has_mesh = False
         """Whether the port for connections from other gateways has been opened.
 
@@ -157,37 +157,37 @@ class PlaneWorkers:
         self._bind_retry_s = BIND_RETRY_S
         self._log = Log("plane")
         self.closed_ports: dict[str, str] = {}
-        self.problems = PlaneProblems(clock, on_problems_changed, node_id)
+        self.problems = PortProblemTracker(clock, on_problems_changed, node_id)
 
     async def start(self, timeout_s: float = 10.0) -> None:
         self._kernel.start()
         self._names.start()
-        self._owner.spawn("kernel-failure", _fail_with(self._kernel))
-        self._owner.spawn("names-failure", _fail_with(self._names))
-        self._owner.spawn("addresses", self._watch_addresses())
+        self._owner.spawn("kernel-failure", _propagate_failure(self._kernel))
+        self._owner.spawn("names-failure", _propagate_failure(self._names))
+        self._owner.spawn("addresses", self._watch_host_addresses())
         if any(link.path.exists() for link in self._links):
-            self._run()
+            self._start_workers()
             async with asyncio.timeout(timeout_s):
                 await asyncio.gather(*(link.up.wait() for link in self._links))
-        self._open_mesh()
+        self._open_mesh_listeners()
         if not self._is_running:
             for listener in self._listeners.values():
-                asyncio.get_running_loop().add_reader(listener.fileno(), self._run)
+                asyncio.get_running_loop().add_reader(listener.fileno(), self._start_workers)
 
-    def _run(self) -> None:
-        self._stop_waiting_for_callers()
+    def _start_workers(self) -> None:
+        self._unwatch_listeners()
         self._is_running = True
         for number, link in enumerate(self._links):
             self._owner.spawn(f"worker-{number}", link.supervise())
 
-    def _stop_waiting_for_callers(self) -> None:
+    def _unwatch_listeners(self) -> None:
         for listener in self._listeners.values():
             asyncio.get_running_loop().remove_reader(listener.fileno())
 
-    async def failed(self) -> BaseException:
+    async def wait_for_failure(self) -> BaseException:
         return await self._owner.failed()
 
-    def apply(self, change: Change) -> None:
+    def apply(self, change: RouteTableChange) -> None:
         if change.full or self._routes is None:
             self._routes = {}
         for key in change.removed:
@@ -197,39 +197,39 @@ class PlaneWorkers:
             self._removed_nodes = list(change.removed_nodes)
         self._epoch = change.epoch
         self._serial += 1
-        self._task_ports = task_ports(self._routes.values(), self._node_id)
-        self._close_unrouted()
-        table = Table(
+        self._task_ports = get_local_task_ports(self._routes.values(), self._node_id)
+        self._close_unrouted_ports()
+        table = RouteTableUpdate(
             self._serial,
             change.full,
-            [plane_route(route, self._node_id, len(self._links)) for route in change.routes],
+            [to_data_plane_route(route, self._node_id, len(self._links)) for route in change.routes],
             list(change.removed),
             list(change.removed_nodes),
         )
         if change.static_responses is not None:
-            self._static_responses = challenge_responses(change.static_responses, self._clock.wall())
+            self._static_responses = build_challenge_responses(change.static_responses, self._clock.wall())
         for link in self._links:
             if change.static_responses is not None:
-                link.send(StaticResponses(self._static_responses))
+                link.send(AcmeChallengeResponses(self._static_responses))
             link.send(table)
         if self._routes and not self._is_running:
-            self._run()
+            self._start_workers()
         self._names.set_required(any(route.ingress.transparent for route in self._routes.values()))
-        self._open_routed()
+        self._open_routed_ports()
 
-    def set_identity(self, identity: MeshIdentity) -> None:
+    def set_mesh_identity(self, identity: MeshIdentity) -> None:
         """Set the certificates that authenticate this node to other gateways."""
         self._identity = identity
         for link in self._links:
             link.send(identity)
 
-    async def counts(self) -> list[Counts]:
+    async def counts(self) -> list[WorkerCounters]:
         if not self._is_running:
             return []
         futures = []
         for number, link in enumerate(self._links):
             futures.append(self._counts.setdefault(number, asyncio.get_running_loop().create_future()))
-            link.send(CountsRequest())
+            link.send(WorkerCountersRequest())
         done, _ = await asyncio.wait(futures, timeout=COUNTS_WAIT_S)
         return [future.result() for future in futures if future in done]
 
@@ -239,38 +239,38 @@ class PlaneWorkers:
         await self._names.close()
         workers = [(link.path, link.pid) for link in self._links if link.pid]
         for link in self._links:
-            link.send(Drain(within_s))
-        await self._release()
+            link.send(DrainCommand(within_s))
+        await self._release_resources()
         ended = await asyncio.gather(*(wait_for_exit(pid, timeout_s=within_s + KILL_GRACE_S) for _, pid in workers))
         for (path, pid), has_exited in zip(workers, ended, strict=True):
             if not has_exited:
                 self._log.warning("killing data plane worker that did not exit after the drain period", plane_pid=pid)
-                plane_process.kill(path, pid)
+                plane_process.kill_worker(path, pid)
         await self._names.remove_rules()
 
     async def detach(self, back_within_s: float = 0.0) -> None:
         """Leave the workers running and the kernel rules in place until the next gateway starts."""
         if back_within_s:
             for link in self._links:
-                link.send(KeepRunning(back_within_s))
+                link.send(KeepRunningCommand(back_within_s))
         await self._kernel.close(remove=False)
         await self._names.close()
-        await self._release()
+        await self._release_resources()
 
     @property
-    def _mesh_name(self) -> str:
+    def _mesh_listener_name(self) -> str:
         return f"{MESH}@{self._host}"
 
     # -- callbacks from workers
 
-    def holding(self, number: int, name: str, listener: socket.socket) -> None:
+    def on_listener_received(self, number: int, name: str, listener: socket.socket) -> None:
         """Store a listening socket received from a worker that was already running, unless it is a duplicate."""
         if (name, number) in self._listeners:
             listener.close()
         else:
             self._listeners[name, number] = listener
 
-    def joined(self, number: int, held: frozenset[str]) -> None:
+    def on_worker_connected(self, number: int, held: frozenset[str]) -> None:
         """Configure a newly connected worker.
 
         The route table is sent before the listeners that the worker lacks, so that it accepts no clients before it has
@@ -278,59 +278,59 @@ class PlaneWorkers:
         """
         self._sent_listeners[number] = set(held)
         self._links[number].send(self._files)
-        self._links[number].send(OverlayNamespace(overlay_namespace_path(self._node_id)))
+        self._links[number].send(OverlayNamespacePath(overlay_namespace_path(self._node_id)))
         if self._identity is not None:
             self._links[number].send(self._identity)
         if self._names.mark:
-            self._links[number].send(messages.TransparentProxy(self._names.mark))
+            self._links[number].send(messages.TransparentProxyConfig(self._names.mark))
         if self._has_mesh:
-            self._open_mesh()
+            self._open_mesh_listeners()
         if self._routes is not None:
-            routes = [plane_route(route, self._node_id, len(self._links)) for route in self._routes.values()]
-            self._close_unrouted()
-            self._links[number].send(StaticResponses(self._static_responses))
-            self._links[number].send(Table(self._serial, True, routes, [], self._removed_nodes))
-            self._open_routed()
+            routes = [to_data_plane_route(route, self._node_id, len(self._links)) for route in self._routes.values()]
+            self._close_unrouted_ports()
+            self._links[number].send(AcmeChallengeResponses(self._static_responses))
+            self._links[number].send(RouteTableUpdate(self._serial, True, routes, [], self._removed_nodes))
+            self._open_routed_ports()
 
-    def received(self, number: int, message: Message) -> None:
+    def on_worker_message(self, number: int, message: Message) -> None:
         match message:
-            case Applied():
+            case RouteTableApplied():
                 self._applied[number] = message
-                self._confirm()
-            case Counts():
+                self._acknowledge_table_if_applied()
+            case WorkerCounters():
                 future = self._counts.pop(number, None)
                 if future is not None and not future.done():
                     future.set_result(message)
-            case Health():
+            case WorkerHealthReport():
                 if faults := self.problems.apply(number, message):
                     log_lines = plane_process.last_log_lines(self._links[number].path)
                     self._log.error(
                         "proxied connections dropped because of an internal error", count=faults, last_words=log_lines
                     )
-                self._refresh_problems()
+                self._refresh_port_problems()
             case _:
                 self._log.warning("unexpected message from data plane worker", kind=type(message).__name__)
 
-    def lost(self, number: int, why: str) -> None:
-        self.problems.lost(number, why)
-        self._refresh_problems()
+    def on_worker_lost(self, number: int, why: str) -> None:
+        self.problems.on_worker_lost(number, why)
+        self._refresh_port_problems()
 
-    def _refresh_problems(self) -> None:
+    def _refresh_port_problems(self) -> None:
         self.problems.refresh((self._routes or {}).values(), self.closed_ports)
 
-    def _send_mark(self) -> None:
+    def _send_firewall_mark(self) -> None:
         for link in self._links:
-            link.send(messages.TransparentProxy(self._names.mark))
+            link.send(messages.TransparentProxyConfig(self._names.mark))
 
-    def _confirm(self) -> None:
+    def _acknowledge_table_if_applied(self) -> None:
         """Call ``confirmed`` if every worker and the kernel have applied the latest route table."""
         current = [applied.draining for applied in self._applied.values() if applied.serial == self._serial]
         workers = len(self._links) if self._is_running else 0
         if len(current) == workers and self._kernel.serial == self._serial and self._routes is not None:
-            self._confirmed(self._epoch, _sum([*current, self._kernel.draining()]))
+            self._confirmed(self._epoch, _sum_counters([*current, self._kernel.draining()]))
 
     @property
-    def kernel(self) -> KernelPlane:
+    def nftables_data_plane(self) -> NftablesDataPlane:
         return self._kernel
 
     @property
@@ -340,25 +340,25 @@ class PlaneWorkers:
 
     # -- listeners
 
-    def _close_unrouted(self) -> None:
+    def _close_unrouted_ports(self) -> None:
         """Close the listeners of ports that left the route table. This happens before the workers confirm the table."""
         assert self._routes is not None, "there is a table"
         wanted = {
             address.name(route.port_key) for route in self._routes.values() for address in self._bind_addresses(route)
         }
-        wanted.add(self._mesh_name)
+        wanted.add(self._mesh_listener_name)
         for name, number in [key for key in self._listeners if key[0] not in wanted]:
-            self._links[number].send(Unlisten(name))
+            self._links[number].send(StopListeningCommand(name))
             self._sent_listeners[number].discard(name)
             self._listeners.pop((name, number)).close()
 
-    def _open_routed(self) -> None:
+    def _open_routed_ports(self) -> None:
         """Open the ports in the route table that aren't open yet. The workers must already have their routes."""
         assert self._routes is not None, "there is a table"
-        self._shared.refresh()
+        self._shared.invalidate()
         failures: dict[str, str] = {}
         for route in self._routes.values():
-            failure = self._open(route)
+            failure = self._open_port_listeners(route)
             if failure:
                 failures[route.port_key] = failure
                 if self.closed_ports.get(route.port_key) != failure:
@@ -374,29 +374,29 @@ class PlaneWorkers:
                 for address in self._bind_addresses(route)
                 if (address.name(route.port_key), 0) in self._listeners
             ]
-            for route in nftables_rules.nftables_routes(self._routes.values())
+            for route in nftables_rules.filter_nftables_routes(self._routes.values())
         }
         self._kernel.apply(self._serial, list(self._routes.values()), opened)
-        self._refresh_problems()
-        self._schedule_retry(
+        self._refresh_port_problems()
+        self._schedule_bind_retry(
             any(route.protocol is not Protocol.SCTP for route in self._routes.values() if route.port_key in failures)
         )
 
     def _bind_addresses(self, route: Route) -> Sequence[BindAddress]:
-        return () if self._reserved_reason(route) else bind_addresses(route, self._host, self._node_id)
+        return () if self._get_port_reserved_reason(route) else get_bind_addresses(route, self._host, self._node_id)
 
-    def _reserved_reason(self, route: Route) -> str:
+    def _get_port_reserved_reason(self, route: Route) -> str:
         """Return the reason that this node must not open a published port, or an empty string."""
         is_mesh = route.protocol is Protocol.TCP and route.published_port == self.mesh_port
         if is_mesh or route.port_key in self._reserved_ports:
             return OWN
         return ASSIGNED if route.port_key in self._task_ports else ""
 
-    def _open(self, route: Route) -> str:
+    def _open_port_listeners(self, route: Route) -> str:
         """Open a port's missing listeners. Return the reason for a failure, or an empty string."""
         if route.protocol is Protocol.SCTP:
             return "the data plane does not support sctp"
-        if reason := self._reserved_reason(route):
+        if reason := self._get_port_reserved_reason(route):
             return reason
         for address in self._bind_addresses(route):
             name = address.name(route.port_key)
@@ -405,17 +405,17 @@ class PlaneWorkers:
                     if len(self._listeners) >= self.listeners_max:
                         return TOO_MANY_PORTS
                     try:
-                        self._listeners[name, number] = self._listener(route, address)
+                        self._listeners[name, number] = self._create_listener(route, address)
                     except OSError as error:
                         if address.is_optional and error.errno in ADDRESS_UNAVAILABLE_ERRORS:
                             break
                         return self._bind_failure_reason(route, error)
                 if name not in self._sent_listeners[number]:
                     self._sent_listeners[number].add(name)
-                    link.send(Listen(name), self._listeners[name, number])
+                    link.send(ListenCommand(name), self._listeners[name, number])
         return ""
 
-    def _listener(self, route: Route, address: BindAddress) -> socket.socket:
+    def _create_listener(self, route: Route, address: BindAddress) -> socket.socket:
         """Create a listener whose port is shared only with other workers and with other nodes of this cluster.
 
         Raises OSError if any other process uses the port.
@@ -423,11 +423,11 @@ class PlaneWorkers:
         port, name = route.published_port, address.name(route.port_key)
         if not any((name, number) in self._listeners for number in range(len(self._links))):
             try:
-                return listen(address.host, port, route.protocol, is_first=True)
+                return create_listening_socket(address.host, port, route.protocol, is_first=True)
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or route.port_key not in self._shared:
                     raise
-        return listen(address.host, port, route.protocol)
+        return create_listening_socket(address.host, port, route.protocol)
 
     def _bind_failure_reason(self, route: Route, error: OSError) -> str:
         if error.errno != errno.EADDRINUSE:
@@ -435,53 +435,53 @@ class PlaneWorkers:
         known = self.closed_ports.get(route.port_key, "")
         if known.startswith(TAKEN):  # Reuse the previous reason, because finding the owner scans all processes.
             return known
-        holder = listener_on(route.published_port, route.protocol.value)
+        holder = describe_port_owner(route.published_port, route.protocol.value)
         return f"{TAKEN}: {holder}" if holder else TAKEN
 
-    def _open_mesh(self) -> None:
+    def _open_mesh_listeners(self) -> None:
         """Open each worker's listener for connections from other gateways. All of them use the same port."""
         self._has_mesh = True
         for number, link in enumerate(self._links):
-            name = self._mesh_name
+            name = self._mesh_listener_name
             if (name, number) not in self._listeners:
                 try:
-                    self._listeners[name, number] = self._mesh_listener()
+                    self._listeners[name, number] = self._create_mesh_listener()
                 except OSError as error:
                     self._log.error("failed to open the routing mesh port", port=self.mesh_port, cause=str(error))
                     return
             self.mesh_port = self._listeners[name, number].getsockname()[1]
             if name not in self._sent_listeners[number]:
                 self._sent_listeners[number].add(name)
-                link.send(Listen(name), self._listeners[name, number])
+                link.send(ListenCommand(name), self._listeners[name, number])
 
-    def _mesh_listener(self) -> socket.socket:
+    def _create_mesh_listener(self) -> socket.socket:
         """Create a worker's listener for other gateways, on the same port as the other workers.
 
         If the configured port is in use, the first worker takes a free port instead.
         """
-        others = [listener for (name, _), listener in self._listeners.items() if name == self._mesh_name]
+        others = [listener for (name, _), listener in self._listeners.items() if name == self._mesh_listener_name]
         port = others[0].getsockname()[1] if others else self.mesh_port
         try:
-            return listen(self._host, port, Protocol.TCP, dual_stack=True, is_first=not others)
+            return create_listening_socket(self._host, port, Protocol.TCP, dual_stack=True, is_first=not others)
         except OSError as error:
             if error.errno != errno.EADDRINUSE or others:
                 raise
-        listener = listen(self._host, 0, Protocol.TCP, dual_stack=True, is_first=True)
+        listener = create_listening_socket(self._host, 0, Protocol.TCP, dual_stack=True, is_first=True)
         self._log.warning(
             "routing mesh port is in use, using another port", port=port, instead=listener.getsockname()[1]
         )
         return listener
 
-    async def _watch_addresses(self) -> None:
+    async def _watch_host_addresses(self) -> None:
         """Open ports as soon as their addresses are assigned to this host, for example by keepalived."""
         # If address changes can't be monitored, the ports are opened when the next route table arrives.
         with contextlib.suppress(OSError), monitor_addresses(ADDRESSES) as wait_for_change:
             while True:
                 await wait_for_change()
                 if any(route.ingress.addresses for route in (self._routes or {}).values()):
-                    self._open_routed()
+                    self._open_routed_ports()
 
-    def _schedule_retry(self, needed: bool) -> None:
+    def _schedule_bind_retry(self, needed: bool) -> None:
         """Start or cancel the single retry timer for ports that couldn't be opened."""
         if not needed:
             self._bind_retry_s = BIND_RETRY_S
@@ -494,23 +494,23 @@ class PlaneWorkers:
 
     def _on_bind_retry(self) -> None:
         self._bind_retry = None
-        self._shared.refresh(include_foreign=True)
-        self._open_routed()
+        self._shared.invalidate(include_foreign=True)
+        self._open_routed_ports()
 
-    async def _release(self) -> None:
-        self._schedule_retry(False)
+    async def _release_resources(self) -> None:
+        self._schedule_bind_retry(False)
         await self._owner.close()
-        self._stop_waiting_for_callers()
+        self._unwatch_listeners()
         for listener in self._listeners.values():
             listener.close()
         self._listeners.clear()
 
 
-async def _fail_with(part: KernelPlane | TransparentProxyRules) -> None:
+async def _propagate_failure(part: NftablesDataPlane | TransparentProxyRules) -> None:
     raise await part.failed()
 
 
-def _sum(counts: list[dict[str, int]]) -> dict[str, int]:
+def _sum_counters(counts: list[dict[str, int]]) -> dict[str, int]:
     total: dict[str, int] = {}
     for each in counts:
         for name, count in each.items():

@@ -19,8 +19,14 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.forwarding import Attempt, AwaitChange, ForwardToLeader, Origin, next_action
-from swarmbus.gateway.shell.leadership import Leadership
+from swarmbus.gateway.core.forwarding import (
+    FailedAttempt,
+    ForwardToLeader,
+    RequestOrigin,
+    WaitForLeaderChange,
+    decide_retry_action,
+)
+from swarmbus.gateway.shell.leadership import RaftLeaderTracker
 from swarmbus.kit.bus.api import Bus, Meta, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.flow_control import Inbox
@@ -53,10 +59,10 @@ A caller that times out can't determine whether its request ran.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ProxiedApiRequest:
     name: str
     owner: Owner
-    origin: Origin
+    origin: RequestOrigin
     needs_leader: bool
     may_repeat: bool
     """Whether the request is safe to run twice."""
@@ -69,9 +75,9 @@ class Request:
     """The authenticated user, if the caller is a user of the remote API and not a node."""
 
 
-class Proxy:
+class ApiProxy:
     def __init__(
-        self, bus: Bus, clock: Clock, node_id: str, owners: dict[Owner, SharedConnection], leadership: Leadership
+        self, bus: Bus, clock: Clock, node_id: str, owners: dict[Owner, SharedConnection], leadership: RaftLeaderTracker
     ) -> None:
         self._bus = bus
         self._clock = clock
@@ -87,30 +93,30 @@ class Proxy:
         self._leadership.on_change = self._on_leadership_change
         self._log = Log("proxy")
 
-    async def call(self, request: Request) -> bytes:
+    async def call(self, request: ProxiedApiRequest) -> bytes:
         """Return the reply body. Raises the SwarmError to send to the caller."""
         state = _RequestState(self, request)
         while True:
             try:
                 return await self._await_response(state, self._send(state, request))
             except SwarmError as error:
-                await state.failed(error)
+                await state.prepare_retry_or_raise(error)
 
-    async def _send(self, state: _RequestState, request: Request) -> bytes:
-        connection = await state.connection()
+    async def _send(self, state: _RequestState, request: ProxiedApiRequest) -> bytes:
+        connection = await state.get_connection()
         return await connection.call_raw(
-            request.name, request.body, timeout_s=self.remaining_s(request), meta=state.meta
+            request.name, request.body, timeout_s=self.seconds_until_deadline(request), meta=state.meta
         )
 
-    async def parts(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def parts(self, request: ProxiedApiRequest) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a reply. After the first part, a failure is passed to the caller, which must retry."""
         state = _RequestState(self, request)
         has_started = False
         while True:
             try:
-                connection = await self._await_response(state, state.connection())
+                connection = await self._await_response(state, state.get_connection())
                 async with connection.open_raw(
-                    request.name, request.body, timeout_s=self.remaining_s(request), meta=state.meta
+                    request.name, request.body, timeout_s=self.seconds_until_deadline(request), meta=state.meta
                 ) as parts:
                     while (part := await self._await_response(state, anext(parts, None))) is not None:
                         has_started = True
@@ -118,8 +124,8 @@ class Proxy:
                     return
             except SwarmError as error:
                 if has_started:
-                    raise self._with_leader(error) from error
-                await state.failed(error)
+                    raise self._add_leader_to_error(error) from error
+                await state.prepare_retry_or_raise(error)
 
     async def _await_response(self, state: _RequestState, response: Awaitable[ResultT]) -> ResultT:
         """Wait for another process to respond.
@@ -129,7 +135,7 @@ class Proxy:
         """
         try:
             async with asyncio.timeout(state.local_timeout_s) as state.scope:
-                if state.is_replaced():  # The leader changed while the caller was processing part of the reply.
+                if state.has_leader_changed():  # The leader changed while the caller was processing part of the reply.
                     state.scope.reschedule(asyncio.get_running_loop().time() + LEADER_GRACE_S)
                 self._in_flight[state] = None
                 try:
@@ -138,12 +144,12 @@ class Proxy:
                     del self._in_flight[state]
         except TimeoutError:
             if state.local_timeout_s is not None:
-                self._bypass_local()
+                self._bypass_hung_dispatcher()
             raise state.unresponsive_error() from None
 
-    def bypass_target(self, request: Request) -> ManagerPeer | None:
+    def get_leader_if_local_hung(self, request: ProxiedApiRequest) -> ManagerPeer | None:
         """Return the leader if a request should bypass the hung local dispatcher, or None."""
-        if request.owner is not Owner.DISPATCHER or request.origin is not Origin.USER:
+        if request.owner is not Owner.DISPATCHER or request.origin is not RequestOrigin.USER:
             return None
         if self.leader in {None, self.node_id} or self._clock.monotonic() >= self._bypass_until:
             return None
@@ -153,36 +159,36 @@ class Proxy:
         """Handle a possible leadership change. Requests sent to a former leader fail after ``LEADER_GRACE_S``."""
         until = asyncio.get_running_loop().time() + LEADER_GRACE_S
         for state in self._in_flight:
-            if state.is_replaced() and state.scope is not None and state.scope.when() is None:
+            if state.has_leader_changed() and state.scope is not None and state.scope.when() is None:
                 state.scope.reschedule(until)
-        if any(state.is_replaced() for state in self._streams):
-            asyncio.get_running_loop().call_at(until, self._end_streams)
+        if any(state.has_leader_changed() for state in self._streams):
+            asyncio.get_running_loop().call_at(until, self._close_former_leader_streams)
 
-    def _end_streams(self) -> None:
+    def _close_former_leader_streams(self) -> None:
         """Close the streams that require the leader and are still connected to a former leader.
 
         A former leader closes these streams itself, unless it is hung or partitioned.
         """
-        replaced = [state for state in self._streams if state.needs_leader and state.is_replaced()]
+        replaced = [state for state in self._streams if state.needs_leader and state.has_leader_changed()]
         for state in replaced:
             self._streams[state].end(state.unresponsive_error())
         if any(state.is_local for state in replaced):
-            self._bypass_local()
+            self._bypass_hung_dispatcher()
 
-    def _bypass_local(self) -> None:
+    def _bypass_hung_dispatcher(self) -> None:
         """Redirect users and their streams to the leader, because the local dispatcher is hung."""
         self._bypass_until = self._clock.monotonic() + BYPASS_S
         for state, stream in self._streams.items():
             if state.local_timeout_s is not None:
                 stream.end(state.unresponsive_error())
 
-    async def feed(self, request: Request) -> AsyncGenerator[bytes, None]:
+    async def feed(self, request: ProxiedApiRequest) -> AsyncGenerator[bytes, None]:
         """Yield the bodies of a stream's items. After the first item, an error closes the stream."""
         state = _RequestState(self, request)
         has_started = False
         while True:
             try:
-                connection = await state.connection()
+                connection = await state.get_connection()
                 async with connection.open_raw(request.name, request.body, meta=state.meta) as items:
                     self._streams[state] = items
                     try:
@@ -194,17 +200,19 @@ class Proxy:
                     return
             except SwarmError as error:
                 if has_started:
-                    raise self._with_leader(error) from error
-                await state.failed(error)
+                    raise self._add_leader_to_error(error) from error
+                await state.prepare_retry_or_raise(error)
 
     async def close(self) -> None:
         for _, shared in self._leaders.values():
             await shared.close()
 
-    def remaining_s(self, request: Request) -> float:
+    def seconds_until_deadline(self, request: ProxiedApiRequest) -> float:
         return request.deadline - self._clock.monotonic()
 
-    async def next_step(self, request: Request, attempt: Attempt) -> tuple[ManagerPeer | None, int]:
+    async def choose_retry_target(
+        self, request: ProxiedApiRequest, attempt: FailedAttempt
+    ) -> tuple[ManagerPeer | None, int]:
         """Return the leader to try next (None for the local process) and the new attempt count.
 
         Raises the error for the caller if the request must not be retried.
@@ -213,20 +221,20 @@ class Proxy:
         milliseconds after its raft process, so the first attempt may fail. Without the reset, the attempts made while
         there was no leader would then cause a long backoff.
         """
-        step = next_action(attempt, origin=request.origin, may_repeat=request.may_repeat, local_id=self.node_id)
+        step = decide_retry_action(attempt, origin=request.origin, may_repeat=request.may_repeat, local_id=self.node_id)
         if isinstance(step, ForwardToLeader):
             leader = self._leadership.peer(step.node_id, step.addr)
             if leader is not None:
                 return leader, attempt.number
             self._log.debug("cannot forward request: no connection to the leader", leader=step.node_id)
-            step = AwaitChange(at_most_s=0.2)
-        left_s = self.remaining_s(request) - DEADLINE_MARGIN_S
-        if not isinstance(step, AwaitChange) or left_s <= 0:
-            raise self._with_leader(attempt.error)
+            step = WaitForLeaderChange(at_most_s=0.2)
+        left_s = self.seconds_until_deadline(request) - DEADLINE_MARGIN_S
+        if not isinstance(step, WaitForLeaderChange) or left_s <= 0:
+            raise self._add_leader_to_error(attempt.error)
         changed = await self._leadership.wait_for_change(min(step.at_most_s, left_s))
         return None, 0 if changed else attempt.number
 
-    def _with_leader(self, error: SwarmError) -> SwarmError:
+    def _add_leader_to_error(self, error: SwarmError) -> SwarmError:
         """Add the leader's address and certificate to an error.
 
         A node that was offline needs them, because it may not have the address of any current manager.
@@ -245,7 +253,7 @@ class Proxy:
 
     async def connect_local(self, owner: Owner) -> Connection:
         """Return a connection to one of this node's processes."""
-        return await self._owners[owner].connection()
+        return await self._owners[owner].get_connection()
 
     async def connect_to_leader(self, leader: ManagerPeer) -> Connection:
         """Return the connection to a leader's gateway.
@@ -257,11 +265,11 @@ class Proxy:
         if shared is None or known.addr != leader.addr:
             if shared is not None:
                 await shared.close()
-            shared = SharedConnection(lambda: self._dial(leader.node_id))
+            shared = SharedConnection(lambda: self._dial_leader(leader.node_id))
         self._leaders[leader.node_id] = (leader, shared)
-        return await shared.connection()
+        return await shared.get_connection()
 
-    async def _dial(self, node_id: NodeId) -> Connection:
+    async def _dial_leader(self, node_id: NodeId) -> Connection:
         leader, _ = self._leaders[node_id]
         host, port = parse_address(leader.addr)
         return await self._bus.dial(RemoteAddress(host=host, port=port, certificate=leader.certificate), timeout_s=2.0)
@@ -270,10 +278,10 @@ class Proxy:
 class _RequestState:
     """The forwarding state of one request."""
 
-    def __init__(self, proxy: Proxy, request: Request) -> None:
+    def __init__(self, proxy: ApiProxy, request: ProxiedApiRequest) -> None:
         self._proxy = proxy
         self._request = request
-        self._leader: ManagerPeer | None = proxy.bypass_target(request)
+        self._leader: ManagerPeer | None = proxy.get_leader_if_local_hung(request)
         self._attempts = 0
         self._was_sent = False
         """Whether the current attempt may have reached its destination."""
@@ -303,7 +311,7 @@ class _RequestState:
     @property
     def local_timeout_s(self) -> float | None:
         """The timeout for the local dispatcher while this node is a follower, or None."""
-        is_users = self.is_local and self._request.origin is Origin.USER
+        is_users = self.is_local and self._request.origin is RequestOrigin.USER
         return self._proxy.local_timeout_s if is_users and self._is_follower else None
 
     @property
@@ -311,7 +319,7 @@ class _RequestState:
         """Whether another manager is the leader."""
         return self._proxy.leader not in {None, self._proxy.node_id}
 
-    def is_replaced(self) -> bool:
+    def has_leader_changed(self) -> bool:
         """Return whether this attempt's destination has been replaced as the leader.
 
         This is the case if another manager leads now, and either the destination or no known manager led when the
@@ -334,7 +342,7 @@ class _RequestState:
             request_id=meta.request_id,
         )
 
-    async def connection(self) -> Connection:
+    async def get_connection(self) -> Connection:
         """Return the connection for the next attempt.
 
         A failure raises Unavailable, and means that the request wasn't sent.
@@ -353,15 +361,15 @@ class _RequestState:
         self._was_sent = True
         return connection
 
-    async def failed(self, error: SwarmError) -> None:
+    async def prepare_retry_or_raise(self, error: SwarmError) -> None:
         """Prepare the next attempt, or raise the error for the caller."""
         self._attempts += 1
         self._maybe_executed = self._maybe_executed or error.details.maybe_executed
         if self._maybe_executed:
             error = told_late(error)
-        attempt = Attempt(number=self._attempts, forwarded_to=self._destination_node, error=error)
-        leader, self._attempts = await self._proxy.next_step(self._request, attempt)
-        self._leader = leader or self._proxy.bypass_target(self._request)
+        attempt = FailedAttempt(number=self._attempts, forwarded_to=self._destination_node, error=error)
+        leader, self._attempts = await self._proxy.choose_retry_target(self._request, attempt)
+        self._leader = leader or self._proxy.get_leader_if_local_hung(self._request)
         self._initial_leader = self._proxy.leader
 
     @property

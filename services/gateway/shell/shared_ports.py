@@ -19,14 +19,14 @@ from typing import Final
 from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.runtime.host.ownership import ownership_problem
+from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.host.port_owners import listeners
-from swarmbus.kit.runtime.host.processes import has_our_privileges, opened_by
+from swarmbus.kit.runtime.host.processes import has_our_privileges, list_open_files
 
 _PROTOCOLS: Final = (Protocol.TCP, Protocol.UDP)
 
 
-class SharedPorts:
+class ShareablePortCache:
     """A lazily computed set of shareable ports. Computing it scans all processes on the host."""
 
     def __init__(self, cluster_id: str) -> None:
@@ -38,7 +38,7 @@ class SharedPorts:
         The result is cached, because route tables can arrive many times per second.
         """
 
-    def refresh(self, *, include_foreign: bool = False) -> None:
+    def invalidate(self, *, include_foreign: bool = False) -> None:
         """Invalidate the cached set of shareable ports.
 
         With ``include_foreign``, also recheck the ports that were used by processes outside this cluster's nodes.
@@ -60,11 +60,11 @@ class SharedPorts:
 def find_shared_ports(cluster_id: str) -> frozenset[str]:
     """Return the ports, such as ``80/tcp``, on which only nodes of this cluster listen."""
     opened: set[str] = set()
-    is_ours = cache(lambda directory: _cluster_id_for(directory) == cluster_id)
+    is_ours = cache(lambda directory: _read_cluster_id(directory) == cluster_id)
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # The process may belong to another user, or may have exited.
             if _could_be_node(process) and is_ours(os.readlink(process / "cwd")):
-                opened.update(opened_by(process))
+                opened.update(list_open_files(process))
     ours: set[str] = set()
     others: set[str] = set()
     for protocol in _PROTOCOLS:
@@ -82,13 +82,13 @@ def _could_be_node(process: Path) -> bool:
     return has_our_privileges(process) and (process / "ns/mnt").samefile("/proc/self/ns/mnt")
 
 
-def _cluster_id_for(directory: str) -> str | None:
+def _read_cluster_id(directory: str) -> str | None:
     """Return the cluster ID of the node whose processes use this working directory, or None."""
     state_dir = Path(directory).parent
     try:
         # Check who owns the directory. Any process of our user could run under /tmp, where other users can plant a
         # certificate.
-        if ownership_problem(state_dir):
+        if find_ownership_problem(state_dir):
             return None
         return look_at_identity(state_dir / "certificates").cluster_id
     except (SwarmError, OSError):

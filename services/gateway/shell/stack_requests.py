@@ -19,9 +19,9 @@ from typing import Any, Protocol, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.gateway.core.stack_event_filter import StackEventFilter, filter_history
-from swarmbus.gateway.core.stack_permissions import EVERYTHING, Rule, rule_for
-from swarmbus.gateway.core.stack_scope import Inventory, StackScope
-from swarmbus.gateway.shell.proxy import Proxy, Request
+from swarmbus.gateway.core.stack_permissions import EVERYTHING, StackAccessRule, get_stack_access_rule
+from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
+from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.kit.errors import Cancelled, DeadlineExceeded, SwarmError, Unavailable
 from swarmbus.kit.messages import control, diagnosis, networks, secrets_configs, volumes
 from swarmbus.kit.messages.exec import Measure, OpenExec
@@ -42,7 +42,7 @@ _LISTS: dict[str, Call[control.ListRequest, Any]] = {
     "volumes": volumes.LIST_VOLUMES,
     "local_volumes": volumes.LIST_LOCAL_VOLUMES,
 }
-"""The method that loads each field of ``Inventory``."""
+"""The method that loads each field of ``ClusterObjectSnapshot``."""
 _FIELDS = {"local_volumes": "volumes"}
 RECHECK_INTERVAL_S = 30.0
 """How often a stream checks that its services still belong to the user."""
@@ -50,51 +50,53 @@ QUERY_TIMEOUT_S = 10.0
 """The timeout for the gateway's own queries during a stream."""
 
 
-class Operators(Protocol):
+class UserRequestOperations(Protocol):
     """The operations that ``user_requests`` provides for all users."""
 
-    async def query(self, method: Call[RequestT, ReplyT], message: RequestT, cause: Request) -> ReplyT:
+    async def call_as_gateway(
+        self, method: Call[RequestT, ReplyT], message: RequestT, cause: ProxiedApiRequest
+    ) -> ReplyT:
         """Make a call on the gateway's behalf, within the deadline of the user's request."""
 
-    async def call_joined(self, method: Call[RequestT, ReplyT], request: Request) -> ReplyT:
+    async def call_and_merge_parts(self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest) -> ReplyT:
         """Return the complete reply, with its parts joined."""
 
-    async def authorize(
-        self, message: Value, request: Request, user: User, own_services: Sequence[Service] | None = None
+    async def authorize_operator_request(
+        self, message: Value, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None = None
     ) -> Value:
         """Check an operator's request, and return the request to forward."""
 
 
-class StackRequests:
-    def __init__(self, proxy: Proxy, operators: Operators, clock: Clock) -> None:
+class StackScopedRequestHandler:
+    def __init__(self, proxy: ApiProxy, operators: UserRequestOperations, clock: Clock) -> None:
         self._proxy = proxy
         self._operators = operators
         self._clock = clock
 
-    async def call(self, method: Call[Any, Any], request: Request, user: User) -> Value:
+    async def call(self, method: Call[Any, Any], request: ProxiedApiRequest, user: User) -> Value:
         """Return the reply, filtered for this user. Raises the SwarmError to send to the user."""
-        rule = rule_for(method.name, user)
+        rule = get_stack_access_rule(method.name, user)
         message = (decode_strict if method.is_write else decode)(method.request, request.body)
-        bounds = await self._load_scope(rule.reads, request, user, is_stale=getattr(message, "stale", False))
+        bounds = await self._load_stack_scope(rule.reads, request, user, is_stale=getattr(message, "stale", False))
         prepared = await self._prepare_request(rule, bounds, message, request)
         try:
-            reply = await self._operators.call_joined(method, prepared)
+            reply = await self._operators.call_and_merge_parts(method, prepared)
         except SwarmError as error:
             masked = await self._mask_error(error, message, request, user)
             # Report the same error as for an object in another stack, so that the user can't tell the two apart.
             if method.name == diagnosis.HISTORY.name and masked is not error:
-                masked = bounds.not_found("object", message.ref)
+                masked = bounds.not_found_error("object", message.ref)
             raise masked from None
         if method.name == diagnosis.HISTORY.name:
             return filter_history(bounds, message.ref, reply)
         return rule.filter_reply(bounds, reply)  # type: ignore[no-any-return]
 
-    async def feed(self, method: Feed[Any, Any], request: Request, user: User) -> AsyncGenerator[Value, None]:
+    async def feed(self, method: Feed[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[Value, None]:
         """Yield a stream's items, filtered for this user."""
-        rule = rule_for(method.name, user)
+        rule = get_stack_access_rule(method.name, user)
         message = decode_strict(method.request, request.body)
         changes = StackEventFilter(message) if isinstance(message, control.WatchObjects) else None
-        bounds = await self._load_scope(() if changes else rule.reads, request, user)
+        bounds = await self._load_stack_scope(() if changes else rule.reads, request, user)
         if changes is None:
             prepared = await self._prepare_request(rule, bounds, message, request)
         else:
@@ -113,7 +115,7 @@ class StackRequests:
                         if (seen := changes.filter_events(decoded)) is not None:
                             yield seen
                     else:  # Load the state only now that the stream has started, so that no change is missed.
-                        changes.start(await self._load_scope(rule.reads, request, user, is_stale=True))
+                        changes.start(await self._load_stack_scope(rule.reads, request, user, is_stale=True))
                         yield replace(decoded, events=())
                     has_started = True
         except SwarmError as error:
@@ -121,60 +123,64 @@ class StackRequests:
                 error, message, self._with_new_deadline(request) if has_started else request, user
             ) from None
 
-    async def _recheck_ownership(self, bounds: StackScope, request: Request, user: User) -> None:
+    async def _recheck_ownership(self, bounds: StackScope, request: ProxiedApiRequest, user: User) -> None:
         """Raise Unavailable if a service has left the user's stacks since the stream started.
 
         When the client retries, the new stream excludes that service. If the services can't be loaded, the stream
         continues.
         """
         try:
-            now = await self._load_scope(("services",), self._with_new_deadline(request), user, is_stale=True)
+            now = await self._load_stack_scope(("services",), self._with_new_deadline(request), user, is_stale=True)
         except SwarmError:
             return
         if not bounds.own_services.keys().isdisjoint(each.id for each in now.others):
             raise Unavailable("a service was moved out of the stacks that you can access during the request: try again")
 
-    def _with_new_deadline(self, request: Request) -> Request:
+    def _with_new_deadline(self, request: ProxiedApiRequest) -> ProxiedApiRequest:
         """Return a copy of a stream's request with a new deadline, for the gateway's own queries.
 
         The original deadline applied only until the stream's first item.
         """
         return dataclasses.replace(request, deadline=self._clock.monotonic() + QUERY_TIMEOUT_S)
 
-    async def _prepare_request(self, rule: Rule, bounds: StackScope, message: Value, request: Request) -> Request:
+    async def _prepare_request(
+        self, rule: StackAccessRule, bounds: StackScope, message: Value, request: ProxiedApiRequest
+    ) -> ProxiedApiRequest:
         """Apply the stack rule and then the operator checks, and return the request to forward."""
         message = rule.check(bounds, message)
         try:
-            message = await self._operators.authorize(
+            message = await self._operators.authorize_operator_request(
                 message, request, bounds.user, tuple(bounds.own_services.values())
             )
         except SwarmError as error:
             raise await self._mask_error(error, message, request, bounds.user) from None
         return dataclasses.replace(request, body=encode(message))
 
-    async def _mask_error(self, error: SwarmError, message: Value, request: Request, user: User) -> SwarmError:
+    async def _mask_error(
+        self, error: SwarmError, message: Value, request: ProxiedApiRequest, user: User
+    ) -> SwarmError:
         """Mask the names of hidden objects in an error."""
         if isinstance(error, Unavailable | DeadlineExceeded | Cancelled):
             return error  # These errors need no masking, because they reveal nothing about cluster objects.
         annotations = getattr(getattr(message, "spec", None), "annotations", None)
-        bounds = await self._load_scope(EVERYTHING, request, user, is_stale=True)
-        return bounds.masked_error(error, "" if annotations is None else annotations.name)
+        bounds = await self._load_stack_scope(EVERYTHING, request, user, is_stale=True)
+        return bounds.mask_names_in_error(error, "" if annotations is None else annotations.name)
 
-    async def _load_scope(
-        self, reads: Iterable[str], request: Request, user: User, *, is_stale: bool = False
+    async def _load_stack_scope(
+        self, reads: Iterable[str], request: ProxiedApiRequest, user: User, *, is_stale: bool = False
     ) -> StackScope:
         """Load the cluster state that is needed to check a request."""
         wanted = control.ListRequest(stale=is_stale, bare=True)
-        inventory = Inventory()
+        inventory = ClusterObjectSnapshot()
         for name in reads:
             if name != "tasks":
-                reply = await self._operators.query(_LISTS[name], wanted, request)
+                reply = await self._operators.call_as_gateway(_LISTS[name], wanted, request)
                 inventory = replace(inventory, **{name: getattr(reply, _FIELDS.get(name, name))})
         bounds = StackScope(user, inventory)
         if "tasks" not in reads or not bounds.own_services:
             return bounds
         filters = control.Filters(service_ids=tuple(bounds.own_services))
-        found = await self._operators.query(control.LIST_TASKS, replace(wanted, filters=filters), request)
+        found = await self._operators.call_as_gateway(control.LIST_TASKS, replace(wanted, filters=filters), request)
         return StackScope(user, replace(inventory, tasks=found.tasks))
 
 

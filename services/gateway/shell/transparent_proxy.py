@@ -20,7 +20,7 @@ from pathlib import Path
 
 from swarmbus.gateway.core import transparent_proxy
 from swarmbus.kit.runtime.host import system_commands
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -41,7 +41,7 @@ class TransparentProxyRules:
         """The reason that transparent proxying is unavailable although a port requests it."""
         self._node_id = node_id
         self._changed = changed
-        self._reply_mark = transparent_proxy.reply_mark(node_id)
+        self._reply_mark = transparent_proxy.reply_firewall_mark(node_id)
         self._expected_listing = ""
         """The expected output of the commands that list the rules and routes. Empty until the rules are installed."""
         self._wanted = asyncio.Event()
@@ -69,19 +69,19 @@ class TransparentProxyRules:
     async def remove_rules(self) -> None:
         """Remove the rules after the last connection that needs them has closed."""
         if self._expected_listing:
-            with contextlib.suppress(ProgramFailed):
+            with contextlib.suppress(SystemCommandFailed):
                 await system_commands.run(
-                    "nft", "delete", "table", "inet", transparent_proxy.replies_table(self._node_id)
+                    "nft", "delete", "table", "inet", transparent_proxy.reply_nftables_table_name(self._node_id)
                 )
-            with contextlib.suppress(ProgramFailed):
+            with contextlib.suppress(SystemCommandFailed):
                 await remove_local_routing(self._reply_mark)
 
     async def _reconcile_loop(self) -> None:
         while True:
             await self._wanted.wait()
             try:
-                await self._refresh()
-            except ProgramFailed as error:
+                await self._verify_and_install_rules()
+            except SystemCommandFailed as error:
                 if not self._wanted.is_set():
                     continue
                 if self.failure != str(error):
@@ -89,31 +89,31 @@ class TransparentProxyRules:
                         "transparent proxying unavailable, tasks see the node's address instead of the client's",
                         cause=str(error),
                     )
-                self._set_mark(0, str(error))
+                self._set_firewall_mark(0, str(error))
             await asyncio.sleep(REFRESH_S)
 
-    async def _refresh(self) -> None:
+    async def _verify_and_install_rules(self) -> None:
         """Verify the rules, and install them if they are missing or changed. Raises ProgramFailed."""
         if os.geteuid() != 0:
-            raise ProgramFailed("transparent proxying needs root")
-        with contextlib.suppress(ProgramFailed):
+            raise SystemCommandFailed("transparent proxying needs root")
+        with contextlib.suppress(SystemCommandFailed):
             if self._expected_listing and await self._list_rules() == self._expected_listing:
                 return
         if self._expected_listing:
             self._log.warning("transparent proxy rules were modified externally, restoring them")
         await add_local_routing(self._reply_mark)
-        await system_commands.run("nft", "-f", "-", input_text=transparent_proxy.script(self._node_id))
+        await system_commands.run("nft", "-f", "-", input_text=transparent_proxy.build_nftables_script(self._node_id))
         self._expected_listing = await self._list_rules()
-        self._set_mark(transparent_proxy.client_mark(self._node_id), "")
+        self._set_firewall_mark(transparent_proxy.client_firewall_mark(self._node_id), "")
 
-    def _set_mark(self, mark: int, failure: str) -> None:
+    def _set_firewall_mark(self, mark: int, failure: str) -> None:
         self.failure = failure
         if mark != self.mark:
             self.mark = mark
             self._changed()
 
     async def _list_rules(self) -> str:
-        table = transparent_proxy.replies_table(self._node_id)
+        table = transparent_proxy.reply_nftables_table_name(self._node_id)
         rules = await system_commands.run("nft", "--stateless", "list", "table", "inet", table)
         return rules + await list_local_routing(self._reply_mark)
 
@@ -123,7 +123,7 @@ async def add_local_routing(mark: int) -> None:
 
     Safe to call more than once. Raises ProgramFailed.
     """
-    for family in _families():
+    for family in _supported_ip_family_flags():
         if not await _rules(family, mark):
             await system_commands.run("ip", family, "rule", "add", "fwmark", hex(mark), "lookup", str(mark))
         await system_commands.run("ip", family, "route", "replace", "local", "default", "dev", "lo", "table", str(mark))
@@ -131,7 +131,7 @@ async def add_local_routing(mark: int) -> None:
 
 async def remove_local_routing(mark: int) -> None:
     """Undo ``add_local_routing``. Idempotent. Raises ProgramFailed."""
-    for family in _families():
+    for family in _supported_ip_family_flags():
         if await _rules(family, mark):
             await system_commands.run("ip", family, "rule", "del", "fwmark", hex(mark), "lookup", str(mark))
             await system_commands.run("ip", family, "route", "flush", "table", str(mark))
@@ -139,8 +139,11 @@ async def remove_local_routing(mark: int) -> None:
 
 async def list_local_routing(mark: int) -> str:
     """Return the listing of the rules and routes from ``add_local_routing``. Raises ProgramFailed if some are missing."""
-    listings = [await _rules(family, mark) for family in _families()]
-    listings += [await system_commands.run("ip", family, "route", "show", "table", str(mark)) for family in _families()]
+    listings = [await _rules(family, mark) for family in _supported_ip_family_flags()]
+    listings += [
+        await system_commands.run("ip", family, "route", "show", "table", str(mark))
+        for family in _supported_ip_family_flags()
+    ]
     return "".join(listings)
 
 
@@ -148,7 +151,7 @@ async def _rules(family: str, mark: int) -> str:
     return await system_commands.run("ip", family, "rule", "list", "fwmark", hex(mark))
 
 
-def _families() -> tuple[str, ...]:
+def _supported_ip_family_flags() -> tuple[str, ...]:
     """Return the ``ip`` flags for the address families that this host supports. Many servers disable IPv6."""
     try:
         return ("-4",) if _NO_V6.read_text().strip() == "1" else ("-4", "-6")

@@ -17,14 +17,20 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.forwarding import Origin
-from swarmbus.gateway.shell.proxy import Proxy, Request
+from swarmbus.gateway.core.forwarding import RequestOrigin
+from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.kit.bus.api import Caller, Meta
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import extensions
 from swarmbus.kit.messages.control import GetRequest
 from swarmbus.kit.messages.method import Call
-from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, decode_user, resource_name, resource_of
+from swarmbus.kit.model.security.users import (
+    LAST_USED_INTERVAL_S,
+    User,
+    decode_user,
+    encode_user_resource,
+    user_resource_name,
+)
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.codec import decode, encode
@@ -35,7 +41,7 @@ TIMEOUT_S = 10.0
 
 
 class LastSeenTracker:
-    def __init__(self, proxy: Proxy, clock: Clock, me: Caller) -> None:
+    def __init__(self, proxy: ApiProxy, clock: Clock, me: Caller) -> None:
         self._proxy = proxy
         self._clock = clock
         self._me = me
@@ -58,29 +64,29 @@ class LastSeenTracker:
         while True:
             user = await self._waiting.get()
             with suppress(SwarmError):
-                await self._write(user)
+                await self._store_last_seen_time(user)
             oldest = self._clock.wall() - LAST_USED_INTERVAL_S
             self._recorded = {key: at for key, at in self._recorded.items() if at > oldest}
 
-    async def _write(self, user: User) -> None:
-        message = GetRequest(ref=resource_name(user.name))
-        resource = (await self._call(extensions.GET_RESOURCE, message)).resource
+    async def _store_last_seen_time(self, user: User) -> None:
+        message = GetRequest(ref=user_resource_name(user.name))
+        resource = (await self._call_control_api(extensions.GET_RESOURCE, message)).resource
         known = decode_user(resource)
         if known is None or known.public_key != user.public_key:
             return
-        payload = resource_of(replace(known, used_at=self._recorded[user.public_key])).payload
+        payload = encode_user_resource(replace(known, used_at=self._recorded[user.public_key])).payload
         request = extensions.UpdateResourceRequest(
             resource_id=resource.id, version=resource.meta.version, spec=replace(resource.spec, payload=payload)
         )
-        await self._call(extensions.UPDATE_RESOURCE, request)
+        await self._call_control_api(extensions.UPDATE_RESOURCE, request)
 
-    async def _call(
+    async def _call_control_api(
         self, method: Call[RequestT, extensions.ResourceReply], message: RequestT
     ) -> extensions.ResourceReply:
-        request = Request(
+        request = ProxiedApiRequest(
             name=method.name,
             owner=method.owner,
-            origin=Origin.USER,
+            origin=RequestOrigin.USER,
             needs_leader=method.leader,
             may_repeat=method.idempotent,
             body=encode(message),

@@ -22,14 +22,14 @@ from swarmbus.gateway.core import operator_permissions
 from swarmbus.gateway.core.redaction import (
     may_have_fingerprints,
     needs_no_redaction,
-    redact_for,
+    redact_for_role,
     without_system_fingerprints,
 )
-from swarmbus.gateway.core.reserved_labels import Target
+from swarmbus.gateway.core.reserved_labels import LabeledObjectType
 from swarmbus.gateway.core.role_permissions import ROLE_IS_ENOUGH
 from swarmbus.gateway.core.system_secrets import BUILT_IN, SystemSecrets, find_system_secrets
-from swarmbus.gateway.shell.proxy import Proxy, Request
-from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackRequests
+from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
+from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
 from swarmbus.kit.bus.api import Meta
 from swarmbus.kit.bus.requests import may_lack_multipart
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
@@ -40,7 +40,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.wire.chunking import encoded_parts, join_parts
+from swarmbus.kit.wire.chunking import encode_in_parts, join_parts
 from swarmbus.kit.wire.codec import decode, decode_strict, encode
 
 RequestT = TypeVar("RequestT", bound=Value)
@@ -67,70 +67,76 @@ Operators aren't allowed to change these system secrets.
 """
 
 
-class UserRequests:
-    def __init__(self, proxy: Proxy, clock: Clock) -> None:
+class UserRequestHandler:
+    def __init__(self, proxy: ApiProxy, clock: Clock) -> None:
         self._proxy = proxy
         self._clock = clock
-        self._stacks = StackRequests(proxy, self, clock)
+        self._stacks = StackScopedRequestHandler(proxy, self, clock)
 
-    async def call(self, method: Call[Any, Any], request: Request, user: User) -> bytes:
+    async def call(self, method: Call[Any, Any], request: ProxiedApiRequest, user: User) -> bytes:
         """Return the reply body, redacted for this user. Raises the SwarmError to send to the user."""
         if user.stacks:
-            reply = encode(redact_for(user.role, await self._stacks.call(method, request, user)))
+            reply = encode(redact_for_role(user.role, await self._stacks.call(method, request, user)))
         else:
             reply = _redact_body(
-                user.role, method.reply, await self._proxy.call(await self._authorized_request(method, request, user))
+                user.role, method.reply, await self._proxy.call(await self._authorize_request(method, request, user))
             )
-        return await self._hide_fingerprints(method.reply, reply, request, user)
+        return await self._hide_system_secret_fingerprints(method.reply, reply, request, user)
 
-    async def parts(self, method: Call[Any, Any], request: Request, user: User) -> AsyncGenerator[bytes, None]:
+    async def parts(
+        self, method: Call[Any, Any], request: ProxiedApiRequest, user: User
+    ) -> AsyncGenerator[bytes, None]:
         """Yield the parts of the reply, each redacted for this user."""
         if user.stacks:
-            for part in encoded_parts(redact_for(user.role, await self._stacks.call(method, request, user))):
-                yield await self._hide_fingerprints(method.reply, part, request, user)
+            for part in encode_in_parts(redact_for_role(user.role, await self._stacks.call(method, request, user))):
+                yield await self._hide_system_secret_fingerprints(method.reply, part, request, user)
             return
-        async with aclosing(self._proxy.parts(await self._authorized_request(method, request, user))) as parts:
+        async with aclosing(self._proxy.parts(await self._authorize_request(method, request, user))) as parts:
             async for part in parts:
-                yield await self._hide_fingerprints(
+                yield await self._hide_system_secret_fingerprints(
                     method.reply, _redact_body(user.role, method.reply, part), request, user
                 )
 
-    async def feed(self, method: Feed[Any, Any], request: Request, user: User) -> AsyncGenerator[bytes, None]:
+    async def feed(self, method: Feed[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[bytes, None]:
         if user.stacks:
             async with aclosing(self._stacks.feed(method, request, user)) as seen:
                 async for each in seen:
-                    yield await self._hide_fingerprints(method.item, encode(redact_for(user.role, each)), request, user)
+                    yield await self._hide_system_secret_fingerprints(
+                        method.item, encode(redact_for_role(user.role, each)), request, user
+                    )
             return
-        async with aclosing(self._proxy.feed(await self._authorized_request(method, request, user))) as items:
+        async with aclosing(self._proxy.feed(await self._authorize_request(method, request, user))) as items:
             async for item in items:
-                yield await self._hide_fingerprints(
+                yield await self._hide_system_secret_fingerprints(
                     method.item, _redact_body(user.role, method.item, item), request, user
                 )
 
-    async def _hide_fingerprints(self, kind: type[Value], body: bytes, request: Request, user: User) -> bytes:
+    async def _hide_system_secret_fingerprints(
+        self, kind: type[Value], body: bytes, request: ProxiedApiRequest, user: User
+    ) -> bytes:
         """Remove the fingerprints of swarmbus's own secrets from a reply to an operator.
 
-        For viewers, ``redact_for`` has already removed the fingerprints of all secrets.
+        For viewers, ``redact_for_role`` has already removed the fingerprints of all secrets.
         """
         if user.role is not UserRole.OPERATOR or kind not in _WITH_SECRETS or not may_have_fingerprints(body):
             return body
         # Use a new deadline, because a stream outlasts the original one. Allow stale data, because stale reads and
         # watches must work without a leader.
         request = dataclasses.replace(request, deadline=self._clock.monotonic() + QUERY_TIMEOUT_S)
-        _, system = await self._inventory(request, None, is_stale=True)
+        _, system = await self._load_services_and_system_secrets(request, None, is_stale=True)
         return encode(without_system_fingerprints(decode(kind, body), system))
 
-    async def _authorized_request(
-        self, method: Call[Any, Any] | Feed[Any, Any], request: Request, user: User
-    ) -> Request:
+    async def _authorize_request(
+        self, method: Call[Any, Any] | Feed[Any, Any], request: ProxiedApiRequest, user: User
+    ) -> ProxiedApiRequest:
         """Check a request and return the version to forward. Raises PermissionDenied."""
         if user.role is UserRole.ADMIN or method.name in ROLE_IS_ENOUGH:
             return request
         message = decode_strict(method.request, request.body)
-        return dataclasses.replace(request, body=encode(await self.authorize(message, request, user)))
+        return dataclasses.replace(request, body=encode(await self.authorize_operator_request(message, request, user)))
 
-    async def authorize(
-        self, message: Value, request: Request, user: User, own_services: Sequence[Service] | None = None
+    async def authorize_operator_request(
+        self, message: Value, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None = None
     ) -> Value:
         """Check an operator's request and return the request to forward. Raises PermissionDenied.
 
@@ -142,85 +148,98 @@ class UserRequests:
         if request.name in ROLE_IS_ENOUGH:
             return message
         if isinstance(message, _ServiceWrite):
-            return await self._check_service(message, request, user, own_services)
+            return await self._authorize_service_request(message, request, user, own_services)
         if isinstance(message, _SecretWrite):
-            return await self._check_secret(message, request, user, own_services)
+            return await self._authorize_secret_request(message, request, user, own_services)
         if isinstance(message, _ConfigWrite):
-            return await self._check_config(message, request, user, own_services)
+            return await self._authorize_config_request(message, request, user, own_services)
         if isinstance(message, OpenExec | control.RemoveTaskRequest):
-            return await self._check_task(message, request, user)
+            return await self._authorize_task_request(message, request, user)
         if isinstance(message, networks.CreateNetworkRequest | networks.RemoveNetworkRequest):
-            return await self._check_network(message, request, user)
+            return await self._authorize_network_request(message, request, user)
         if isinstance(message, quotas.CheckQuotasRequest):
-            if operator_permissions.planned_specs(user, message):
-                operator_permissions.check_plan(user, message, *await self._inventory(request, own_services))
+            if operator_permissions.get_planned_service_specs(user, message):
+                operator_permissions.check_deployment_plan(
+                    user, message, *await self._load_services_and_system_secrets(request, own_services)
+                )
             return message
         raise PermissionDenied(f"{request.name} is for admins only")
 
-    async def _check_service(
-        self, message: _ServiceWrite, request: Request, user: User, own_services: Sequence[Service] | None
+    async def _authorize_service_request(
+        self, message: _ServiceWrite, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None
     ) -> Value:
-        services, system = await self._inventory(request, own_services)
+        services, system = await self._load_services_and_system_secrets(request, own_services)
         match message:
             case control.CreateServiceRequest():
-                operator_permissions.check_creation(user, message.spec, services, system)
+                operator_permissions.check_service_creation(user, message.spec, services, system)
             case control.UpdateServiceRequest():
-                operator_permissions.check_update(user, message, services, system)
+                operator_permissions.check_service_update(user, message, services, system)
             case control.RemoveServiceRequest():
-                operator_permissions.check_removal(user, message.service_id, services, system)
+                operator_permissions.check_service_removal(user, message.service_id, services, system)
         return message
 
-    async def _check_secret(
-        self, message: _SecretWrite, request: Request, user: User, own_services: Sequence[Service] | None
+    async def _authorize_secret_request(
+        self, message: _SecretWrite, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None
     ) -> Value:
         if isinstance(message, secrets_configs.CreateSecretRequest):
-            operator_permissions.check_new_secret(user, message.spec, *await self._inventory(request, own_services))
+            operator_permissions.check_new_secret(
+                user, message.spec, *await self._load_services_and_system_secrets(request, own_services)
+            )
             return message
         stored = (
-            await self.query(secrets_configs.GET_SECRET, control.GetRequest(ref=message.secret_id), request)
+            await self.call_as_gateway(secrets_configs.GET_SECRET, control.GetRequest(ref=message.secret_id), request)
         ).secret
-        services, system = await self._inventory(request, own_services)
-        operator_permissions.check_secret(user, stored.spec, system)
+        services, system = await self._load_services_and_system_secrets(request, own_services)
+        operator_permissions.check_secret_write(user, stored.spec, system)
         if isinstance(message, secrets_configs.UpdateSecretRequest):
-            operator_permissions.check_secret(user, message.spec, system)
-            operator_permissions.check_version("secret", stored, message.version)
-            operator_permissions.check_labels(
-                user, Target.SECRET, message.spec.annotations, stored.spec.annotations.labels
+            operator_permissions.check_secret_write(user, message.spec, system)
+            operator_permissions.check_version_unchanged("secret", stored, message.version)
+            operator_permissions.check_reserved_labels(
+                user, LabeledObjectType.SECRET, message.spec.annotations, stored.spec.annotations.labels
             )
         elif isinstance(message, secrets_configs.RotateSecretRequest):
-            operator_permissions.check_rotation(user, stored.name, services, system)
+            operator_permissions.check_secret_or_config_rotation(user, stored.name, services, system)
         return replace(message, secret_id=stored.id)
 
-    async def _check_config(
-        self, message: _ConfigWrite, request: Request, user: User, own_services: Sequence[Service] | None
+    async def _authorize_config_request(
+        self, message: _ConfigWrite, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None
     ) -> Value:
         if isinstance(message, secrets_configs.CreateConfigRequest):
-            operator_permissions.check_labels(user, Target.CONFIG, message.spec.annotations, {})
-            operator_permissions.check_expiry(
-                user, message.spec.annotations, None, *await self._inventory(request, own_services)
+            operator_permissions.check_reserved_labels(user, LabeledObjectType.CONFIG, message.spec.annotations, {})
+            operator_permissions.check_stack_expiry(
+                user,
+                message.spec.annotations,
+                None,
+                *await self._load_services_and_system_secrets(request, own_services),
             )
             return message
         if isinstance(message, secrets_configs.RemoveConfigRequest):
             # No check is needed: swarmbus has no configs of its own, and the leader doesn't remove one in use.
             return message
         stored = (
-            await self.query(secrets_configs.GET_CONFIG, control.GetRequest(ref=message.config_id), request)
+            await self.call_as_gateway(secrets_configs.GET_CONFIG, control.GetRequest(ref=message.config_id), request)
         ).config
-        services, system = await self._inventory(request, own_services)
+        services, system = await self._load_services_and_system_secrets(request, own_services)
         if isinstance(message, secrets_configs.UpdateConfigRequest):
-            operator_permissions.check_version("config", stored, message.version)
-            operator_permissions.check_labels(
-                user, Target.CONFIG, message.spec.annotations, stored.spec.annotations.labels
+            operator_permissions.check_version_unchanged("config", stored, message.version)
+            operator_permissions.check_reserved_labels(
+                user, LabeledObjectType.CONFIG, message.spec.annotations, stored.spec.annotations.labels
             )
-            operator_permissions.check_expiry(user, message.spec.annotations, stored, services, system)
+            operator_permissions.check_stack_expiry(user, message.spec.annotations, stored, services, system)
         else:
-            operator_permissions.check_rotation(user, stored.name, services, system)
+            operator_permissions.check_secret_or_config_rotation(user, stored.name, services, system)
         return replace(message, config_id=stored.id)
 
-    async def _check_task(self, message: OpenExec | control.RemoveTaskRequest, request: Request, user: User) -> Value:
-        found = await self.query(control.GET_TASK, control.GetRequest(ref=message.task_id), request)
+    async def _authorize_task_request(
+        self, message: OpenExec | control.RemoveTaskRequest, request: ProxiedApiRequest, user: User
+    ) -> Value:
+        found = await self.call_as_gateway(control.GET_TASK, control.GetRequest(ref=message.task_id), request)
         if isinstance(message, OpenExec):
-            system = BUILT_IN if isinstance(message.act, Measure) else (await self._inventory(request, None))[1]
+            system = (
+                BUILT_IN
+                if isinstance(message.act, Measure)
+                else (await self._load_services_and_system_secrets(request, None))[1]
+            )
             operator_permissions.check_task_access(
                 user, message.act, None if found.spec is None else found.spec.task, system
             )
@@ -229,43 +248,52 @@ class UserRequests:
             operator_permissions.check_not_system_service(user, found.spec.task, found.spec.annotations.name)
         return replace(message, task_id=found.task.id)
 
-    async def _check_network(
-        self, message: networks.CreateNetworkRequest | networks.RemoveNetworkRequest, request: Request, user: User
+    async def _authorize_network_request(
+        self,
+        message: networks.CreateNetworkRequest | networks.RemoveNetworkRequest,
+        request: ProxiedApiRequest,
+        user: User,
     ) -> Value:
         if isinstance(message, networks.CreateNetworkRequest):
             operator_permissions.check_network(user, message.spec)
             return message
-        stored = (await self.query(networks.GET_NETWORK, control.GetRequest(ref=message.network_id), request)).network
+        stored = (
+            await self.call_as_gateway(networks.GET_NETWORK, control.GetRequest(ref=message.network_id), request)
+        ).network
         operator_permissions.check_network_removal(user, stored)
         return replace(message, network_id=stored.id)
 
-    async def _inventory(
-        self, request: Request, own_services: Sequence[Service] | None, *, is_stale: bool = False
+    async def _load_services_and_system_secrets(
+        self, request: ProxiedApiRequest, own_services: Sequence[Service] | None, *, is_stale: bool = False
     ) -> tuple[Sequence[Service], SystemSecrets]:
         """Return the services to check a request against, and the secrets that swarmbus itself uses.
 
         The system secrets are determined from the objects of all stacks, even if ``own_services`` is given.
         """
         everything = control.ListRequest(stale=is_stale)
-        services = (await self.query(control.LIST_SERVICES, everything, request)).services
+        services = (await self.call_as_gateway(control.LIST_SERVICES, everything, request)).services
         system = find_system_secrets(
-            (await self.query(control.GET_CLUSTER, control.GetRequest(ref="", stale=is_stale), request)).cluster.spec,
+            (
+                await self.call_as_gateway(control.GET_CLUSTER, control.GetRequest(ref="", stale=is_stale), request)
+            ).cluster.spec,
             services,
-            (await self.query(secrets_configs.LIST_SECRETS, everything, request)).secrets,
-            (await self.query(volumes.LIST_VOLUMES, everything, request)).volumes,
+            (await self.call_as_gateway(secrets_configs.LIST_SECRETS, everything, request)).secrets,
+            (await self.call_as_gateway(volumes.LIST_VOLUMES, everything, request)).volumes,
         )
         return services if own_services is None else own_services, system
 
-    async def query(self, method: Call[RequestT, ReplyT], message: RequestT, cause: Request) -> ReplyT:
+    async def call_as_gateway(
+        self, method: Call[RequestT, ReplyT], message: RequestT, cause: ProxiedApiRequest
+    ) -> ReplyT:
         """Make a call on the gateway's behalf, within the deadline of the user's request."""
         meta = Meta(caller=cause.meta.caller, cause=cause.meta.cause)
         request = dataclasses.replace(
             cause, name=method.name, owner=method.owner, needs_leader=method.leader, may_repeat=True,
             body=encode(message), meta=meta,
         )  # fmt: skip
-        return await self.call_joined(method, request)
+        return await self.call_and_merge_parts(method, request)
 
-    async def call_joined(self, method: Call[RequestT, ReplyT], request: Request) -> ReplyT:
+    async def call_and_merge_parts(self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest) -> ReplyT:
         """Return the complete reply, with its parts joined."""
         if method.in_parts:
             try:
@@ -278,4 +306,4 @@ class UserRequests:
 
 
 def _redact_body(role: UserRole, kind: type[Value], body: bytes) -> bytes:
-    return body if needs_no_redaction(role, kind) else encode(redact_for(role, decode(kind, body)))
+    return body if needs_no_redaction(role, kind) else encode(redact_for_role(role, decode(kind, body)))

@@ -24,9 +24,9 @@ from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import User, decode_user
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.state.tables import Table, decode_object
-from swarmbus.kit.state.transaction import Action, Change
+from swarmbus.kit.state.transaction import Action, StoredObjectChange
 
 REFRESH_S = 60.0
 """The maximum interval between checks for expired users. The limit matters if the system clock is adjusted."""
@@ -37,13 +37,13 @@ During the delay, new requests from the user are already denied.
 """
 
 
-class Users:
+class UserAccountCache:
     def __init__(self, raft: SharedConnection, clock: Clock) -> None:
         self._raft = raft
         self._clock = clock
         self.by_key: Mapping[bytes, User] | None = None
         """Users by public key and by token digest. None while the store is unavailable."""
-        self._changes = Changes()
+        self._changes = ChangeNotifier()
         self._log = Log("users")
 
     async def watch(self) -> None:
@@ -51,17 +51,17 @@ class Users:
         request = store.WatchRequest(tables=(Table.RESOURCE,))
         while True:
             with suppress(SwarmError):
-                connection = await self._raft.connection()
+                connection = await self._raft.get_connection()
                 found: dict[str, User] = {}
                 async with connection.open(store.WATCH, request) as items:
                     async for item in items:
                         back_off.reset()
                         if item.reset:
                             found = {}
-                        _apply(found, item.changes)
+                        _apply_user_changes(found, item.changes)
                         if item.synced and (item.reset or item.changes or self.by_key is None):
                             self.by_key = _index_by_credential(user for _, user in sorted(found.items()))
-                            self._changes.announce()
+                            self._changes.notify_all()
             self.by_key = None
             await back_off.wait()
 
@@ -90,7 +90,7 @@ def _index_by_credential(users: Iterable[User]) -> dict[bytes, User]:
     return {credential: user for user in users for credential in (user.public_key, user.token_digest) if credential}
 
 
-def _apply(found: dict[str, User], changes: Iterable[Change]) -> None:
+def _apply_user_changes(found: dict[str, User], changes: Iterable[StoredObjectChange]) -> None:
     for change in changes:
         found.pop(change.id, None)
         if change.action is Action.REMOVE:

@@ -17,8 +17,16 @@ import socket
 from pathlib import Path
 from typing import Protocol
 
-from swarmbus.gateway.plane.channel import Channel, ChannelLost
-from swarmbus.gateway.plane.messages import BUILD, HealthRequest, Held, Hello, Holding, Message, Retire
+from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
+from swarmbus.gateway.plane.messages import (
+    BUILD,
+    HealthRequest,
+    ListenerHandoff,
+    ListenerHandoffComplete,
+    Message,
+    RetireWorkerCommand,
+    WorkerHello,
+)
 from swarmbus.gateway.shell import plane_process
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.runtime.log import Log
@@ -44,29 +52,29 @@ class WorkerHung(ChannelLost):
     """The worker didn't respond to repeated health checks."""
 
 
-class LinkOwner(Protocol):
+class WorkerLinkCallbacks(Protocol):
     """Owns the listeners and the route table, and receives events about the workers."""
 
-    def holding(self, number: int, key: str, listener: socket.socket) -> None:
+    def on_listener_received(self, number: int, key: str, listener: socket.socket) -> None:
         """Receive one of a worker's listeners."""
 
-    def joined(self, number: int, held: frozenset[str]) -> None:
+    def on_worker_connected(self, number: int, held: frozenset[str]) -> None:
         """Handle a newly connected worker by sending it the state that it lacks. ``held`` names its listeners."""
 
-    def received(self, number: int, message: Message) -> None:
+    def on_worker_message(self, number: int, message: Message) -> None:
         """Handle a message from a worker."""
 
-    def lost(self, number: int, why: str) -> None:
+    def on_worker_lost(self, number: int, why: str) -> None:
         """Handle the loss of a worker and its connections."""
 
 
 class WorkerLink:
     def __init__(
-        self, run_dir: Path, number: int, owner: LinkOwner, *, orphan_s: float, silent_s: float = SILENT_S
+        self, run_dir: Path, number: int, owner: WorkerLinkCallbacks, *, orphan_s: float, silent_s: float = SILENT_S
     ) -> None:
         self.path = run_dir / ("plane.sock" if number == 0 else f"plane-{number}.sock")
         self.pid = 0
-        """The worker's PID. A worker that was already running reports it in ``Hello``."""
+        """The worker's PID. A worker that was already running reports it in ``WorkerHello``."""
         self.up = asyncio.Event()
         self._number = number
         self._owner = owner
@@ -74,7 +82,7 @@ class WorkerLink:
         self._check_interval_s = silent_s / HEALTH_CHECKS
         self._next_check_at = 0.0
         self._missed_checks = 0
-        self._channel: Channel | None = None
+        self._channel: WorkerControlChannel | None = None
         self._arrived = asyncio.Event()
         self._log = Log("plane", worker=number)
 
@@ -83,14 +91,14 @@ class WorkerLink:
         clock = asyncio.get_running_loop().time
         while True:
             started_at = clock()
-            sock = plane_process.connect(self.path)
+            sock = plane_process.connect_to_worker(self.path)
             if sock is None:
-                self.pid = plane_process.start(self.path, self._number, orphan_s=self._orphan_s)
-                sock = plane_process.connect(self.path)
+                self.pid = plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
+                sock = plane_process.connect_to_worker(self.path)
                 assert sock is not None, "the control socket listens before the worker starts"
             try:
-                if not await self._relay_messages(Channel(sock)):
-                    self.pid = plane_process.start(self.path, self._number, orphan_s=self._orphan_s)
+                if not await self._relay_messages(WorkerControlChannel(sock)):
+                    self.pid = plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
                     continue
             except ChannelLost as lost:
                 if clock() - started_at > STABLE_S:
@@ -100,9 +108,9 @@ class WorkerLink:
                 self._log.warning(
                     "lost connection to data plane worker", cause=str(lost), plane_pid=self.pid, last_words=log_lines
                 )
-                self._owner.lost(self._number, str(lost))
+                self._owner.on_worker_lost(self._number, str(lost))
                 if isinstance(lost, WorkerHung):
-                    self.pid = plane_process.start(self.path, self._number, orphan_s=self._orphan_s)
+                    self.pid = plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
                     continue
             await back_off.wait()
 
@@ -128,10 +136,10 @@ class WorkerLink:
             loop.remove_writer(channel.sock.fileno())
             channel.close()
 
-    async def _relay_messages(self, channel: Channel) -> bool:
+    async def _relay_messages(self, channel: WorkerControlChannel) -> bool:
         """Relay the worker's messages until the link is lost.
 
-        Return False if the worker is from another release, in which case it has been sent ``Retire``.
+        Return False if the worker is from another release, in which case it has been sent ``RetireWorkerCommand``.
         """
         self._channel = channel
         self._missed_checks = 0
@@ -141,33 +149,33 @@ class WorkerLink:
         version = 0
         try:
             while True:
-                await self._receive(channel)
+                await self._wait_for_message(channel)
                 for message, listener in channel.receive():
                     match message:
-                        case Hello():
+                        case WorkerHello():
                             self.pid, version = message.pid, message.version
                             self._next_check_at = 0.0
-                        case Holding(name=name):
+                        case ListenerHandoff(name=name):
                             assert listener is not None, "the channel guarantees a socket"
                             held.add(name)
-                            self._owner.holding(self._number, name, listener)
-                        case Held():
+                            self._owner.on_listener_received(self._number, name, listener)
+                        case ListenerHandoffComplete():
                             if version != BUILD:
                                 self._log.info(
                                     "draining proxy worker process that runs a different swarmbus release",
                                     version=version,
                                 )
-                                channel.send(Retire(RETIREMENT_S))
+                                channel.send(RetireWorkerCommand(RETIREMENT_S))
                                 return False
                             self.up.set()
                             self._log.info("data plane worker is ready", plane_pid=self.pid, listeners=len(held))
-                            self._owner.joined(self._number, frozenset(held))
+                            self._owner.on_worker_connected(self._number, frozenset(held))
                         case _:
-                            self._owner.received(self._number, message)
+                            self._owner.on_worker_message(self._number, message)
         finally:
             self.close()
 
-    async def _receive(self, channel: Channel) -> None:
+    async def _wait_for_message(self, channel: WorkerControlChannel) -> None:
         """Wait for a message from the worker, sending periodic health checks.
 
         If the worker doesn't respond to them, kill it and raise WorkerHung.
@@ -182,7 +190,7 @@ class WorkerLink:
                 self._missed_checks = 0
                 return
             if self._missed_checks >= HEALTH_CHECKS:
-                plane_process.kill(self.path, self.pid or plane_process.peer_pid(channel.sock))
+                plane_process.kill_worker(self.path, self.pid or plane_process.peer_pid(channel.sock))
                 raise WorkerHung("the gateway's proxy worker process stopped responding")
             now = clock()
             # Don't count the check if it is very late: this process was paused, and the worker may have been paused
@@ -192,7 +200,7 @@ class WorkerLink:
             self._next_check_at = now + self._check_interval_s
             self.send(HealthRequest())
 
-    def _flush(self, channel: Channel) -> None:
+    def _flush(self, channel: WorkerControlChannel) -> None:
         try:
             channel.flush()
         except ChannelLost:

@@ -37,7 +37,7 @@ class AcceptedConnections:
         """Track a connection until it is lost."""
         self._live[connection] = None
         self._anonymous += is_anonymous(connection.peer)
-        connection.on_lost = lambda error: self._lose(connection)
+        connection.on_lost = lambda error: self._on_connection_lost(connection)
 
     def cut(self, public_key: bytes, error: SwarmError) -> None:
         for connection in [connection for connection in self._live if connection.peer.public_key == public_key]:
@@ -46,27 +46,27 @@ class AcceptedConnections:
     def demote(self, node_id: str) -> None:
         """Cancel a node's manager-only calls and streams."""
         for connection in [connection for connection in self._live if connection.peer.node_id == node_id]:
-            connection.become_worker()
+            connection.cancel_manager_requests()
 
     async def close(self, drain_s: float, error: SwarmError) -> None:
         """Close all connections gracefully.
 
-        Clients are first notified not to start new calls. Calls in progress then have up to ``drain_s`` to finish.
+        Clients are first notified not to start new calls. Calls in progress then have up to ``get_drain_timeout_s`` to finish.
         """
         for connection in list(self._live):
             connection.start_drain("the listener is closing")
         if drain_s > 0:
-            calls = [call for connection in self._live for call in connection.calls()]
+            calls = [call for connection in self._live for call in connection.get_pending_calls()]
             if calls:
                 await asyncio.wait(calls, timeout=drain_s)
         for connection in list(self._live):
             connection.kill(error)
 
-    async def wait_handlers(self) -> None:
+    async def wait_for_handlers(self) -> None:
         """Wait until the handlers of all lost connections have finished."""
         await asyncio.gather(*self._finishing, return_exceptions=True)
 
-    def _lose(self, connection: ServerConnection) -> None:
+    def _on_connection_lost(self, connection: ServerConnection) -> None:
         del self._live[connection]
         self._anonymous -= is_anonymous(connection.peer)
         for task in connection.tasks():

@@ -18,9 +18,9 @@ from typing import TypeVar
 import zmq  # noqa: TID251 - this module is one of the bus's transports
 
 from swarmbus.kit.bus.api import Limits, Meta
-from swarmbus.kit.bus.flow_control import cost
+from swarmbus.kit.bus.flow_control import compute_credit_cost
 from swarmbus.kit.bus.handshake import negotiate_limits, read_welcome
-from swarmbus.kit.bus.local_connect import connect, is_allowed, user_of
+from swarmbus.kit.bus.local_connect import connect, get_peer_uid, is_uid_allowed
 from swarmbus.kit.bus.requests import MAYBE_EXECUTED, MULTIPART_TIMEOUT_FACTOR, may_lack_multipart, request
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, SwarmError, Unavailable, from_wire
 from swarmbus.kit.messages.method import Call
@@ -64,7 +64,7 @@ class BlockingConnection:
         try:
             self._connect(path, until)
             self._send(frames.Hello(frames.VERSION, frames.VERSION, b"", "client"))
-            self._limits, _ = negotiate_limits(read_welcome(self._next(until), path), self._limits)
+            self._limits, _ = negotiate_limits(read_welcome(self._receive_message(until), path), self._limits)
         except BaseException as error:
             self.close()
             if isinstance(error, TimeoutError):
@@ -78,7 +78,7 @@ class BlockingConnection:
         """
         try:
             while not self._is_lost:
-                self._on_frame(decode_frame(self._next(self._clock.monotonic())))
+                self._on_frame(decode_frame(self._receive_message(self._clock.monotonic())))
         except TimeoutError:
             pass
         except SwarmError:
@@ -95,14 +95,16 @@ class BlockingConnection:
         body = encode(message)
         if method.in_parts:
             try:
-                return join_parts([decode(method.reply, part) for part in self._parts(method.name, body, meta, until)])
+                return join_parts(
+                    [decode(method.reply, part) for part in self._iter_reply_parts(method.name, body, meta, until)]
+                )
             except InvalidArgument as error:
                 if not may_lack_multipart(error):
                     raise
-        (whole,) = self._parts(method.name, body, meta, until, window=0)
+        (whole,) = self._iter_reply_parts(method.name, body, meta, until, window=0)
         return decode(method.reply, whole)
 
-    def _parts(
+    def _iter_reply_parts(
         self, name: str, body: bytes, meta: Meta | None, until: float, *, window: int | None = None
     ) -> Iterator[bytes]:
         """Make a call and yield the parts of the reply. With a ``window`` of 0, yield the whole reply as one part."""
@@ -120,7 +122,7 @@ class BlockingConnection:
                 if isinstance(frame, frames.Reply):
                     return
                 until = min(self._clock.monotonic() + timeout_s, last)
-                self._send(frames.Credit(self._calls, cost(frame.body)))
+                self._send(frames.Credit(self._calls, compute_credit_cost(frame.body)))
         except TimeoutError:
             self._send(frames.Cancel(self._calls))
             raise DeadlineExceeded(f"{name} took too long", MAYBE_EXECUTED) from None
@@ -142,13 +144,13 @@ class BlockingConnection:
         endpoint = os.fsencode(f"ipc://./{path}" if path[:1] == "@" else f"ipc://{path}")
         with suppress(zmq.ZMQError):  # libzmq raises this error if the path is too long.
             self._socket.connect(endpoint)  # type: ignore[arg-type]  # a path isn't always UTF-8
-            event, descriptor = self._next_event(until)
+            event, descriptor = self._next_socket_monitor_event(until)
             if event == zmq.EVENT_CONNECTED:
-                if not (is_trusted := _is_trusted(descriptor)):
+                if not (is_trusted := _is_listener_user_trusted(descriptor)):
                     # The plain connect raises PermissionDenied, unless the trust check failed only because libzmq had
                     # already closed the descriptor.
                     connect(path).close()
-                event, _ = self._next_event(until)
+                event, _ = self._next_socket_monitor_event(until)
                 if event == zmq.EVENT_HANDSHAKE_SUCCEEDED and is_trusted:
                     return
                 if event == zmq.EVENT_DISCONNECTED:
@@ -156,15 +158,15 @@ class BlockingConnection:
         connect(path).close()  # libzmq doesn't report the cause of a failure, so raise it from a plain socket.
         raise Unavailable(_CLOSED)
 
-    def _next_event(self, until: float) -> tuple[int, int]:
-        self._wait(until, self._monitor)
+    def _next_socket_monitor_event(self, until: float) -> tuple[int, int]:
+        self._wait_until_readable(until, self._monitor)
         return struct.unpack("=Hi", self._monitor.recv_multipart()[0])
 
     def _next_reply_frame(self, until: float) -> frames.Reply | frames.Item | frames.End:
         """Return the next frame of the current call, or raise its error."""
         while True:
             try:
-                frame = decode_frame(self._next(until))
+                frame = decode_frame(self._receive_message(until))
                 self._on_frame(frame)
             except (InvalidArgument, Unavailable) as error:
                 self.close()
@@ -183,10 +185,10 @@ class BlockingConnection:
         elif isinstance(frame, frames.Ping):
             self._send(frames.Pong())
 
-    def _next(self, until: float) -> bytes:
+    def _receive_message(self, until: float) -> bytes:
         """Return the next message. Raises TimeoutError on timeout, and Unavailable if the peer has disconnected."""
         while True:
-            ready = self._wait(until, self._socket, self._monitor)
+            ready = self._wait_until_readable(until, self._socket, self._monitor)
             with suppress(zmq.Again):  # Read first, to deliver frames that arrived before a disconnect.
                 data: bytes = self._socket.recv(zmq.DONTWAIT)
                 if self._socket.getsockopt(zmq.RCVMORE):
@@ -195,7 +197,7 @@ class BlockingConnection:
             if self._monitor in ready:  # After the handshake, any monitor event means a disconnect.
                 raise Unavailable(_CLOSED)
 
-    def _wait(self, until: float, *sockets: zmq.Socket[bytes]) -> list[zmq.Socket[bytes]]:
+    def _wait_until_readable(self, until: float, *sockets: zmq.Socket[bytes]) -> list[zmq.Socket[bytes]]:
         """Return the sockets that are readable, or raise TimeoutError."""
         timeout_s = min(max(0.0, until - self._clock.monotonic()), _NEVER_MS / 1000)
         # Add 1 ms, because pyzmq rounds down.
@@ -211,8 +213,8 @@ class BlockingConnection:
             self._is_lost = True
 
 
-def _is_trusted(descriptor: int) -> bool:
+def _is_listener_user_trusted(descriptor: int) -> bool:
     """Return whether the listener that libzmq's descriptor is connected to runs as a user that this process trusts."""
     with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as connected:
-        return os.geteuid() == 0 or is_allowed(user_of(connected))
+        return os.geteuid() == 0 or is_uid_allowed(get_peer_uid(connected))
     return False

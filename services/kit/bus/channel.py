@@ -1,6 +1,6 @@
 """The base class for both ends of a bus connection, with a limited send queue, heartbeats, and shutdown.
 
-After the handshake (HELLO and WELCOME), a transport creates a ``Connection`` or ``ServerConnection`` with a ``Link``.
+After the handshake (HELLO and WELCOME), a transport creates a ``Connection`` or ``ServerConnection`` with a ``FrameTransport``.
 The transport calls ``feed`` for each received frame, and ``lose`` when the link is gone.
 
 Invariant: ``lose`` takes effect at most once. Afterward, nothing is sent and no call is in progress.
@@ -34,7 +34,7 @@ BUSY_S = 0.0002
 BATCH_BYTES_MAX = 32 << 10
 
 
-class Link(Protocol):
+class FrameTransport(Protocol):
     """The transport beneath one end of a connection."""
 
     def send(self, data: bytes, /) -> bool:
@@ -45,10 +45,10 @@ class Link(Protocol):
 
 
 class Channel:
-    def __init__(self, link: Link, *, peer: Caller, limits: Limits, heartbeat_s: float, pings: bool) -> None:
+    def __init__(self, link: FrameTransport, *, peer: Caller, limits: Limits, heartbeat_s: float, pings: bool) -> None:
         self.peer = peer
         self.limits = limits
-        self.on_lost: Callable[[SwarmError], None] = _ignore
+        self.on_lost: Callable[[SwarmError], None] = _ignore_error
         self._link = link
         self._loop = asyncio.get_running_loop()
         self._gone: SwarmError | None = None
@@ -65,7 +65,7 @@ class Channel:
         self._pings = pings
         self._heartbeat_s = heartbeat_s
         self._schedule = HeartbeatSchedule(self._loop, heartbeat_s)
-        self._beat_timer = self._loop.call_at(self._schedule.next(), self._beat)
+        self._beat_timer = self._loop.call_at(self._schedule.next_heartbeat_time(), self._on_heartbeat_timer)
 
     @property
     def gone(self) -> SwarmError | None:
@@ -96,7 +96,7 @@ class Channel:
         """Send the error to the peer and close the connection. Does nothing if the connection is already lost."""
         if self._gone is None:
             self._send(frames.Goaway(error.code, error.message[: frames.TEXT_CHARS_MAX]))
-            self._cut(error)
+            self._close_transport(error)
 
     def lose(self, error: SwarmError) -> None:
         """Handle the loss of the link by failing everything in progress."""
@@ -108,7 +108,7 @@ class Channel:
         self._abandon(error)
         self.on_lost(error)
 
-    def _cut(self, error: SwarmError) -> None:
+    def _close_transport(self, error: SwarmError) -> None:
         if self._gone is None:
             self._send_queued()
             self._link.close()
@@ -140,7 +140,9 @@ class Channel:
             _log.info(
                 "peer is not reading the messages sent to it", peer=self.peer.node_id, waiting_bytes=self._outbox_bytes
             )
-            self._cut(ResourceExhausted(f"the peer is not reading: {self._outbox_bytes} bytes are queued for it"))
+            self._close_transport(
+                ResourceExhausted(f"the peer is not reading: {self._outbox_bytes} bytes are queued for it")
+            )
         elif self._flush_timer is None:
             self._flush_timer = self._loop.call_later(FLUSH_RETRY_S, self._retry_flush)
 
@@ -193,12 +195,12 @@ class Channel:
                 self._uncongested = self._loop.create_future()
             await asyncio.shield(self._uncongested)
 
-    def _beat(self) -> None:
+    def _on_heartbeat_timer(self) -> None:
         if self._silent_intervals >= SILENT_INTERVALS_MAX:
             self.kill(Unavailable(f"no heartbeat for {self._heartbeat_s * SILENT_INTERVALS_MAX:g} s"))
             return
         self._silent_intervals += 1
-        self._beat_timer = self._loop.call_at(self._schedule.next(), self._beat)
+        self._beat_timer = self._loop.call_at(self._schedule.next_heartbeat_time(), self._on_heartbeat_timer)
         if self._pings:
             self._send(frames.Ping())
 
@@ -215,17 +217,17 @@ class Channel:
         elif isinstance(frame, frames.Goaway):
             self._on_goaway(frame)
         elif isinstance(frame, frames.Unknown):
-            self._on_unknown(frame)
+            self._on_unknown_frame(frame)
         elif not isinstance(frame, frames.Pong):
             self._on_frame(frame)
 
     def _on_goaway(self, frame: frames.Goaway) -> None:
         if frame.code:
-            self._cut(from_wire(frame.code, frame.reason))
+            self._close_transport(from_wire(frame.code, frame.reason))
         else:
             self._drain(Unavailable(frame.reason or "the peer is shutting down"))
 
-    def _on_unknown(self, frame: frames.Unknown) -> None:
+    def _on_unknown_frame(self, frame: frames.Unknown) -> None:
         """Handle an unknown frame from a newer peer. Requests get a response, and notifications are ignored."""
 
     def _on_frame(self, frame: frames.Frame) -> None:
@@ -239,5 +241,5 @@ class Channel:
         """Fail all calls and streams in progress."""
 
 
-def _ignore(error: SwarmError) -> None:
+def _ignore_error(error: SwarmError) -> None:
     """The default callback, which does nothing."""

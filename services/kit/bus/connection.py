@@ -10,16 +10,16 @@ from itertools import count
 from typing import TypeVar
 
 from swarmbus.kit.bus.call_types import Caller, Limits, Meta, ResultCallback
-from swarmbus.kit.bus.channel import Channel, Link
+from swarmbus.kit.bus.channel import Channel, FrameTransport
 from swarmbus.kit.bus.flow_control import Inbox
 from swarmbus.kit.bus.requests import (
     MAYBE_EXECUTED,
     MULTIPART_TIMEOUT_FACTOR,
     RETRY_MS,
-    check_size,
+    check_message_size,
     may_lack_multipart,
     request,
-    settle,
+    resolve_future,
 )
 from swarmbus.kit.errors import (
     Cancelled,
@@ -49,7 +49,7 @@ class Connection(Channel):
     ``peer`` identifies the listener, based on its verified certificate.
     """
 
-    def __init__(self, link: Link, *, peer: Caller, limits: Limits, heartbeat_s: float) -> None:
+    def __init__(self, link: FrameTransport, *, peer: Caller, limits: Limits, heartbeat_s: float) -> None:
         super().__init__(link, peer=peer, limits=limits, heartbeat_s=heartbeat_s, pings=True)
         self._ids = count(1)
         self._calls: dict[int, tuple[ResultCallback[bytes], asyncio.TimerHandle | None]] = {}
@@ -122,12 +122,12 @@ class Connection(Channel):
     async def call_raw(self, name: str, body: bytes, *, timeout_s: float | None, meta: Meta | None = None) -> bytes:
         """Make a call with an encoded body, for proxies. ``timeout_s=None`` sets no deadline."""
         future: asyncio.Future[bytes] = self._loop.create_future()
-        call = self._start_call(name, body, partial(settle, future), timeout_s=timeout_s, meta=meta)
+        call = self._start_call(name, body, partial(resolve_future, future), timeout_s=timeout_s, meta=meta)
         try:
             return await future
         finally:
             if call in self._calls:
-                self._settle(call, Cancelled("the caller stopped waiting for the reply"))
+                self._deliver_result(call, Cancelled("the caller stopped waiting for the reply"))
                 self._send(frames.Cancel(call))
             del future  # Break the reference cycle through the exception's traceback.
 
@@ -144,7 +144,7 @@ class Connection(Channel):
         If the call is certain to fail, this method raises the error instead and sends nothing.
         """
 
-        def receive(reply: bytes | SwarmError) -> None:
+        def on_reply(reply: bytes | SwarmError) -> None:
             if isinstance(reply, SwarmError):
                 on_result(reply)
                 return
@@ -156,7 +156,7 @@ class Connection(Channel):
                 on_result(decoded)
 
         time_left_s = method.timeout_s if timeout_s is None else timeout_s
-        self._start_call(method.name, encode(request), receive, timeout_s=time_left_s, meta=None)
+        self._start_call(method.name, encode(request), on_reply, timeout_s=time_left_s, meta=None)
 
     @asynccontextmanager
     async def open(
@@ -170,7 +170,7 @@ class Connection(Channel):
         def decode_item(body: bytes) -> ItemT:
             return decode(method.item, body)
 
-        async with self._open(method.name, encode(request), meta, decode_item) as items:
+        async with self._open_stream(method.name, encode(request), meta, decode_item) as items:
             yield items
 
     @asynccontextmanager
@@ -181,7 +181,7 @@ class Connection(Channel):
 
         ``timeout_s`` is the deadline of a multipart reply.
         """
-        async with self._open(name, body, meta, bytes, timeout_s=timeout_s) as items:
+        async with self._open_stream(name, body, meta, bytes, timeout_s=timeout_s) as items:
             yield items
 
     def cast(self, method: Cast[RequestT], message: RequestT) -> bool:
@@ -189,11 +189,11 @@ class Connection(Channel):
         if self._lost.done() or not self._send_queued():
             return False
         data = encode_frame(frames.CastFrame(method.name, b"", encode(message)))
-        check_size(method.name, len(data), self.limits)
+        check_message_size(method.name, len(data), self.limits)
         return self._link.send(data)
 
     @asynccontextmanager
-    async def _open(
+    async def _open_stream(
         self,
         name: str,
         body: bytes,
@@ -205,10 +205,10 @@ class Connection(Channel):
         window = self.limits.window_bytes
         call = self._request(name, body, meta, timeout_s=timeout_s, window=window)
 
-        def return_credit(credit: int) -> None:
+        def send_flow_control_credit(credit: int) -> None:
             self._send(frames.Credit(call, credit))
 
-        inbox: Inbox[DecodedT] = Inbox(window, return_credit, decode_item)
+        inbox: Inbox[DecodedT] = Inbox(window, send_flow_control_credit, decode_item)
         self._feeds[call] = inbox  # type: ignore[assignment]  # put and end don't depend on the item type
         try:
             yield inbox
@@ -222,11 +222,11 @@ class Connection(Channel):
     ) -> int:
         """Send a call and return its ID."""
         call = self._request(name, body, meta, timeout_s=timeout_s, window=0)
-        timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._expire, call, name)
+        timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._on_call_timeout, call, name)
         self._calls[call] = (on_result, timer)
         return call
 
-    def _settle(self, call: int, result: bytes | SwarmError) -> None:
+    def _deliver_result(self, call: int, result: bytes | SwarmError) -> None:
         """Deliver a result to the caller, if it is still waiting."""
         known = self._calls.pop(call, None)
         if known is not None:
@@ -243,7 +243,7 @@ class Connection(Channel):
     def _send_goaway(self) -> None:
         if self._gone is None:
             self._send(frames.Goaway(0, "closed"))
-            self._cut(Unavailable("the connection was closed locally"))
+            self._close_transport(Unavailable("the connection was closed locally"))
 
     def _request(self, name: str, body: bytes, meta: Meta | None, *, timeout_s: float | None, window: int) -> int:
         """Send a request and return its ID.
@@ -265,14 +265,14 @@ class Connection(Channel):
             raise Unavailable(self._gone.message, MAYBE_EXECUTED)
         return call
 
-    def _expire(self, call: int, name: str) -> None:
+    def _on_call_timeout(self, call: int, name: str) -> None:
         self._send(frames.Cancel(call))
-        self._settle(call, DeadlineExceeded(f"{name} took too long", MAYBE_EXECUTED))
+        self._deliver_result(call, DeadlineExceeded(f"{name} took too long", MAYBE_EXECUTED))
 
     def _on_frame(self, frame: frames.Frame) -> None:
         match frame:
             case frames.Reply():
-                self._settle(frame.id, frame.body)
+                self._deliver_result(frame.id, frame.body)
             case frames.Item():
                 inbox = self._feeds.get(frame.id)
                 if inbox is not None:
@@ -282,12 +282,12 @@ class Connection(Channel):
                 if inbox is not None:
                     inbox.end()
             case frames.ErrorFrame():
-                self._fail(frame.id, from_wire(frame.code, frame.message, frame.details))
+                self._fail_call(frame.id, from_wire(frame.code, frame.message, frame.details))
             case _:
                 super()._on_frame(frame)
 
-    def _fail(self, call: int, error: SwarmError) -> None:
-        self._settle(call, error)
+    def _fail_call(self, call: int, error: SwarmError) -> None:
+        self._deliver_result(call, error)
         inbox = self._feeds.pop(call, None)
         if inbox is not None:
             inbox.end(error)
@@ -299,4 +299,4 @@ class Connection(Channel):
     def _abandon(self, error: SwarmError) -> None:
         self._drain(error)
         for call in [*self._calls, *self._feeds]:
-            self._fail(call, Unavailable(error.message, MAYBE_EXECUTED))
+            self._fail_call(call, Unavailable(error.message, MAYBE_EXECUTED))

@@ -14,17 +14,17 @@ from contextlib import suppress
 TIMEOUT_S = 5.0
 
 
-def store(keeper: str, listening: socket.socket) -> bool:
+def store_socket(keeper: str, listening: socket.socket) -> bool:
     """Send a duplicate of a socket to the supervisor's descriptor store. Return False if the store isn't running."""
-    return _send(keeper, str(listening.getsockname()), listening)
+    return _send_to_fd_store(keeper, str(listening.getsockname()), listening)
 
 
-def retrieve(keeper: str, path: str) -> socket.socket | None:
+def retrieve_socket(keeper: str, path: str) -> socket.socket | None:
     """Return the stored listening socket for this path, if there is one."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours:
         with theirs:
-            if not _send(keeper, path, theirs):
+            if not _send_to_fd_store(keeper, path, theirs):
                 return None
         ours.settimeout(TIMEOUT_S)
         descriptors: list[int] = []
@@ -33,7 +33,7 @@ def retrieve(keeper: str, path: str) -> socket.socket | None:
     return socket.socket(fileno=descriptors[0]) if descriptors else None
 
 
-def _send(keeper: str, path: str, passed: socket.socket) -> bool:
+def _send_to_fd_store(keeper: str, path: str, passed: socket.socket) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
         connection.settimeout(TIMEOUT_S)
         try:

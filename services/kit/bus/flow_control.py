@@ -1,4 +1,4 @@
-"""Credit-based flow control for streams, with the sender's side (``Window``) and the receiver's side (``Inbox``).
+"""Credit-based flow control for streams, with the sender's side (``SendWindow``) and the receiver's side (``Inbox``).
 
 The receiver initially grants the sender a number of bytes of credit, called the window. Each time the receiver has
 consumed half of the window, it grants that credit again. The sender may exceed its credit by one item, so that an item
@@ -22,18 +22,18 @@ ITEM_COST_BYTES = 64
 """The credit charged for each item in addition to its size. This limits the number of tiny items in a window."""
 
 
-def cost(body: bytes) -> int:
+def compute_credit_cost(body: bytes) -> int:
     return len(body) + ITEM_COST_BYTES
 
 
-class Window:
+class SendWindow:
     __slots__ = ("_waiter", "left")
 
     def __init__(self, granted: int) -> None:
         self.left = granted
         self._waiter: asyncio.Future[None] | None = None
 
-    def grant(self, credit: int) -> None:
+    def grant_credit(self, credit: int) -> None:
         self.left += credit
         if self.left > 0 and self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
@@ -68,16 +68,16 @@ class Inbox(Generic[ItemT]):
         """Queue an item. Raises InvalidArgument if the sender exceeds its credit."""
         if self._held >= self._window:
             raise InvalidArgument("the stream's sender sent more items than its flow control credit allows")
-        self._held += cost(body)
+        self._held += compute_credit_cost(body)
         self._items.append(body)
-        self._wake()
+        self._wake_reader()
 
     def end(self, error: SwarmError | None = None) -> None:
         """Close the stream after the queued items, either normally or with an error."""
         if not self._ended:
             self._ended = True
             self._error = error
-            self._wake()
+            self._wake_reader()
 
     def __aiter__(self) -> Self:
         return self
@@ -94,7 +94,7 @@ class Inbox(Generic[ItemT]):
             finally:
                 self._waiter = None
         body = self._items.popleft()
-        spent = cost(body)
+        spent = compute_credit_cost(body)
         self._held -= spent
         self._consumed += spent
         if self._consumed * 2 >= self._window and not self._ended:
@@ -102,6 +102,6 @@ class Inbox(Generic[ItemT]):
             self._consumed = 0
         return self._decode(body)
 
-    def _wake(self) -> None:
+    def _wake_reader(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)

@@ -26,7 +26,7 @@ class HeartbeatSchedule:
         self._interval_s = interval_s
         self._offset_s = next(_numbers.setdefault(loop, count())) // GROUP_SIZE * GROUP_OFFSET_S % interval_s
 
-    def next(self) -> float:
+    def next_heartbeat_time(self) -> float:
         """Return the event loop time of the next heartbeat, which is between 0.5 and 1.5 intervals from now."""
         passed = (self._loop.time() - self._offset_s) / self._interval_s
         return (round(passed) + 1) * self._interval_s + self._offset_s

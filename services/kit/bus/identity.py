@@ -24,7 +24,7 @@ from cryptography.x509.oid import ExtensionOID, NameOID
 from msgspec import Struct
 
 from swarmbus.kit.bus.call_types import Caller
-from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, key_of, load_key, new_key, save_key
+from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, derive_key_pair, generate_key, load_key, save_key
 from swarmbus.kit.errors import DataLoss, NotFound, PermissionDenied, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 
@@ -59,7 +59,7 @@ _PARSE_ERRORS = (
 """The exceptions that the cryptography library raises for malformed certificates."""
 
 
-class _Certified(Struct, frozen=True, kw_only=True):
+class _VerifiedCertificate(Struct, frozen=True, kw_only=True):
     """The contents of a certificate that chains to a trusted root."""
 
     caller: Caller
@@ -79,8 +79,8 @@ class Identity:
         """The leaf certificate and any intermediates, in PEM format. Empty while the host is joining."""
         self.roots = roots
         """The trusted root certificates, as a PEM bundle."""
-        self._roots = _read_pem(roots, "the root bundle")
-        self._checked: dict[bytes, _Certified] = {}
+        self._roots = _parse_pem_certificates(roots, "the root bundle")
+        self._checked: dict[bytes, _VerifiedCertificate] = {}
         self.node_id = ""
         self.role = ""
         self.cluster_id = ""
@@ -94,7 +94,7 @@ class Identity:
     @classmethod
     def joining(cls, roots: bytes, key: NodeKey | None = None) -> Identity:
         """Return the identity of a host that has no certificate yet."""
-        return cls(key or new_key(), b"", roots)
+        return cls(key or generate_key(), b"", roots)
 
     @property
     def public_key(self) -> bytes:
@@ -115,7 +115,7 @@ class Identity:
         digest = sha256(certificate).digest()
         certified = self._checked.get(digest)
         if certified is None:
-            certified = _verify(_read_peer(certificate), self._roots)
+            certified = _verify_chain(_parse_peer_chain(certificate), self._roots)
             if len(self._checked) >= _CHECKED_MAX:
                 self._checked.clear()
             self._checked[digest] = certified
@@ -137,9 +137,9 @@ class Identity:
     @staticmethod
     def key_in(certificate: bytes) -> bytes:
         """Return the raw X25519 key in another node's PEM certificate, without verifying it. Raises Unauthenticated."""
-        leaf = _read_peer(certificate)[0]
+        leaf = _parse_peer_chain(certificate)[0]
         try:
-            return _public_key(leaf)
+            return _extract_x25519_key(leaf)
         except _PARSE_ERRORS as error:
             raise Unauthenticated(f"the node certificate cannot be read: {error}") from None
 
@@ -149,11 +149,11 @@ class Identity:
 
         Raises Unauthenticated.
         """
-        return _read_peer(certificate)[0].not_valid_before_utc.timestamp()
+        return _parse_peer_chain(certificate)[0].not_valid_before_utc.timestamp()
 
     def _use_certificate(self, certificate: bytes) -> None:
         try:
-            mine = _verify(_read_peer(certificate), self._roots)
+            mine = _verify_chain(_parse_peer_chain(certificate), self._roots)
         except SwarmError as error:
             raise DataLoss(f"this node's own certificate is not usable: {error}") from None
         if mine.caller.public_key != self.key.public:
@@ -167,13 +167,13 @@ class Identity:
 
 
 def load_identity(directory: Path | str, *, secret: bytes = b"", unlock_keys: tuple[bytes, ...] = ()) -> Identity:
-    """Load the identity from a certificates directory, and complete an interrupted ``save_node``, if any.
+    """Load the identity from a certificates directory, and complete an interrupted ``save_key_and_certificate``, if any.
 
     The private key is ``secret`` if given, and is otherwise read from its file. Raises NotFound if there is no
     identity, DataLoss if it is corrupt, and FailedPrecondition if the key is encrypted and no unlock key decrypts it.
     """
     directory = Path(directory)
-    key = key_of(secret) if secret else _load_key(directory / KEY_FILE, unlock_keys)
+    key = derive_key_pair(secret) if secret else _load_key(directory / KEY_FILE, unlock_keys)
     roots = _read(directory / ROOTS_FILE)
     temporary = directory / f".{CERTIFICATE_FILE}"
     if temporary.exists():
@@ -181,7 +181,7 @@ def load_identity(directory: Path | str, *, secret: bytes = b"", unlock_keys: tu
             fresh = Identity(key, _read(temporary), roots)
         except (DataLoss, NotFound):
             return Identity(key, _read(directory / CERTIFICATE_FILE), roots)
-        _finish_swap(temporary, directory / CERTIFICATE_FILE)
+        _finish_certificate_swap(temporary, directory / CERTIFICATE_FILE)
         return fresh
     return Identity(key, _read(directory / CERTIFICATE_FILE), roots)
 
@@ -202,12 +202,14 @@ def look_at_identity(directory: Path) -> Identity:
     return Identity(NodeKey(b"", public), certificate, _read(directory / ROOTS_FILE))
 
 
-def save_roots(directory: Path, roots: bytes) -> None:
+def save_root_certificates(directory: Path, roots: bytes) -> None:
     make_directory(directory, mode=_DIRECTORY_MODE)
     write_atomic(directory / ROOTS_FILE, roots, mode=_PUBLIC_MODE)
 
 
-def save_node(directory: Path, key: NodeKey, certificate: bytes, unlock_keys: tuple[bytes, ...] = ()) -> None:
+def save_key_and_certificate(
+    directory: Path, key: NodeKey, certificate: bytes, unlock_keys: tuple[bytes, ...] = ()
+) -> None:
     """Replace the key and certificate so that a crash leaves either the old pair or the new pair.
 
     The key is encrypted with ``unlock_keys``. The certificate is written to a temporary name, then the key is replaced,
@@ -217,10 +219,10 @@ def save_node(directory: Path, key: NodeKey, certificate: bytes, unlock_keys: tu
     temporary = directory / f".{CERTIFICATE_FILE}"
     write_atomic(temporary, certificate, mode=_PUBLIC_MODE)
     save_key(directory / KEY_FILE, key, unlock_keys)
-    _finish_swap(temporary, directory / CERTIFICATE_FILE)
+    _finish_certificate_swap(temporary, directory / CERTIFICATE_FILE)
 
 
-def _finish_swap(temporary: Path, final: Path) -> None:
+def _finish_certificate_swap(temporary: Path, final: Path) -> None:
     """Rename the temporary certificate to its final name, unless another process on this node already has."""
     with contextlib.suppress(FileNotFoundError):
         temporary.replace(final)
@@ -240,14 +242,14 @@ def _read(path: Path) -> bytes:
         raise NotFound(f"the node identity file {path} is missing") from None
 
 
-def _read_pem(pem: bytes, description: str) -> list[x509.Certificate]:
+def _parse_pem_certificates(pem: bytes, description: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem)
     except _PARSE_ERRORS:
         raise DataLoss(f"{description} is not a list of PEM certificates") from None
 
 
-def _read_peer(pem: bytes) -> list[x509.Certificate]:
+def _parse_peer_chain(pem: bytes) -> list[x509.Certificate]:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error")  # Also reject a certificate whose parsing only causes a warning.
@@ -259,7 +261,7 @@ def _read_peer(pem: bytes) -> list[x509.Certificate]:
     return certificates
 
 
-def _verify(chain: list[x509.Certificate], roots: Sequence[x509.Certificate]) -> _Certified:
+def _verify_chain(chain: list[x509.Certificate], roots: Sequence[x509.Certificate]) -> _VerifiedCertificate:
     """Verify that a certificate chains to a trusted root.
 
     Return the leaf certificate's identity, with the period in which the whole chain is valid.
@@ -270,17 +272,17 @@ def _verify(chain: list[x509.Certificate], roots: Sequence[x509.Certificate]) ->
         if path_to_root is None:
             raise Unauthenticated("the certificate is not signed by this cluster's root CA")
         caller = Caller(
-            node_id=_name(leaf, NameOID.COMMON_NAME),
-            role=_name(leaf, NameOID.ORGANIZATIONAL_UNIT_NAME),
-            cluster_id=_name(leaf, NameOID.ORGANIZATION_NAME),
-            public_key=_public_key(leaf),
+            node_id=_get_subject_attribute(leaf, NameOID.COMMON_NAME),
+            role=_get_subject_attribute(leaf, NameOID.ORGANIZATIONAL_UNIT_NAME),
+            cluster_id=_get_subject_attribute(leaf, NameOID.ORGANIZATION_NAME),
+            public_key=_extract_x25519_key(leaf),
             certified_at=leaf.not_valid_before_utc.timestamp(),
         )
     except _PARSE_ERRORS as error:
         raise Unauthenticated(f"the node certificate cannot be read: {error}") from None
     if not caller.node_id or not caller.role or not caller.cluster_id:
         raise Unauthenticated("the certificate must specify a node, role, and cluster")
-    return _Certified(
+    return _VerifiedCertificate(
         caller=caller,
         not_before=max(step.not_valid_before_utc.timestamp() for step in path_to_root),
         not_after=min(step.not_valid_after_utc.timestamp() for step in path_to_root),
@@ -297,19 +299,19 @@ def _build_chain(
     if any(extension.critical and extension.oid not in _KNOWN_EXTENSIONS for extension in last.extensions):
         return None
     for root in roots:
-        if _issued_by(last, root, below=len(path_to_root) - 1):
+        if _is_issued_by(last, root, below=len(path_to_root) - 1):
             return [*path_to_root, root]
     if len(path_to_root) >= CHAIN_LENGTH_MAX:
         return None
     for other in others:
-        if other not in path_to_root and _issued_by(last, other, below=len(path_to_root) - 1):
+        if other not in path_to_root and _is_issued_by(last, other, below=len(path_to_root) - 1):
             found = _build_chain([*path_to_root, other], others, roots)
             if found is not None:
                 return found
     return None
 
 
-def _issued_by(certificate: x509.Certificate, issuer: x509.Certificate, *, below: int) -> bool:
+def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate, *, below: int) -> bool:
     """Return whether the issuer is a CA, allows ``below`` intermediates under it, and signed the certificate."""
     extensions = {extension.oid: extension.value for extension in issuer.extensions}
     constraints = extensions.get(ExtensionOID.BASIC_CONSTRAINTS)
@@ -327,14 +329,14 @@ def _issued_by(certificate: x509.Certificate, issuer: x509.Certificate, *, below
     return True
 
 
-def _name(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> str:
+def _get_subject_attribute(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> str:
     attributes = certificate.subject.get_attributes_for_oid(oid)
     if len(attributes) != 1 or not isinstance(attributes[0].value, str):
         return ""
     return attributes[0].value
 
 
-def _public_key(certificate: x509.Certificate) -> bytes:
+def _extract_x25519_key(certificate: x509.Certificate) -> bytes:
     key = certificate.public_key()
     if not isinstance(key, X25519PublicKey):
         raise Unauthenticated("the certificate's key is not an X25519 key")

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from swarmbus.kit.bus.api import CallHandler, Context, FeedHandler
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.messages.input_limits import bounded
+from swarmbus.kit.messages.input_limits import clamp_message
 from swarmbus.kit.messages.method import MANAGERS, Call, Feed
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
@@ -21,19 +21,19 @@ ReplyT = TypeVar("ReplyT", bound=Value)
 ItemT = TypeVar("ItemT", bound=Value)
 
 
-class BoundedTable(Table):
+class InputLimitingMethodTable(Table):
     def __init__(self, clock: Clock, *, trusted: bool = False) -> None:
         super().__init__(trusted=trusted)
         self._clock = clock
 
     def on_call(self, method: Call[RequestT, ReplyT], handler: CallHandler[RequestT, ReplyT]) -> None:
         def limited_handler(context: Context, request: RequestT) -> Awaitable[ReplyT]:
-            return handler(context, bounded(request, self._clock.wall()))
+            return handler(context, clamp_message(request, self._clock.wall()))
 
         super().on_call(method, limited_handler if method.roles - MANAGERS else handler)
 
     def on_feed(self, method: Feed[RequestT, ItemT], handler: FeedHandler[RequestT, ItemT]) -> None:
         def limited_handler(context: Context, request: RequestT) -> AsyncIterator[ItemT]:
-            return handler(context, bounded(request, self._clock.wall()))
+            return handler(context, clamp_message(request, self._clock.wall()))
 
         super().on_feed(method, limited_handler if method.roles - MANAGERS else handler)

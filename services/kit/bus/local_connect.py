@@ -31,24 +31,24 @@ def connect(path: str) -> socket.socket:
         if isinstance(error, PermissionError):
             raise _wrong_owner_error(path) from None
         raise Unavailable(f"cannot connect to {path}: {error}") from None
-    if os.geteuid() != 0 and not is_allowed(user_of(connected)):
+    if os.geteuid() != 0 and not is_uid_allowed(get_peer_uid(connected)):
         connected.close()
         raise _wrong_owner_error(path)
     return connected
 
 
-def user_of(connected: socket.socket) -> int:
+def get_peer_uid(connected: socket.socket) -> int:
     """Return the UID of the peer process, which can be the client or the listener."""
-    return credentials_of(connected)[1]
+    return get_peer_credentials(connected)[1]
 
 
-def credentials_of(connected: socket.socket) -> tuple[int, int, int]:
+def get_peer_credentials(connected: socket.socket) -> tuple[int, int, int]:
     raw = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     pid, uid, gid = _CREDENTIALS.unpack(raw)
     return pid, uid, gid
 
 
-def is_allowed(uid: int) -> bool:
+def is_uid_allowed(uid: int) -> bool:
     """Return whether a user may communicate with this process. Only the same user and root may."""
     return uid in {0, os.geteuid()}
 

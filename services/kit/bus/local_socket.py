@@ -34,14 +34,14 @@ class ClaimedSocket:
         ``keeper`` is the path of the supervisor's file descriptor store (see ``fd_store_client``). If it is set, the
         socket outlives this process.
         """
-        _check_length(path)
+        _check_path_length(path)
         self._path = Path(path)
-        stored = fd_store_client.retrieve(keeper, path) if keeper else None
-        self.socket = stored or _claim(self._path, mode)
+        stored = fd_store_client.retrieve_socket(keeper, path) if keeper else None
+        self.socket = stored or _bind_socket_path(self._path, mode)
         """The non-blocking socket, which is already listening."""
         self.socket.setblocking(False)
         self._inode = self._path.stat().st_ino
-        self._is_stored = stored is not None or (bool(keeper) and fd_store_client.store(keeper, self.socket))
+        self._is_stored = stored is not None or (bool(keeper) and fd_store_client.store_socket(keeper, self.socket))
 
     def close(self) -> None:
         """Stop listening and remove the socket file.
@@ -54,14 +54,14 @@ class ClaimedSocket:
         self.socket.close()
 
 
-def _claim(path: Path, mode: int) -> socket.socket:
+def _bind_socket_path(path: Path, mode: int) -> socket.socket:
     try:
         directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
-        raise _unusable(path, f"the socket's directory cannot be used: {error.strerror}") from None
+        raise _unusable_path_error(path, f"the socket's directory cannot be used: {error.strerror}") from None
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)
-        _remove_stale(path)
+        _remove_stale_socket(path)
         claimed = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             claimed.bind(str(path))
@@ -69,13 +69,13 @@ def _claim(path: Path, mode: int) -> socket.socket:
             claimed.listen(BACKLOG)
         except OSError as error:
             claimed.close()
-            raise _unusable(path, f"cannot listen on this path: {error.strerror}") from None
+            raise _unusable_path_error(path, f"cannot listen on this path: {error.strerror}") from None
         return claimed
     finally:
         os.close(directory)
 
 
-def _remove_stale(path: Path) -> None:
+def _remove_stale_socket(path: Path) -> None:
     """Remove a stale socket file that no process listens on."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
@@ -87,18 +87,18 @@ def _remove_stale(path: Path) -> None:
             if path.is_socket():
                 path.unlink()
                 return
-            raise _unusable(path, "already exists and is not a socket") from None
+            raise _unusable_path_error(path, "already exists and is not a socket") from None
         except BlockingIOError:
             pass
         except OSError as error:
-            raise _unusable(path, f"cannot be claimed: {error.strerror}") from None
+            raise _unusable_path_error(path, f"cannot be claimed: {error.strerror}") from None
     raise FailedPrecondition(f"another process is already listening on {path}")
 
 
-def _check_length(path: str) -> None:
+def _check_path_length(path: str) -> None:
     if len(os.fsencode(path)) > PATH_BYTES_MAX:
-        raise _unusable(Path(path), f"must be at most {PATH_BYTES_MAX} bytes long")
+        raise _unusable_path_error(Path(path), f"must be at most {PATH_BYTES_MAX} bytes long")
 
 
-def _unusable(path: Path, reason: str) -> InvalidArgument:
+def _unusable_path_error(path: Path, reason: str) -> InvalidArgument:
     return InvalidArgument.of((Problem(path="socket", reason=reason, value=str(path)),))

@@ -23,11 +23,18 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied
 from swarmbus.kit.runtime.files import write_atomic
-from swarmbus.kit.runtime.sealed_key import KEY_BYTES, NONCE_BYTES, is_sealed, seal, sealed_size, unseal
+from swarmbus.kit.runtime.sealed_key import (
+    KEY_BYTES,
+    NONCE_BYTES,
+    decrypt_keys,
+    encrypt_keys,
+    encrypted_file_size,
+    is_encrypted,
+)
 
 KEY_FILE = "swarm-node.key"
 _SECRET_MODE = 0o600
-_COPY_BYTES = sealed_size(KEY_BYTES)
+_COPY_BYTES = encrypted_file_size(KEY_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,56 +45,58 @@ class NodeKey:
     public: bytes
 
 
-def new_key() -> NodeKey:
-    return _node_key(X25519PrivateKey.generate())
+def generate_key() -> NodeKey:
+    return _to_node_key(X25519PrivateKey.generate())
 
 
-def key_of(secret: bytes) -> NodeKey:
-    return _node_key(X25519PrivateKey.from_private_bytes(secret))
+def derive_key_pair(secret: bytes) -> NodeKey:
+    return _to_node_key(X25519PrivateKey.from_private_bytes(secret))
 
 
-def is_sealed_file(path: Path) -> bool:
-    return path.exists() and is_sealed(path.read_bytes())
+def is_key_file_encrypted(path: Path) -> bool:
+    return path.exists() and is_encrypted(path.read_bytes())
 
 
 def load_key(path: Path, unlock_keys: tuple[bytes, ...] = ()) -> NodeKey:
     """Load the key. Raises FileNotFoundError, DataLoss, or FailedPrecondition if no unlock key decrypts it."""
     content = path.read_bytes()
-    if is_sealed(content):
-        return key_of(unseal_key(content, unlock_keys, path))
+    if is_encrypted(content):
+        return derive_key_pair(decrypt_key(content, unlock_keys, path))
     try:
         key = serialization.load_pem_private_key(content, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise DataLoss(f"{path} cannot be read as a key: {error}") from None
     if not isinstance(key, X25519PrivateKey):
         raise DataLoss(f"{path} does not contain an X25519 key")
-    return _node_key(key)
+    return _to_node_key(key)
 
 
 def save_key(path: Path, key: NodeKey, unlock_keys: tuple[bytes, ...] = ()) -> None:
     """Replace the key file. Each of the unlock keys decrypts it. Without any, the key is stored in plaintext."""
-    content = b"".join(seal(key.secret, unlock_key, secrets.token_bytes(NONCE_BYTES)) for unlock_key in unlock_keys)
-    write_atomic(path, content or _pem(key), mode=_SECRET_MODE)
+    content = b"".join(
+        encrypt_keys(key.secret, unlock_key, secrets.token_bytes(NONCE_BYTES)) for unlock_key in unlock_keys
+    )
+    write_atomic(path, content or _encode_key_as_pem(key), mode=_SECRET_MODE)
 
 
-def unseal_key(content: bytes, unlock_keys: tuple[bytes, ...], path: Path) -> bytes:
+def decrypt_key(content: bytes, unlock_keys: tuple[bytes, ...], path: Path) -> bytes:
     """Decrypt the content of a key file; raises DataLoss, or FailedPrecondition if no unlock key matches."""
     if len(content) % _COPY_BYTES:
         raise DataLoss(f"{path} is corrupt: {len(content)} bytes is not a multiple of the encrypted key size")
     for start in range(0, len(content), _COPY_BYTES):
         for unlock_key in unlock_keys:
             with suppress(PermissionDenied):
-                return unseal(content[start : start + _COPY_BYTES], unlock_key)
+                return decrypt_keys(content[start : start + _COPY_BYTES], unlock_key)
     raise FailedPrecondition(f"{path} is encrypted with the cluster's unlock key, and no matching key was provided")
 
 
-def _pem(key: NodeKey) -> bytes:
+def _encode_key_as_pem(key: NodeKey) -> bytes:
     return X25519PrivateKey.from_private_bytes(key.secret).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
-def _node_key(key: X25519PrivateKey) -> NodeKey:
+def _to_node_key(key: X25519PrivateKey) -> NodeKey:
     raw = serialization.Encoding.Raw
     secret = key.private_bytes(raw, serialization.PrivateFormat.Raw, serialization.NoEncryption())
     return NodeKey(secret, key.public_key().public_bytes(raw, serialization.PublicFormat.Raw))

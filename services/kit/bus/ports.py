@@ -41,13 +41,13 @@ def parse_address(text: str, *, path: str = "address") -> HostPort:
     if bracketed:
         host = host[1:-1]
     if not colon or not host:
-        raise _invalid_address(path, text, "must have the form host:port")
+        raise _invalid_address_error(path, text, "must have the form host:port")
     if bracketed or ":" in host:
-        _check_v6(path, text, host, bracketed=bracketed)
+        _check_ipv6_host(path, text, host, bracketed=bracketed)
     elif not all(c.isascii() and (c.isalnum() or c in "-._") for c in host):
-        raise _invalid_address(path, text, "has invalid characters in its hostname")
+        raise _invalid_address_error(path, text, "has invalid characters in its hostname")
     if not port_text.isascii() or not port_text.isdigit() or int(port_text[:6]) > PORT_MAX:
-        raise _invalid_address(path, text, f"must have a port number from 0 to {PORT_MAX}")
+        raise _invalid_address_error(path, text, f"must have a port number from 0 to {PORT_MAX}")
     return HostPort(host, int(port_text))
 
 
@@ -56,26 +56,26 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def node_ports(text: str, *, path: str = "listen-remote-api") -> NodePorts:
+def derive_node_ports(text: str, *, path: str = "listen-remote-api") -> NodePorts:
     """Return the three addresses that derive from a remote API address. Raises InvalidArgument."""
     host, port = parse_address(text, path=path)
     if not 0 < port <= PORT_MAX - RAFT_OFFSET:
-        raise _invalid_address(
+        raise _invalid_address_error(
             path, text, f"must have a port from 1 to {PORT_MAX - RAFT_OFFSET}, because the next two ports are also used"
         )
     return NodePorts(HostPort(host, port), HostPort(host, port + JOIN_OFFSET), HostPort(host, port + RAFT_OFFSET))
 
 
-def _check_v6(path: str, text: str, host: str, *, bracketed: bool) -> None:
+def _check_ipv6_host(path: str, text: str, host: str, *, bracketed: bool) -> None:
     try:
         ipaddress.IPv6Address(host)
     except ValueError:
-        raise _invalid_address(path, text, "has brackets or colons but is not a valid IPv6 address") from None
+        raise _invalid_address_error(path, text, "has brackets or colons but is not a valid IPv6 address") from None
     if not bracketed:
-        raise _invalid_address(path, text, "needs brackets around the IPv6 address")
+        raise _invalid_address_error(path, text, "needs brackets around the IPv6 address")
 
 
-def _invalid_address(path: str, text: str, reason: str) -> InvalidArgument:
+def _invalid_address_error(path: str, text: str, reason: str) -> InvalidArgument:
     return InvalidArgument.of(
         (
             Problem(

@@ -67,7 +67,7 @@ class SharedConnection:
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
 
-    async def connection(self) -> Connection:
+    async def get_connection(self) -> Connection:
         """Return a working connection, making one connection attempt if necessary. Raises that attempt's error."""
         if self._connection is not None and self._connection.lost is None:
             return self._connection

@@ -20,7 +20,7 @@ SMOOTHING = 0.5
 BIAS = 0.001
 
 
-class Remotes:
+class WeightedManagerSelector:
     def __init__(self, peers: Iterable[ManagerPeer] = ()) -> None:
         self._peers: dict[NodeId, ManagerPeer] = {}
         self._weights: dict[NodeId, float] = {}
@@ -39,7 +39,7 @@ class Remotes:
         self._peers = {peer.node_id: peer for peer in sorted(peers, key=lambda peer: peer.node_id)}
         self._weights = {node_id: self._weights.get(node_id, SUCCEEDED * SMOOTHING) for node_id in self._peers}
 
-    def observe(self, node_id: NodeId, observation: float) -> None:
+    def record_attempt(self, node_id: NodeId, observation: float) -> None:
         """Record the result of an attempt (``SUCCEEDED`` or ``FAILED``). Unknown managers are ignored."""
         if node_id in self._weights:
             smoothed = self._weights[node_id] * (1 - SMOOTHING) + observation * SMOOTHING
@@ -56,7 +56,7 @@ class Remotes:
             return by_id
         return next((peer for peer in self._peers.values() if addr and peer.addr == addr), None)
 
-    def select(self, rng: random.Random, excluding: Collection[NodeId] = ()) -> ManagerPeer | None:
+    def select_manager(self, rng: random.Random, excluding: Collection[NodeId] = ()) -> ManagerPeer | None:
         """Select a manager whose address and certificate are known, or return None."""
         candidates = [
             peer for peer in self._peers.values() if peer.node_id not in excluding and peer.addr and peer.certificate

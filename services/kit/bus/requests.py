@@ -29,16 +29,16 @@ def request(
 
     Raises ResourceExhausted if the frame is too large.
     """
-    tracer = tracing.tracer()
+    tracer = tracing.get_process_tracer()
     if tracer is not None and (cause := tracer.current_traceparent()):
         meta = replace(meta or Meta(), cause=cause)
     packed_meta = encode(meta) if meta is not None else b""
-    check_size(name, len(body) + len(packed_meta) + frames.HEADER_BYTES_MAX, limits)
+    check_message_size(name, len(body) + len(packed_meta) + frames.HEADER_BYTES_MAX, limits)
     timeout_ms = 0 if timeout_s is None else max(1, min(int(timeout_s * 1000), TIMEOUT_MS_MAX))
     return frames.Request(call, name, timeout_ms, window, packed_meta, body)
 
 
-def check_size(name: str, size: int, limits: Limits) -> None:
+def check_message_size(name: str, size: int, limits: Limits) -> None:
     """Raise ResourceExhausted if a message exceeds the frame size limit."""
     if size > limits.frame_bytes_max:
         raise ResourceExhausted(
@@ -51,7 +51,7 @@ def may_lack_multipart(error: InvalidArgument) -> bool:
     return not error.problems
 
 
-def settle(future: asyncio.Future[ResultT], result: ResultT | SwarmError) -> None:
+def resolve_future(future: asyncio.Future[ResultT], result: ResultT | SwarmError) -> None:
     """Set a future's result or exception, unless the caller has stopped waiting."""
     if future.done():
         return

@@ -32,12 +32,12 @@ from swarmbus.kit.bus.call_types import (
     RawFeedHandler,
     ResultCallback,
 )
-from swarmbus.kit.bus.requests import settle
+from swarmbus.kit.bus.requests import resolve_future
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import ANYONE, MANAGER, Call, Cast, Feed
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.wire.chunking import Packer, encoded_parts, join_parts
+from swarmbus.kit.wire.chunking import MessageChunker, encode_in_parts, join_parts
 from swarmbus.kit.wire.codec import decode, decode_strict, encode
 
 RequestT = TypeVar("RequestT", bound=Value)
@@ -80,7 +80,7 @@ class PromptEntry(Struct, frozen=True, kw_only=True):
 
         async def run(context: Context, body: bytes) -> bytes:
             future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-            self.take(context, body, partial(settle, future))
+            self.take(context, body, partial(resolve_future, future))
             return await future
 
         return CallEntry(name=self.name, roles=self.roles, run=run, pack=bytes)
@@ -122,12 +122,12 @@ class Table:
                 context = replace(context, order_id=request.order_id)
             return handler(context, request)
 
-        async def parts(context: Context, body: bytes) -> AsyncIterator[bytes]:
-            for part in encoded_parts(await run(context, body)):
+        async def stream_reply_parts(context: Context, body: bytes) -> AsyncIterator[bytes]:
+            for part in encode_in_parts(await run(context, body)):
                 yield part
 
-        in_parts = parts if method.in_parts else None
-        self._add(CallEntry(name=method.name, roles=method.roles, run=run, pack=encode, parts=in_parts))
+        in_parts = stream_reply_parts if method.in_parts else None
+        self._add_handler(CallEntry(name=method.name, roles=method.roles, run=run, pack=encode, parts=in_parts))
 
     def on_list(self, method: Call[RequestT, ReplyT], handler: FeedHandler[RequestT, ReplyT]) -> None:
         """Register a call whose handler yields partial replies, each with some of the list's entries.
@@ -138,8 +138,8 @@ class Table:
         async def run(context: Context, body: bytes) -> ReplyT:
             return join_parts([chunk async for chunk in handler(context, decode(method.request, body))])
 
-        async def parts(context: Context, body: bytes) -> AsyncIterator[bytes]:
-            packer: Packer[ReplyT] = Packer()
+        async def stream_reply_parts(context: Context, body: bytes) -> AsyncIterator[bytes]:
+            packer: MessageChunker[ReplyT] = MessageChunker()
             clock = asyncio.get_running_loop().time
             sent_at = clock()
             async for chunk in handler(context, decode(method.request, body)):
@@ -153,7 +153,9 @@ class Table:
             for part in packer.finish():
                 yield encode(part)
 
-        self._add(CallEntry(name=method.name, roles=method.roles, run=run, pack=encode, parts=parts))
+        self._add_handler(
+            CallEntry(name=method.name, roles=method.roles, run=run, pack=encode, parts=stream_reply_parts)
+        )
 
     def on_prompt_call(self, method: Call[RequestT, ReplyT], handler: PromptHandler[RequestT, ReplyT]) -> None:
         """Register a handler that runs without an asyncio task, which is cheaper for very frequent calls.
@@ -161,40 +163,40 @@ class Table:
         The handler must not block. It passes its reply to a callback, either immediately or later.
         """
 
-        def take(context: Context, body: bytes, on_result: ResultCallback[bytes]) -> None:
-            def pack(reply: ReplyT | SwarmError) -> None:
+        def handle_request(context: Context, body: bytes, on_result: ResultCallback[bytes]) -> None:
+            def encode_and_reply(reply: ReplyT | SwarmError) -> None:
                 on_result(reply if isinstance(reply, SwarmError) else encode(reply))
 
-            handler(context, decode(method.request, body), pack)
+            handler(context, decode(method.request, body), encode_and_reply)
 
-        self._add(PromptEntry(name=method.name, roles=method.roles, take=take))
+        self._add_handler(PromptEntry(name=method.name, roles=method.roles, take=handle_request))
 
     def on_feed(self, method: Feed[RequestT, ItemT], handler: FeedHandler[RequestT, ItemT]) -> None:
         """Register a stream handler. Its async iterator is closed when the caller cancels or disconnects."""
 
-        def open_feed(context: Context, body: bytes) -> AsyncIterator[ItemT]:
+        def open_stream(context: Context, body: bytes) -> AsyncIterator[ItemT]:
             return handler(context, decode(method.request, body))
 
-        self._add(FeedEntry(name=method.name, roles=method.roles, open=open_feed, pack=encode))
+        self._add_handler(FeedEntry(name=method.name, roles=method.roles, open=open_stream, pack=encode))
 
     def on_cast(self, method: Cast[RequestT], handler: CastHandler[RequestT]) -> None:
         """Register the handler for a one-way message. The handler must not block."""
 
-        def take(context: Context, body: bytes) -> None:
+        def handle_message(context: Context, body: bytes) -> None:
             handler(context, decode(method.message, body))
 
-        self._add(CastEntry(name=method.name, roles=method.roles, take=take))
+        self._add_handler(CastEntry(name=method.name, roles=method.roles, take=handle_message))
 
     def forward_call(
         self, method: Call[RequestT, ReplyT], handler: RawCallHandler, parts: RawFeedHandler | None = None
     ) -> None:
         """Register a call handler that takes encoded bytes, for proxies. ``parts`` serves multipart replies."""
         in_parts = parts if method.in_parts else None
-        self._add(CallEntry(name=method.name, roles=method.roles, run=handler, pack=bytes, parts=in_parts))
+        self._add_handler(CallEntry(name=method.name, roles=method.roles, run=handler, pack=bytes, parts=in_parts))
 
     def forward_feed(self, method: Feed[RequestT, ItemT], handler: RawFeedHandler) -> None:
         """Register a stream handler that takes encoded bytes, for proxies."""
-        self._add(FeedEntry(name=method.name, roles=method.roles, open=handler, pack=bytes))
+        self._add_handler(FeedEntry(name=method.name, roles=method.roles, open=handler, pack=bytes))
 
     def introduced(self, peer: Caller) -> Caller:
         """Return a remote peer's identity. Raises a SwarmError if the peer is rejected."""
@@ -217,7 +219,7 @@ class Table:
             _check_role(entry, caller)
         return Context(caller=caller, peer=peer, meta=meta, remaining_s=remaining_s, method=entry.name)
 
-    def _add(self, entry: Entry) -> None:
+    def _add_handler(self, entry: Entry) -> None:
         assert entry.name not in self._entries, f"{entry.name} has two handlers"
         self._entries[entry.name] = entry
 

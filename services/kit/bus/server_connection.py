@@ -17,8 +17,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.call_types import Caller, Context, Limits, Meta
-from swarmbus.kit.bus.channel import Channel, Link
-from swarmbus.kit.bus.flow_control import Window, cost
+from swarmbus.kit.bus.channel import Channel, FrameTransport
+from swarmbus.kit.bus.flow_control import SendWindow, compute_credit_cost
 from swarmbus.kit.bus.requests import MAYBE_EXECUTED, RETRY_MS
 from swarmbus.kit.bus.rpc import CallEntry, CastEntry, Entry, FeedEntry, PromptEntry, Table
 from swarmbus.kit.errors import (
@@ -62,7 +62,7 @@ class _ActiveRequest:
         self.id = call
         self.roles = entry.roles
         self.is_call = not isinstance(entry, FeedEntry)
-        self.window = Window(window)
+        self.window = SendWindow(window)
         self.is_finished = False
         """Whether no further frames are sent, because the caller has its reply or has canceled."""
         self.started = False
@@ -81,7 +81,7 @@ class _ActiveRequest:
 class ServerConnection(Channel):
     def __init__(
         self,
-        link: Link,
+        link: FrameTransport,
         table: Table,
         *,
         peer: Caller,
@@ -93,7 +93,7 @@ class ServerConnection(Channel):
         self._table = table
         self._inside = inside
         self._on_broken = on_broken
-        """Called when a handler raises AssertionError. ``limits`` are specific to the peer (see ``limits_for``)."""
+        """Called when a handler raises AssertionError. ``limits`` are specific to the peer (see ``get_peer_limits``)."""
         self._requests: dict[int, _ActiveRequest] = {}
         self._streams = 0
         """The number of requests in progress that are streams."""
@@ -107,7 +107,7 @@ class ServerConnection(Channel):
         """Return the handlers that are still running, including canceled ones."""
         return [work.task for work in self._requests.values() if work.task is not None]
 
-    def calls(self) -> list[asyncio.Future[None]]:
+    def get_pending_calls(self) -> list[asyncio.Future[None]]:
         """Return a future for the completion of each call in progress, excluding streams."""
         calls: list[asyncio.Future[None]] = []
         for work in self._requests.values():
@@ -118,14 +118,14 @@ class ServerConnection(Channel):
                 calls.append(work.task)
         return calls
 
-    def become_worker(self) -> None:
+    def cancel_manager_requests(self) -> None:
         """Cancel the manager-only requests of a peer that was demoted. Requests that any node may make continue."""
         for work in list(self._requests.values()):
             if MANAGER in work.roles and not work.roles & {WORKER, ANYONE}:
                 has_started = work.started or work.task is None
                 details = MAYBE_EXECUTED if has_started else NO_DETAILS
                 self._finish_with_error(work, PermissionDenied("this node was demoted and is not a manager", details))
-                self._stop(work)
+                self._stop_handler(work)
 
     def start_drain(self, reason: str) -> None:
         """Notify the client not to start new calls on this connection."""
@@ -136,67 +136,67 @@ class ServerConnection(Channel):
             case frames.Request():
                 self._on_request(frame)
             case frames.CastFrame():
-                self._on_cast(frame)
+                self._on_one_way_message(frame)
             case frames.Credit():
                 work = self._requests.get(frame.id)
                 if work is not None:
-                    work.window.grant(frame.credit)
+                    work.window.grant_credit(frame.credit)
             case frames.Cancel():
                 work = self._requests.get(frame.id)
                 if work is not None:
-                    self._cancel(work)
+                    self._cancel_request(work)
             case _:
                 super()._on_frame(frame)
 
-    def _on_unknown(self, frame: frames.Unknown) -> None:
+    def _on_unknown_frame(self, frame: frames.Unknown) -> None:
         if frame.id and frame.kind >= frames.FIRST_CALL_KIND:
             self._send_error(frame.id, Unimplemented(f"unsupported frame kind {frame.kind}"))
 
     def _drain(self, error: SwarmError) -> None:
         """Close the connection, because the client has finished with it."""
-        self._cut(error)
+        self._close_transport(error)
 
     def _abandon(self, error: SwarmError) -> None:
         for work in list(self._requests.values()):
-            self._cancel(work)
+            self._cancel_request(work)
 
     def _on_request(self, request: frames.Request) -> None:
         if request.id in self._requests:
             raise InvalidArgument("the request ID is already in use on this connection")
         try:
             remaining_s = request.timeout_ms / 1000 if request.timeout_ms else None
-            entry, context = self._admit(request.method, request.meta, remaining_s)
-            self._start(request, entry, context)
+            entry, context = self._authorize_request(request.method, request.meta, remaining_s)
+            self._start_request(request, entry, context)
         except SwarmError as error:
             self._send_error(request.id, error)
 
-    def _admit(self, method: str, meta: bytes, remaining_s: float | None) -> tuple[Entry, Context]:
+    def _authorize_request(self, method: str, meta: bytes, remaining_s: float | None) -> tuple[Entry, Context]:
         entry = self._table.find(method)
         if entry is None:
             raise Unimplemented(f"{method} is not implemented: the server may be running an older version")
         unpacked = decode(Meta, meta) if meta else NO_META
         return entry, self._table.admit(entry, self.peer, unpacked, inside=self._inside, remaining_s=remaining_s)
 
-    def _start(self, request: frames.Request, entry: Entry, context: Context) -> None:
+    def _start_request(self, request: frames.Request, entry: Entry, context: Context) -> None:
         in_parts = isinstance(entry, CallEntry) and entry.parts is not None and request.window > 0
         if isinstance(entry, CastEntry) or (isinstance(entry, FeedEntry) or in_parts) is not (request.window > 0):
             raise InvalidArgument(
                 f"{entry.name} was invoked as the wrong kind of method (call, stream, or one-way message)"
             )
-        self._check_capacity(is_call=not isinstance(entry, FeedEntry))
+        self._check_concurrency_limits(is_call=not isinstance(entry, FeedEntry))
         work = self._requests[request.id] = _ActiveRequest(request.id, request.window, entry)
         self._streams += not work.is_call
         if isinstance(entry, PromptEntry):
-            if tracing.tracer() is None:
-                self._serve_promptly(work, entry, context, request.body)
+            if tracing.get_process_tracer() is None:
+                self._run_inline_handler(work, entry, context, request.body)
                 return
             entry = entry.as_call()  # Use an asyncio task, so that tracing can time this call separately.
-        work.task = self._loop.create_task(self._serve(work, entry, context, request.body), name=entry.name)
+        work.task = self._loop.create_task(self._serve_request(work, entry, context, request.body), name=entry.name)
         if request.timeout_ms:
             work.timeout_s = request.timeout_ms / 1000
-            work.timer = self._loop.call_later(work.timeout_s, self._expire, work, entry.name)
+            work.timer = self._loop.call_later(work.timeout_s, self._on_request_deadline, work, entry.name)
 
-    def _check_capacity(self, *, is_call: bool) -> None:
+    def _check_concurrency_limits(self, *, is_call: bool) -> None:
         """Enforce the concurrency limits.
 
         Streams are long-lived, so they have a separate limit. This prevents them from using up the capacity for calls.
@@ -210,7 +210,7 @@ class ServerConnection(Channel):
             hint = "stop some watches or log streams, or use another manager"
             raise ResourceExhausted(f"{limit} streams are already open: {hint}", retry)
 
-    def _serve_promptly(self, work: _ActiveRequest, entry: PromptEntry, context: Context, body: bytes) -> None:
+    def _run_inline_handler(self, work: _ActiveRequest, entry: PromptEntry, context: Context, body: bytes) -> None:
         """Run a handler that replies through a callback.
 
         No timer enforces the deadline on this side, because the caller cancels the call when it times out.
@@ -221,36 +221,38 @@ class ServerConnection(Channel):
             if self._requests.get(work.id) is not work:
                 return
             if not isinstance(reply, SwarmError) and len(reply) + frames.HEADER_BYTES_MAX > self.limits.frame_bytes_max:
-                reply = _too_large(entry.name, reply)
+                reply = _reply_too_large_error(entry.name, reply)
             if isinstance(reply, SwarmError):
                 self._finish_with_error(work, reply)
             else:
-                self._finish(work, frames.Reply(work.id, reply))
+                self._finish_request(work, frames.Reply(work.id, reply))
             CALLS.observe(
                 self._loop.time() - started_at,
                 entry.name,
                 type(reply).__name__ if isinstance(reply, SwarmError) else "OK",
             )
-            self._remove(work)
+            self._remove_request(work)
 
         try:
             entry.take(context, body, on_result)
         except SwarmError as error:
             on_result(error)
         except Exception as error:  # noqa: BLE001 - a bug in a handler must fail only this call
-            self._on_bug(entry.name, error)
+            self._log_handler_exception(entry.name, error)
             on_result(Internal(type(error).__name__))
 
-    async def _serve(self, work: _ActiveRequest, entry: CallEntry | FeedEntry, context: Context, body: bytes) -> None:
+    async def _serve_request(
+        self, work: _ActiveRequest, entry: CallEntry | FeedEntry, context: Context, body: bytes
+    ) -> None:
         work.started = True
         started_at = self._loop.time()
         code = "OK"
         try:
             if isinstance(entry, FeedEntry):
-                await self._send_items(work, entry, entry.open(context, body))
-                self._finish(work, frames.End(work.id))
+                await self._send_stream_items(work, entry, entry.open(context, body))
+                self._finish_request(work, frames.End(work.id))
             else:
-                with _traced(entry, context):
+                with _open_server_span(entry, context):
                     await self._run_call(work, entry, context, body)
         except asyncio.CancelledError:
             code = "Cancelled"
@@ -261,39 +263,39 @@ class ServerConnection(Channel):
             self._finish_with_error(work, error)
         except Exception as error:  # noqa: BLE001 - log any bug in a handler, and send the caller only the exception's class name
             code = "Internal"
-            self._on_bug(entry.name, error)
+            self._log_handler_exception(entry.name, error)
             self._finish_with_error(work, Internal(type(error).__name__))
         finally:
             if isinstance(entry, CallEntry):
                 CALLS.observe(self._loop.time() - started_at, entry.name, code)
-            self._remove(work)
+            self._remove_request(work)
 
     async def _run_call(self, work: _ActiveRequest, entry: CallEntry, context: Context, body: bytes) -> None:
         if work.window.left and entry.parts is not None:
-            await self._send_items(work, entry, entry.parts(context, body))
-            self._finish(work, frames.End(work.id))
+            await self._send_stream_items(work, entry, entry.parts(context, body))
+            self._finish_request(work, frames.End(work.id))
             return
         reply = entry.pack(await entry.run(context, body))
-        self._check_size(entry.name, reply)
-        self._finish(work, frames.Reply(work.id, reply))
+        self._check_reply_size(entry.name, reply)
+        self._finish_request(work, frames.Reply(work.id, reply))
 
-    def _cancel(self, work: _ActiveRequest) -> None:
+    def _cancel_request(self, work: _ActiveRequest) -> None:
         """Stop the handler, and send no further frames for this request."""
         work.is_finished = True
-        self._stop(work)
+        self._stop_handler(work)
 
-    def _expire(self, work: _ActiveRequest, name: str) -> None:
+    def _on_request_deadline(self, work: _ActiveRequest, name: str) -> None:
         details = MAYBE_EXECUTED if work.started else NO_DETAILS
         self._finish_with_error(work, DeadlineExceeded(f"{name} took too long", details))
-        self._stop(work)
+        self._stop_handler(work)
 
-    def _stop(self, work: _ActiveRequest) -> None:
+    def _stop_handler(self, work: _ActiveRequest) -> None:
         if work.task is not None:
             work.task.cancel()
         if not work.started:
-            self._remove(work)
+            self._remove_request(work)
 
-    def _remove(self, work: _ActiveRequest) -> None:
+    def _remove_request(self, work: _ActiveRequest) -> None:
         if work.timer is not None:
             work.timer.cancel()
         if work.ended is not None:
@@ -304,14 +306,16 @@ class ServerConnection(Channel):
         del self._requests[work.id]
         self._streams -= not work.is_call
 
-    async def _send_items(self, work: _ActiveRequest, entry: FeedEntry | CallEntry, items: AsyncIterator[Any]) -> None:
+    async def _send_stream_items(
+        self, work: _ActiveRequest, entry: FeedEntry | CallEntry, items: AsyncIterator[Any]
+    ) -> None:
         pack = entry.pack if isinstance(entry, FeedEntry) else bytes
         pause_after = 1 if work.is_call else ITEMS_BETWEEN_PAUSES
         sent = 0
         try:
             async for item in items:
                 body = pack(item)
-                self._check_size(entry.name, body)
+                self._check_reply_size(entry.name, body)
                 if work.window.left <= 0 or self._is_congested():
                     await self._wait_for_capacity(work, entry.name)
                 elif sent % pause_after == pause_after - 1:
@@ -319,8 +323,8 @@ class ServerConnection(Channel):
                 sent += 1
                 if work.timer is not None:  # Restart the call's timeout with each part.
                     work.timer.cancel()
-                    work.timer = self._loop.call_later(work.timeout_s, self._expire, work, entry.name)
-                work.window.left -= cost(body)
+                    work.timer = self._loop.call_later(work.timeout_s, self._on_request_deadline, work, entry.name)
+                work.window.left -= compute_credit_cost(body)
                 if work.is_finished:
                     return
                 self._send(frames.Item(work.id, body))
@@ -341,11 +345,11 @@ class ServerConnection(Channel):
                 f"the caller didn't read any of the response to {name} for {timeout_s:g} s"
             ) from None
 
-    def _on_cast(self, frame: frames.CastFrame) -> None:
+    def _on_one_way_message(self, frame: frames.CastFrame) -> None:
         try:
             known = None if frame.meta else self._casts.get(frame.method)
             if known is None:
-                entry, context = self._admit(frame.method, frame.meta, None)
+                entry, context = self._authorize_request(frame.method, frame.meta, None)
                 if not isinstance(entry, CastEntry):
                     raise InvalidArgument(f"the method {entry.name} does not accept one-way messages")
                 known = entry, context
@@ -355,9 +359,9 @@ class ServerConnection(Channel):
         except SwarmError as error:
             _log.debug("one-way RPC message rejected", method=frame.method, peer=self.peer.node_id, reason=str(error))
         except Exception as error:  # noqa: BLE001 - this message has no reply, so a bug in its handler can only be logged
-            self._on_bug(frame.method, error)
+            self._log_handler_exception(frame.method, error)
 
-    def _finish(self, work: _ActiveRequest, frame: frames.Frame) -> None:
+    def _finish_request(self, work: _ActiveRequest, frame: frames.Frame) -> None:
         if not work.is_finished:
             work.is_finished = True
             self._send(frame)
@@ -373,7 +377,7 @@ class ServerConnection(Channel):
             details = replace(details, problems=())
         self._send(frames.ErrorFrame(call, error.code, error.message[: frames.TEXT_CHARS_MAX], details))
 
-    def _on_bug(self, method: str, error: Exception) -> None:
+    def _log_handler_exception(self, method: str, error: Exception) -> None:
         """Log an unexpected exception from a handler.
 
         An AssertionError is also reported to the bus, so that the process exits. Other exceptions fail only one
@@ -383,19 +387,19 @@ class ServerConnection(Channel):
         if isinstance(error, AssertionError):
             self._on_broken(error)
 
-    def _check_size(self, name: str, body: bytes) -> None:
+    def _check_reply_size(self, name: str, body: bytes) -> None:
         if len(body) + frames.HEADER_BYTES_MAX > self.limits.frame_bytes_max:
-            raise _too_large(name, body)
+            raise _reply_too_large_error(name, body)
 
 
-def _traced(entry: CallEntry, context: Context) -> AbstractContextManager[None]:
-    tracer = tracing.tracer()
+def _open_server_span(entry: CallEntry, context: Context) -> AbstractContextManager[None]:
+    tracer = tracing.get_process_tracer()
     if tracer is None:
         return _UNTRACED
     return tracer.server_span(entry.name, context.meta.cause, context.caller.node_id)
 
 
-def limits_for(peer: Caller, limits: Limits) -> Limits:
+def get_peer_limits(peer: Caller, limits: Limits) -> Limits:
     if not is_anonymous(peer):
         return limits
     return replace(
@@ -410,5 +414,5 @@ def is_anonymous(peer: Caller) -> bool:
     return bool(peer.public_key) and not peer.role
 
 
-def _too_large(name: str, body: bytes) -> ResourceExhausted:
+def _reply_too_large_error(name: str, body: bytes) -> ResourceExhausted:
     return ResourceExhausted(f"{name}: a reply of {len(body)} bytes exceeds the frame size limit")

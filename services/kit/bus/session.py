@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from swarmbus.kit.bus.api import Bus, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.ports import parse_address
-from swarmbus.kit.bus.remotes import FAILED, SUCCEEDED, Remotes
+from swarmbus.kit.bus.remotes import FAILED, SUCCEEDED, WeightedManagerSelector
 from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import NodeId
@@ -43,7 +43,7 @@ class ManagerLink:
         """The most recent error, or None after a success."""
         self._bus = bus
         self._rng = rng
-        self._remotes = Remotes(managers)
+        self._remotes = WeightedManagerSelector(managers)
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
         self._peer: ManagerPeer | None = None
@@ -71,7 +71,7 @@ class ManagerLink:
         self._remotes.replace(managers)
         self._changed.set()
 
-    async def connection(self, *, timeout_s: float | None = None) -> Connection:
+    async def wait_for_connection(self, *, timeout_s: float | None = None) -> Connection:
         """Return a working connection, waiting if necessary. After ``timeout_s``, raise the most recent error.
 
         If a manager rejects this node, Unauthenticated is raised immediately, and the next call tries another manager.
@@ -83,16 +83,16 @@ class ManagerLink:
         except TimeoutError:
             raise self.problem or DeadlineExceeded(f"no manager responded within {timeout_s} s") from None
 
-    def succeeded(self) -> None:
+    def record_success(self) -> None:
         """Record a successful call, which raises the manager's weight and resets the backoff."""
         self._failures = 0
         self._skipped_backoff = False
         self._unresponsive.clear()
         self.problem = None
         if self._peer is not None:
-            self._remotes.observe(self._peer.node_id, SUCCEEDED)
+            self._remotes.record_attempt(self._peer.node_id, SUCCEEDED)
 
-    def responded(self) -> None:
+    def record_response(self) -> None:
         """Record that a manager responded, even with a rejection, which shortens the following backoff delays."""
         self._failures = min(self._failures, FAILURES_AFTER_RESPONSE)
 
@@ -103,15 +103,15 @@ class ManagerLink:
         """
         if not isinstance(error, Unavailable) or self._peer is None or connection is not self._connection:
             return
-        leader = self._leader_of(error)
+        leader = self._get_leader_from_error(error)
         if leader is not None and leader.node_id != self._peer.node_id:
             self._leader = leader
             self._count_failure()
         else:
-            self._failed(self._peer, error)
+            self._record_manager_failure(self._peer, error)
         await self._disconnect()
 
-    def _leader_of(self, error: SwarmError) -> ManagerPeer | None:
+    def _get_leader_from_error(self, error: SwarmError) -> ManagerPeer | None:
         """Return the leader that an error names, even if it wasn't known before."""
         details = error.details
         if details.leader_certificate:
@@ -133,14 +133,14 @@ class ManagerLink:
             if self._connection is not None and self._peer is not None:
                 if self._connection.lost is None:
                     return self._connection
-                self._failed(self._peer, self._connection.lost)
+                self._record_manager_failure(self._peer, self._connection.lost)
                 await self._disconnect()
-            await self._attempt()
+            await self._try_connect()
 
-    async def _attempt(self) -> None:
-        await self._pause()
+    async def _try_connect(self) -> None:
+        await self._wait_for_backoff()
         leader, self._leader = self._leader, None
-        peer = leader or self._select()
+        peer = leader or self._select_manager()
         if peer is None:
             self._count_failure()
             self.problem = Unavailable("no manager is known: this node has no manager address")
@@ -150,37 +150,37 @@ class ManagerLink:
             address = RemoteAddress(host=host, port=port, certificate=peer.certificate)
             self._connection = await self._bus.dial(address, timeout_s=DIAL_TIMEOUT_S)
         except SwarmError as error:
-            self._failed(peer, error)
+            self._record_manager_failure(peer, error)
             if isinstance(error, Unauthenticated):
                 raise
             return
         self._peer = peer
         _log.debug("connected to manager", manager=peer.node_id, addr=peer.addr)
 
-    def _select(self) -> ManagerPeer | None:
+    def _select_manager(self) -> ManagerPeer | None:
         """Select a manager to connect to.
 
         Unresponsive managers are tried last, and the manager that failed most recently is avoided if there is an
         alternative.
         """
         last = () if self._last is None else (self._last,)
-        peer = self._remotes.select(self._rng, {*self._unresponsive, *last})
+        peer = self._remotes.select_manager(self._rng, {*self._unresponsive, *last})
         if peer is None:
             self._unresponsive.clear()
-            peer = self._remotes.select(self._rng, last)
-        return peer or self._remotes.select(self._rng)
+            peer = self._remotes.select_manager(self._rng, last)
+        return peer or self._remotes.select_manager(self._rng)
 
-    def _failed(self, peer: ManagerPeer, error: SwarmError) -> None:
+    def _record_manager_failure(self, peer: ManagerPeer, error: SwarmError) -> None:
         self.problem = error
         self._count_failure()
         self._last = peer.node_id
         if isinstance(error, Unauthenticated):
             # A manager that rejects this node is reachable, so raise its weight. A removed node then detects its
             # removal quickly instead of retrying managers that are down.
-            self._remotes.observe(peer.node_id, SUCCEEDED)
+            self._remotes.record_attempt(peer.node_id, SUCCEEDED)
         else:
             self._unresponsive.add(peer.node_id)
-            self._remotes.observe(peer.node_id, FAILED)
+            self._remotes.record_attempt(peer.node_id, FAILED)
         _log.debug(
             "failed to establish a session with manager", manager=peer.node_id, addr=peer.addr, reason=str(error)
         )
@@ -189,7 +189,7 @@ class ManagerLink:
         self._failures += 1
         self._failed_at = asyncio.get_running_loop().time()
 
-    async def _pause(self) -> None:
+    async def _wait_for_backoff(self) -> None:
         """Wait for the backoff delay since the last failure, or until the set of managers changes.
 
         A redirect to the leader is followed immediately, unless the previous attempt also skipped its delay. Time that

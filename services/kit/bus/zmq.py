@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from swarmbus.kit.bus.identity import Identity
     from swarmbus.kit.bus.rpc import Table
     from swarmbus.kit.bus.zmq_admission import ZapHandler
-    from swarmbus.kit.bus.zmq_join_endpoint import ZmqPublicEndpoint
-    from swarmbus.kit.bus.zmq_listener import ListenerSetup, ZmqListener
+    from swarmbus.kit.bus.zmq_join_endpoint import ZmqJoinEndpoint
+    from swarmbus.kit.bus.zmq_listener import ListenerDependencies, ZmqListener
     from swarmbus.kit.bus.zmq_socket import Context
 
 
@@ -39,7 +39,7 @@ class ZmqBus:
         self._process = process
         self._context: Context | None = None
         self._zap: ZapHandler | None = None
-        self._listeners: set[ZmqListener | ZmqPublicEndpoint] = set()
+        self._listeners: set[ZmqListener | ZmqJoinEndpoint] = set()
         self._connections: set[Connection] = set()
         self._broken: asyncio.Future[BaseException] | None = None
         self._closed = False
@@ -63,10 +63,16 @@ class ZmqBus:
         from swarmbus.kit.bus.zmq_dialer import dial_local, dial_remote
 
         if isinstance(address, LocalAddress):
-            connection = await dial_local(self._open(), address.path, self._process, self._limits, timeout_s)
+            connection = await dial_local(self._ensure_context(), address.path, self._process, self._limits, timeout_s)
         else:
             connection = await dial_remote(
-                self._open(), address, self._process, self._limits, timeout_s, identity=self.identity, clock=self._clock
+                self._ensure_context(),
+                address,
+                self._process,
+                self._limits,
+                timeout_s,
+                identity=self.identity,
+                clock=self._clock,
             )
         self._connections.add(connection)
         connection.on_lost = lambda _error: self._connections.discard(connection)
@@ -75,39 +81,39 @@ class ZmqBus:
     async def listen_local(self, path: str, table: Table, *, trusted: bool = True, keeper: str = "") -> ZmqListener:
         from swarmbus.kit.bus.zmq_listener import LocalListener
 
-        listener = LocalListener(self._listener_setup(), table, trusted=trusted)
-        listener.claim(path, keeper)
-        self._track(listener)
+        listener = LocalListener(self._build_listener_setup(), table, trusted=trusted)
+        listener.bind_path(path, keeper)
+        self._track_listener(listener)
         return listener
 
     async def listen_remote(self, host: str, port: int, table: Table, *, grace_s: float = 0.0) -> ZmqListener:
-        from swarmbus.kit.bus.zmq_admission import Admission
+        from swarmbus.kit.bus.zmq_admission import CurveAuthenticator
         from swarmbus.kit.bus.zmq_listener import RemoteListener
-        from swarmbus.kit.bus.zmq_socket import resolve
+        from swarmbus.kit.bus.zmq_socket import resolve_host
 
         if not self.identity.certificate:
             raise FailedPrecondition("cannot listen for cluster connections: this node has no certificate")
-        ip = (await resolve(host, port))[0]
-        admission = Admission(lambda: self.identity, self._clock, grace_s=grace_s)
-        listener = RemoteListener(self._listener_setup(), table, admission)
+        ip = (await resolve_host(host, port))[0]
+        admission = CurveAuthenticator(lambda: self.identity, self._clock, grace_s=grace_s)
+        listener = RemoteListener(self._build_listener_setup(), table, admission)
         listener.bind(host, ip, port)
-        self._track(listener)
+        self._track_listener(listener)
         return listener
 
-    async def open_public_endpoint(self, host: str, port: int, response: bytes) -> ZmqPublicEndpoint:
-        from swarmbus.kit.bus.zmq_join_endpoint import ZmqPublicEndpoint
-        from swarmbus.kit.bus.zmq_socket import resolve
+    async def open_public_endpoint(self, host: str, port: int, response: bytes) -> ZmqJoinEndpoint:
+        from swarmbus.kit.bus.zmq_join_endpoint import ZmqJoinEndpoint
+        from swarmbus.kit.bus.zmq_socket import resolve_host
 
-        ip = (await resolve(host, port))[0]
-        endpoint = ZmqPublicEndpoint(self._open(), response)
+        ip = (await resolve_host(host, port))[0]
+        endpoint = ZmqJoinEndpoint(self._ensure_context(), response)
         endpoint.bind(host, ip, port)
-        self._track(endpoint)
+        self._track_listener(endpoint)
         return endpoint
 
     async def fetch_public(self, host: str, port: int, *, timeout_s: float = 5.0) -> bytes:
-        from swarmbus.kit.bus.zmq_join_endpoint import fetch_public
+        from swarmbus.kit.bus.zmq_join_endpoint import fetch_join_info
 
-        return await fetch_public(self._open(), host, port, timeout_s)
+        return await fetch_join_info(self._ensure_context(), host, port, timeout_s)
 
     async def close(self) -> None:
         self._closed = True
@@ -120,7 +126,7 @@ class ZmqBus:
         if self._context is not None:
             self._context.destroy(0)
 
-    def _open(self) -> Context:
+    def _ensure_context(self) -> Context:
         from swarmbus.kit.bus.zmq_socket import new_context
 
         assert not self._closed, "the bus is closed"
@@ -128,18 +134,18 @@ class ZmqBus:
             self._context = new_context()
         return self._context
 
-    def _listener_setup(self) -> ListenerSetup:
+    def _build_listener_setup(self) -> ListenerDependencies:
         from swarmbus.kit.bus.zmq_admission import ZapHandler
-        from swarmbus.kit.bus.zmq_listener import ListenerSetup
+        from swarmbus.kit.bus.zmq_listener import ListenerDependencies
 
-        self._zap = self._zap or ZapHandler(self._open())
-        return ListenerSetup(self._open(), self._zap, self._limits, self._on_broken)
+        self._zap = self._zap or ZapHandler(self._ensure_context())
+        return ListenerDependencies(self._ensure_context(), self._zap, self._limits, self._on_fatal_error)
 
-    def _track(self, listener: ZmqListener | ZmqPublicEndpoint) -> None:
+    def _track_listener(self, listener: ZmqListener | ZmqJoinEndpoint) -> None:
         self._listeners.add(listener)
         listener.on_closed = lambda: self._listeners.discard(listener)
 
-    def _on_broken(self, error: BaseException) -> None:
+    def _on_fatal_error(self, error: BaseException) -> None:
         if self._broken is None:
             self._broken = asyncio.get_running_loop().create_future()
         if not self._broken.done():

@@ -24,7 +24,7 @@ from pathlib import Path
 import zmq
 
 from swarmbus.kit.bus.zmq_descriptors import require_spare_descriptors
-from swarmbus.kit.bus.zmq_socket import Monitor, Socket
+from swarmbus.kit.bus.zmq_socket import Socket, SocketEventMonitor
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.runtime.log import Log
 
@@ -48,26 +48,26 @@ class _EpollEvent(ctypes.Structure):
 
 
 class AcceptGate:
-    def __init__(self, router: Socket, monitor: Monitor, listening: socket.socket) -> None:
+    def __init__(self, router: Socket, monitor: SocketEventMonitor, listening: socket.socket) -> None:
         """Bind ``router`` to a listening socket. ``monitor`` must report accepted and failed connections."""
         self._monitor = monitor
         self._listening = listening
         self._loop = asyncio.get_running_loop()
         self._retry: asyncio.TimerHandle | None = None
-        if not any(_epoll_entries()):  # This kernel doesn't list epoll entries in /proc.
+        if not any(_read_epoll_entries()):  # This kernel doesn't list epoll entries in /proc.
             _log.warning(
                 "cannot limit accepted connections: this process will abort if it runs out of file descriptors",
                 listener=listening.getsockname(),
             )
-            _bind(router, os.dup(listening.fileno()))
+            _bind_router_to_fd(router, os.dup(listening.fileno()))
             return
         # Bind libzmq to a placeholder socket that is never readable, and then swap in the real one. This prevents
         # libzmq from accepting a connection before its event is disabled.
         self._descriptor = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).detach()
-        _bind(router, self._descriptor)
+        _bind_router_to_fd(router, self._descriptor)
         self._epoll, self._data = _wait_for_registration(self._descriptor)
         os.dup2(listening.fileno(), self._descriptor, inheritable=False)
-        self._set_events(_EPOLL_CTL_ADD, 0)
+        self._set_epoll_events(_EPOLL_CTL_ADD, 0)
         self._loop.add_reader(listening, self._accept)
 
     def close(self) -> None:
@@ -89,17 +89,17 @@ class AcceptGate:
             self._retry = self._loop.call_later(ACCEPT_RETRY_S, self._loop.add_reader, self._listening, self._accept)
             return
         # Block until libzmq has accepted, so that other callbacks can't use up the spare descriptors in the meantime.
-        self._set_events(_EPOLL_CTL_MOD, select.EPOLLIN)
+        self._set_epoll_events(_EPOLL_CTL_MOD, select.EPOLLIN)
         self._monitor.wait(ACCEPT_TIMEOUT_MS)
-        self._set_events(_EPOLL_CTL_MOD, 0)
+        self._set_epoll_events(_EPOLL_CTL_MOD, 0)
 
-    def _set_events(self, operation: int, events: int) -> None:
+    def _set_epoll_events(self, operation: int, events: int) -> None:
         event = _EpollEvent(events | select.EPOLLONESHOT, self._data)
         if _LIBC.epoll_ctl(self._epoll, operation, self._descriptor, ctypes.byref(event)):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-def _bind(router: Socket, descriptor: int) -> None:
+def _bind_router_to_fd(router: Socket, descriptor: int) -> None:
     router.setsockopt(zmq.USE_FD, descriptor)
     router.bind("ipc://inherited")  # With USE_FD, libzmq ignores this path. It also closes the descriptor later.
 
@@ -109,14 +109,14 @@ def _wait_for_registration(descriptor: int) -> tuple[int, int]:
     expected = descriptor, select.EPOLLIN | select.EPOLLERR | select.EPOLLHUP, os.fstat(descriptor).st_ino
     deadline = time.monotonic() + REGISTER_TIMEOUT_S
     while True:
-        for epoll, data, target in _epoll_entries():
+        for epoll, data, target in _read_epoll_entries():
             if target == expected:
                 return epoll, data
         assert time.monotonic() < deadline, "libzmq watches its listeners with epoll"
         time.sleep(_REGISTER_POLL_S)
 
 
-def _epoll_entries() -> Iterator[tuple[int, int, tuple[int, int, int]]]:
+def _read_epoll_entries() -> Iterator[tuple[int, int, tuple[int, int, int]]]:
     """Yield the entries of this process's epoll sets, as listed in /proc (see proc_pid_fdinfo(5)).
 
     Each item has the epoll descriptor, the entry's user data, and a tuple of the watched descriptor, events, and inode.

@@ -27,7 +27,7 @@ CURVE_KEY_BYTES = 32
 _MAPPED = "::ffff:"
 
 
-class Admission:
+class CurveAuthenticator:
     def __init__(self, identity: Callable[[], Identity], clock: Clock, *, grace_s: float) -> None:
         self._identity = identity
         self._grace_s = grace_s
@@ -89,7 +89,7 @@ class ZapHandler:
         self._socket.bind(ENDPOINT)
         self._drained = SocketReader(self._socket, self._handle_request)
 
-    def guard(self, authenticator: Authenticator) -> Options:
+    def register_authenticator(self, authenticator: Authenticator) -> Options:
         """Register an authenticator, and return the socket options that apply it to a listener."""
         domain = f"swarm-{next(_numbers)}".encode()
         self._authenticators[domain] = authenticator

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from swarmbus.kit.bus.local_connect import user_of
+from swarmbus.kit.bus.local_connect import get_peer_uid
 from swarmbus.kit.errors import Unavailable
 
 SPARE_DESCRIPTORS = 10
@@ -34,7 +34,7 @@ def require_spare_descriptors() -> None:
             raise Unavailable(f"cannot open a connection: {error.strerror}; raise the open file limit") from None
 
 
-def inode_of(descriptor: int) -> int | None:
+def get_inode(descriptor: int) -> int | None:
     """Return the inode that identifies a connection, or None if the descriptor is closed."""
     with suppress(OSError):
         return os.fstat(descriptor).st_ino
@@ -43,8 +43,8 @@ def inode_of(descriptor: int) -> int | None:
 
 def peer_uid(descriptor: int) -> int | None:
     """Return the UID of the process at the other end of a Unix socket, or None if the connection is closed."""
-    with suppress(OSError), _borrow(descriptor) as connection:
-        return user_of(connection)
+    with suppress(OSError), _wrap_fd_as_socket(descriptor) as connection:
+        return get_peer_uid(connection)
     return None
 
 
@@ -56,12 +56,12 @@ def disconnect(descriptor: int, inode: int | None) -> None:
     with suppress(OSError), ExitStack() as opened:
         duplicate = os.dup(descriptor)  # The duplicate can't be reused for another file after the check below.
         opened.callback(os.close, duplicate)
-        if inode_of(duplicate) == inode:
-            opened.enter_context(_borrow(duplicate)).shutdown(socket.SHUT_RDWR)
+        if get_inode(duplicate) == inode:
+            opened.enter_context(_wrap_fd_as_socket(duplicate)).shutdown(socket.SHUT_RDWR)
 
 
 @contextmanager
-def _borrow(descriptor: int) -> Iterator[socket.socket]:
+def _wrap_fd_as_socket(descriptor: int) -> Iterator[socket.socket]:
     connection = socket.socket(fileno=descriptor)
     try:
         yield connection
@@ -95,7 +95,7 @@ class PendingConnections:
         if len(self._known) >= self._limit:
             self._evict(next(iter(self._known)))
         timer = self._loop.call_later(self._timeout_s, self._expire, descriptor)
-        self._known[descriptor] = (inode_of(descriptor), timer)
+        self._known[descriptor] = (get_inode(descriptor), timer)
 
     def remove(self, descriptor: int) -> None:
         if descriptor in self._known:

@@ -19,9 +19,9 @@ import zmq
 from swarmbus.kit.bus.call_types import Caller, Limits, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.handshake import negotiate_limits, read_welcome
-from swarmbus.kit.bus.local_connect import connect, is_allowed
+from swarmbus.kit.bus.local_connect import connect, is_uid_allowed
 from swarmbus.kit.bus.ports import format_address
-from swarmbus.kit.bus.requests import settle
+from swarmbus.kit.bus.requests import resolve_future
 from swarmbus.kit.bus.zmq_descriptors import peer_uid
 from swarmbus.kit.bus.zmq_socket import (
     DONTWAIT,
@@ -29,11 +29,11 @@ from swarmbus.kit.bus.zmq_socket import (
     LINGER_MS,
     TCP_OPTIONS,
     Context,
-    Monitor,
     Options,
+    SocketEventMonitor,
     SocketReader,
     open_socket,
-    resolve,
+    resolve_host,
 )
 from swarmbus.kit.errors import (
     DeadlineExceeded,
@@ -61,7 +61,7 @@ _HANDSHAKE_FAILED = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_F
 _ENDED = zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | _HANDSHAKE_FAILED
 
 
-class Dealer(ABC):
+class DealerSocket(ABC):
     """A DEALER socket that connects once. Subclasses handle its frames and events."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Dealer(ABC):
         self._linger_ms = 0
         options = {zmq.RECONNECT_IVL: _NEVER_MS, **options}
         self._socket = open_socket(context, zmq.DEALER, options, frame_bytes_max=frame_bytes_max)
-        self._monitor = Monitor(self._socket, zmq.EVENT_CONNECTED | _ENDED, self._on_event)
+        self._monitor = SocketEventMonitor(self._socket, zmq.EVENT_CONNECTED | _ENDED, self._on_event)
         self._drained = SocketReader(self._socket, self._receive_one)
         self.send = self._drained.send
 
@@ -85,7 +85,7 @@ class Dealer(ABC):
             self._socket.connect(os.fsencode(endpoint))  # type: ignore[arg-type]  # a path can be any bytes
         except zmq.ZMQError as error:
             raise Unavailable(f"cannot connect to {self._display_address}: {error}") from None
-        self._drained.read_soon()
+        self._drained.schedule_read()
 
     def close(self) -> None:
         self._monitor.close()
@@ -104,12 +104,12 @@ class Dealer(ABC):
         else:
             self._linger_ms = 0
             self._drained.drain(DRAIN_ALL)  # Deliver the frames that the peer sent before it closed.
-            self._fail(self._explain(event))
+            self._fail(self._event_to_error(event))
 
     def _on_connected(self, descriptor: int) -> None:
         self.send(self._first)
 
-    def _explain(self, event: int) -> SwarmError:
+    def _event_to_error(self, event: int) -> SwarmError:
         """Return the error for a disconnect or failure event."""
         return Unavailable(f"no process is listening on {self._display_address}")
 
@@ -120,7 +120,7 @@ class Dealer(ABC):
     def _fail(self, error: SwarmError) -> None: ...
 
 
-class _Attempt(Dealer):
+class _DialAttempt(DealerSocket):
     """Exchanges HELLO and WELCOME, and then carries the connection's frames."""
 
     def __init__(
@@ -167,33 +167,33 @@ class _Attempt(Dealer):
             self._connection.accept_batches()
             self._welcomed.set_result(self._connection)
 
-    def _explain(self, event: int) -> SwarmError:
+    def _event_to_error(self, event: int) -> SwarmError:
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             return Unauthenticated(f"{self._display_address} rejected this node's key")
         if event & _HANDSHAKE_FAILED:
             return Unavailable(f"the handshake with {self._display_address} failed: its key may have changed")
         if self._connection is None:
-            return super()._explain(event)
+            return super()._event_to_error(event)
         return Unavailable(f"the connection to {self._display_address} was closed by the other end")
 
     def _fail(self, error: SwarmError) -> None:
         if self._connection is not None:
             self._connection.kill(error)
         else:
-            settle(self._welcomed, error)
+            resolve_future(self._welcomed, error)
 
 
-class _LocalAttempt(_Attempt):
+class _LocalDialAttempt(_DialAttempt):
     """Checks the owner of the connected socket before it sends anything. Root can connect to any user's node."""
 
     def _on_connected(self, descriptor: int) -> None:
         uid = peer_uid(descriptor)
-        if uid is not None and (os.geteuid() == 0 or is_allowed(uid)):
+        if uid is not None and (os.geteuid() == 0 or is_uid_allowed(uid)):
             super()._on_connected(descriptor)
         else:
-            self._fail(self._explain(zmq.EVENT_CONNECT_RETRIED))
+            self._fail(self._event_to_error(zmq.EVENT_CONNECT_RETRIED))
 
-    def _explain(self, event: int) -> SwarmError:
+    def _event_to_error(self, event: int) -> SwarmError:
         if event == zmq.EVENT_CONNECT_RETRIED:
             try:
                 connect(self._display_address).close()  # Use a plain socket to get the error, which libzmq omits.
@@ -208,7 +208,7 @@ async def dial_local(context: Context, path: str, process: str, limits: Limits, 
     """Connect to a Unix socket. Raises PermissionDenied if another user listens on it."""
     hello = frames.Hello(frames.VERSION, frames.VERSION, b"", process)
     endpoint = f"ipc://./{path}" if path.startswith("@") else f"ipc://{path}"  # libzmq treats a leading @ as abstract.
-    return await _LocalAttempt(context, path, {}, limits, hello).run(endpoint, timeout_s)
+    return await _LocalDialAttempt(context, path, {}, limits, hello).run(endpoint, timeout_s)
 
 
 async def dial_remote(
@@ -226,7 +226,7 @@ async def dial_remote(
     deadline = loop.time() + timeout_s
     server_key = identity.key_in(address.certificate)
 
-    def check_manager(certificate: bytes, grace_s: float = address.grace_s) -> Caller:
+    def verify_manager_certificate(certificate: bytes, grace_s: float = address.grace_s) -> Caller:
         try:
             caller = identity.check(certificate, server_key, now=clock.wall(), grace_s=grace_s)
         except Unauthenticated as error:
@@ -235,7 +235,7 @@ async def dial_remote(
             raise PermissionDenied(f"expected to connect to a manager, but node {caller.node_id} is not a manager")
         return caller
 
-    check_manager(address.certificate, math.inf)
+    verify_manager_certificate(address.certificate, math.inf)
     hello = frames.Hello(frames.VERSION, frames.VERSION, b"" if address.incognito else identity.certificate, process)
     options: Options = {
         **TCP_OPTIONS,
@@ -244,12 +244,12 @@ async def dial_remote(
         zmq.CURVE_SECRETKEY: identity.key.secret,
     }
     failure: SwarmError = Unavailable("no address to dial")
-    for ip in await resolve(address.host, address.port, timeout_s):
+    for ip in await resolve_host(address.host, address.port, timeout_s):
         if loop.time() >= deadline:
             break
         try:
-            attempt = _Attempt(context, format_address(address.host, address.port), options, limits, hello)
-            attempt.identify = check_manager
+            attempt = _DialAttempt(context, format_address(address.host, address.port), options, limits, hello)
+            attempt.identify = verify_manager_certificate
             return await attempt.run(f"tcp://{format_address(ip, address.port)}", deadline - loop.time())
         except Unavailable as error:
             failure = error

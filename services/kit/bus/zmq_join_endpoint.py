@@ -17,10 +17,10 @@ from contextlib import closing
 import zmq
 
 from swarmbus.kit.bus.ports import format_address
-from swarmbus.kit.bus.requests import settle
-from swarmbus.kit.bus.zmq_dialer import Dealer
-from swarmbus.kit.bus.zmq_listener import Router
-from swarmbus.kit.bus.zmq_socket import DONTWAIT, TCP_OPTIONS, Context, Options, open_socket, resolve
+from swarmbus.kit.bus.requests import resolve_future
+from swarmbus.kit.bus.zmq_dialer import DealerSocket
+from swarmbus.kit.bus.zmq_listener import RouterSocket
+from swarmbus.kit.bus.zmq_socket import DONTWAIT, TCP_OPTIONS, Context, Options, open_socket, resolve_host
 from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unavailable
 
 REQUEST_BYTES_MAX = 64
@@ -39,7 +39,7 @@ _OPTIONS: Options = {
 }
 
 
-class ZmqPublicEndpoint(Router):
+class ZmqJoinEndpoint(RouterSocket):
     """An open join endpoint. See ``api.PublicEndpoint``."""
 
     def __init__(self, context: Context, response: bytes) -> None:
@@ -60,23 +60,23 @@ class ZmqPublicEndpoint(Router):
         self._drained.send(self.response, routing_id)  # The response is dropped if the peer isn't reading.
 
 
-class _Request(Dealer):
+class _JoinInfoRequest(DealerSocket):
     def __init__(self, context: Context, display_address: str) -> None:
         super().__init__(context, display_address, TCP_OPTIONS, RESPONSE_BYTES_MAX, _REQUEST)
         self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def _on_frame(self, data: bytes) -> None:
-        settle(self.response, data)
+        resolve_future(self.response, data)
 
     def _fail(self, error: SwarmError) -> None:
-        settle(self.response, Unavailable(f"no join endpoint on {self._display_address}"))
+        resolve_future(self.response, Unavailable(f"no join endpoint on {self._display_address}"))
 
 
-async def fetch_public(context: Context, host: str, port: int, timeout_s: float) -> bytes:
+async def fetch_join_info(context: Context, host: str, port: int, timeout_s: float) -> bytes:
     """Return the response of a join endpoint. Raises Unavailable or DeadlineExceeded."""
-    ip, display_address = (await resolve(host, port, timeout_s))[0], format_address(host, port)
+    ip, display_address = (await resolve_host(host, port, timeout_s))[0], format_address(host, port)
     try:
-        with closing(_Request(context, display_address)) as request:
+        with closing(_JoinInfoRequest(context, display_address)) as request:
             async with asyncio.timeout(timeout_s):
                 request.connect(f"tcp://{format_address(ip, port)}")
                 return await request.response

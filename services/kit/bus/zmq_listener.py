@@ -27,23 +27,23 @@ import zmq
 from swarmbus.kit.bus.accepted_connections import AcceptedConnections
 from swarmbus.kit.bus.call_types import Caller, Limits
 from swarmbus.kit.bus.handshake import encode_goaway, encode_welcome, read_hello
-from swarmbus.kit.bus.local_connect import is_allowed
+from swarmbus.kit.bus.local_connect import is_uid_allowed
 from swarmbus.kit.bus.local_socket import ClaimedSocket
 from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
-from swarmbus.kit.bus.server_connection import ServerConnection, limits_for
+from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits
 from swarmbus.kit.bus.zmq_accept_gate import AcceptGate
-from swarmbus.kit.bus.zmq_admission import Admission, Authenticator, ZapHandler
-from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, inode_of, peer_uid
+from swarmbus.kit.bus.zmq_admission import Authenticator, CurveAuthenticator, ZapHandler
+from swarmbus.kit.bus.zmq_descriptors import PendingConnections, disconnect, get_inode, peer_uid
 from swarmbus.kit.bus.zmq_socket import (
     DONTWAIT,
     DRAIN_ALL,
     LINGER_MS,
     TCP_OPTIONS,
     Context,
-    Monitor,
     Options,
     Socket,
+    SocketEventMonitor,
     SocketReader,
     open_socket,
 )
@@ -72,7 +72,7 @@ It is deprecated, but there is no other way to close a single connection.
 _log = Log("bus")
 
 
-class ListenerSetup(NamedTuple):
+class ListenerDependencies(NamedTuple):
     """The resources that a bus passes to each of its listeners."""
 
     context: Context
@@ -81,7 +81,7 @@ class ListenerSetup(NamedTuple):
     on_broken: Callable[[BaseException], None]
 
 
-class Router(ABC):
+class RouterSocket(ABC):
     """A ROUTER socket that limits its pending connections. Subclasses read its messages."""
 
     EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
@@ -93,7 +93,7 @@ class Router(ABC):
         self._socket = socket
         self._closing = False
         self._unbound = asyncio.Event()
-        self._monitor = Monitor(socket, self.EVENTS, self._on_event)
+        self._monitor = SocketEventMonitor(socket, self.EVENTS, self._on_event)
         self._pending = PendingConnections(self._monitor.catch_up, timeout_s=pending_s, limit=pending_max)
         self._drained = SocketReader(socket, self._receive_one)
 
@@ -102,22 +102,22 @@ class Router(ABC):
         try:
             self._socket.bind(f"tcp://{format_address(ip, port)}")
         except zmq.ZMQError as error:
-            self._release()
+            self._release_resources()
             raise FailedPrecondition(f"cannot listen on {format_address(host, port)}: {error}") from None
-        self.endpoint = format_address(host, int(self._bound().rpartition(":")[2]))
+        self.endpoint = format_address(host, int(self._get_bound_endpoint().rpartition(":")[2]))
 
-    def _bound(self) -> str:
+    def _get_bound_endpoint(self) -> str:
         return self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
 
     async def _unbind(self) -> None:
         """Close all connections and the socket, and wait until the address is free."""
-        self._socket.unbind(self._bound())
+        self._socket.unbind(self._get_bound_endpoint())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ADDRESS_FREE_WITHIN_S):
                 await self._unbound.wait()
-        self._release()
+        self._release_resources()
 
-    def _release(self) -> None:
+    def _release_resources(self) -> None:
         self._pending.clear()
         self._monitor.close()
         self._drained.close()
@@ -134,7 +134,7 @@ class Router(ABC):
     def _receive_one(self) -> None: ...
 
 
-class _Peer:
+class _PeerConnection:
     """One connection of the ROUTER."""
 
     __slots__ = ("close", "descriptor", "end", "inode", "routing_id", "send")
@@ -142,19 +142,21 @@ class _Peer:
     def __init__(self, listener: ZmqListener, routing_id: bytes, descriptor: int) -> None:
         self.routing_id = routing_id
         self.descriptor = descriptor
-        self.inode = inode_of(descriptor)
+        self.inode = get_inode(descriptor)
         self.end: ServerConnection | None = None
         """The bus connection that serves this peer. None before HELLO is accepted and after the connection closes."""
         self.send = partial(listener.send, self)
-        self.close = partial(listener.dismiss, self)
+        self.close = partial(listener.disconnect_after_flush, self)
 
 
-class ZmqListener(Router):
+class ZmqListener(RouterSocket):
     """See ``api.Listener``. Subclasses authenticate peers."""
 
-    def __init__(self, setup: ListenerSetup, table: Table, options: Options, authenticator: Authenticator) -> None:
+    def __init__(
+        self, setup: ListenerDependencies, table: Table, options: Options, authenticator: Authenticator
+    ) -> None:
         self._limits = limits = setup.limits
-        options = {zmq.ROUTER_MANDATORY: 1, **options, **setup.zap.guard(authenticator)}
+        options = {zmq.ROUTER_MANDATORY: 1, **options, **setup.zap.register_authenticator(authenticator)}
         socket = open_socket(setup.context, zmq.ROUTER, options, frame_bytes_max=limits.frame_bytes_max)
         super().__init__(socket, pending_s=limits.hello_timeout_s, pending_max=limits.pending_peers_max)
         self.connections = AcceptedConnections(limits)
@@ -163,8 +165,8 @@ class ZmqListener(Router):
         self._release_authenticator = partial(setup.zap.release, authenticator)
         self._trusted = False
         self._loop = asyncio.get_running_loop()
-        self._peers: dict[bytes, _Peer] = {}
-        self._by_descriptor: dict[int, _Peer] = {}
+        self._peers: dict[bytes, _PeerConnection] = {}
+        self._by_descriptor: dict[int, _PeerConnection] = {}
         self._peer_disconnected = asyncio.Event()
 
     @property
@@ -194,10 +196,10 @@ class ZmqListener(Router):
                     self._peer_disconnected.clear()
                     await self._peer_disconnected.wait()
         await self._unbind()
-        await self.connections.wait_handlers()
+        await self.connections.wait_for_handlers()
         self.on_closed()
 
-    def send(self, peer: _Peer, data: bytes) -> bool:
+    def send(self, peer: _PeerConnection, data: bytes) -> bool:
         """Pass one frame for a peer to libzmq. Return False if the peer's send buffer is full."""
         try:
             return self._drained.send(data, peer.routing_id)
@@ -205,11 +207,11 @@ class ZmqListener(Router):
             self._loop.call_soon(self._remove_peer, peer)
             return True
 
-    def dismiss(self, peer: _Peer) -> None:
+    def disconnect_after_flush(self, peer: _PeerConnection) -> None:
         """Close a peer's connection after giving the last frame time to be sent."""
         peer.end = None
         if not self._closing:
-            self._loop.call_later(CLOSE_DELAY_S, self._cut, peer)
+            self._loop.call_later(CLOSE_DELAY_S, self._disconnect_peer, peer)
 
     @abstractmethod
     def _authenticate(self, first: zmq.Frame, hello: frames.Hello) -> tuple[Caller, bytes]:
@@ -218,15 +220,15 @@ class ZmqListener(Router):
         Return the sender's identity and the certificate that this listener sends in WELCOME.
         """
 
-    def _release(self) -> None:
-        super()._release()
+    def _release_resources(self) -> None:
+        super()._release_resources()
         self._release_authenticator()
 
-    def _cut(self, peer: _Peer) -> None:
+    def _disconnect_peer(self, peer: _PeerConnection) -> None:
         self._monitor.catch_up()
         if self._by_descriptor.get(peer.descriptor) is peer:
             disconnect(peer.descriptor, peer.inode)
-            self._drained.read_soon()
+            self._drained.schedule_read()
 
     def _receive_one(self) -> None:
         routing_id = self._socket.recv(DONTWAIT)
@@ -247,14 +249,14 @@ class ZmqListener(Router):
         """Handle the first frame of a connection, which must be a HELLO from an acceptable peer."""
         is_multipart = self._drained.discard_other_parts()
         self._monitor.catch_up()
-        descriptor = _descriptor_of(first)
+        descriptor = _get_source_descriptor(first)
         if descriptor not in self._pending:
             return  # The connection is already closed.
         try:
             if is_multipart:
                 raise InvalidArgument("the peer sent an unexpected multipart ZeroMQ message")
             caller, certificate = self._accept_hello(first)
-            limits = limits_for(caller, self._limits)
+            limits = get_peer_limits(caller, self._limits)
             response = encode_welcome(certificate, limits)
         except SwarmError as error:
             _log.debug("connection from peer rejected", listener=self.endpoint, reason=str(error))
@@ -264,9 +266,9 @@ class ZmqListener(Router):
         except zmq.ZMQError:
             return  # This connection is closed. The pending entry belongs to a newer one with the same descriptor.
         self._pending.remove(descriptor)
-        peer = self._peers[routing_id] = self._by_descriptor[descriptor] = _Peer(self, routing_id, descriptor)
+        peer = self._peers[routing_id] = self._by_descriptor[descriptor] = _PeerConnection(self, routing_id, descriptor)
         if caller is None:
-            self.dismiss(peer)
+            self.disconnect_after_flush(peer)
             return
         peer.end = ServerConnection(
             peer, self._table, peer=caller, limits=limits, inside=self._trusted, on_broken=self._on_broken
@@ -287,7 +289,7 @@ class ZmqListener(Router):
             self._peer_disconnected.set()
             self._loop.call_soon(self._remove_peer, peer)
 
-    def _remove_peer(self, peer: _Peer) -> None:
+    def _remove_peer(self, peer: _PeerConnection) -> None:
         """Process the frames that a peer sent before it disconnected, and then remove the peer."""
         self._drained.drain(DRAIN_ALL)
         if self._peers.get(peer.routing_id) is peer:
@@ -306,7 +308,7 @@ class RemoteListener(ZmqListener):
     new certificate.
     """
 
-    def __init__(self, setup: ListenerSetup, table: Table, admission: Admission) -> None:
+    def __init__(self, setup: ListenerDependencies, table: Table, admission: CurveAuthenticator) -> None:
         self._admission = admission
         curve: Options = {zmq.CURVE_SERVER: 1, zmq.CURVE_SECRETKEY: admission.bound.key.secret}
         super().__init__(setup, table, {**TCP_OPTIONS, zmq.BACKLOG: _BACKLOG, **curve}, admission.authenticate)
@@ -316,10 +318,10 @@ class RemoteListener(ZmqListener):
         super().revoke(public_key)
 
     def _authenticate(self, first: zmq.Frame, hello: frames.Hello) -> tuple[Caller, bytes]:
-        user_id = _property(first, "User-Id")
-        if not user_id or _property(first, "Identity") != "":
+        user_id = _get_connection_property(first, "User-Id")
+        if not user_id or _get_connection_property(first, "Identity") != "":
             raise Unauthenticated("the connection has no authenticated key, or sets its own routing ID")
-        caller = self._admission.check_hello(hello, user_id, _property(first, "Peer-Address") or "")
+        caller = self._admission.check_hello(hello, user_id, _get_connection_property(first, "Peer-Address") or "")
         return self._table.introduced(caller), self._admission.certificate()
 
 
@@ -329,9 +331,9 @@ class LocalListener(ZmqListener):
     libzmq closes connections from any user other than the current user and root, before it reads from them.
     """
 
-    EVENTS = Router.EVENTS | zmq.EVENT_ACCEPT_FAILED
+    EVENTS = RouterSocket.EVENTS | zmq.EVENT_ACCEPT_FAILED
 
-    def __init__(self, setup: ListenerSetup, table: Table, *, trusted: bool) -> None:
+    def __init__(self, setup: ListenerDependencies, table: Table, *, trusted: bool) -> None:
         # The ZAP authenticator admits every peer. It is set only because it makes libzmq reject input that it would
         # otherwise treat as ZMTP 1.0.
         super().__init__(setup, table, {}, lambda _address, _mechanism, _credentials: "local")
@@ -339,12 +341,12 @@ class LocalListener(ZmqListener):
         for uid in (0, os.geteuid()):
             self._socket.setsockopt(zmq.IPC_FILTER_UID, ctypes.c_int32(uid).value)  # pyzmq requires a signed int.
 
-    def claim(self, path: str, keeper: str) -> None:
+    def bind_path(self, path: str, keeper: str) -> None:
         """Listen on a path. If ``ClaimedSocket`` raises an error, close the ROUTER socket and propagate the error."""
         try:
             self._claimed = ClaimedSocket(path, keeper=keeper)
         except BaseException:
-            self._release()
+            self._release_resources()
             raise
         self.endpoint = path
         self._gate = AcceptGate(self._socket, self._monitor, self._claimed.socket)
@@ -356,11 +358,11 @@ class LocalListener(ZmqListener):
         await super().close(drain_s=drain_s)
 
     async def _unbind(self) -> None:
-        self._release()  # ``close`` has already released the path, so there is nothing to wait for.
+        self._release_resources()  # ``close`` has already released the path, so there is nothing to wait for.
 
     def _authenticate(self, first: zmq.Frame, hello: frames.Hello) -> tuple[Caller, bytes]:
-        uid = peer_uid(_descriptor_of(first))
-        if uid is None or not is_allowed(uid):
+        uid = peer_uid(_get_source_descriptor(first))
+        if uid is None or not is_uid_allowed(uid):
             raise PermissionDenied(f"the socket {self.endpoint} belongs to another user")
         return Caller(addr=f"uid:{uid}", process=hello.process), b""
 
@@ -372,7 +374,7 @@ class LocalListener(ZmqListener):
             )
 
 
-def _property(first: zmq.Frame, name: str) -> str | None:
+def _get_connection_property(first: zmq.Frame, name: str) -> str | None:
     """Return a property of a message's connection, or None if it is missing or isn't text."""
     try:
         return str(first.get(name))
@@ -380,7 +382,7 @@ def _property(first: zmq.Frame, name: str) -> str | None:
         return None
 
 
-def _descriptor_of(first: zmq.Frame) -> int:
+def _get_source_descriptor(first: zmq.Frame) -> int:
     descriptor = first.get(_SRCFD)
     assert isinstance(descriptor, int)
     return descriptor

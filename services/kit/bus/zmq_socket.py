@@ -73,9 +73,9 @@ class SocketReader:
         self._scheduled = False
         self._reading = False
         self._loop.add_reader(self._descriptor, self.drain)
-        self.read_soon()
+        self.schedule_read()
 
-    def read_soon(self) -> None:
+    def schedule_read(self) -> None:
         """Schedule a read, regardless of the descriptor's state."""
         if not (self._scheduled or self._reading or self.closed):
             self._scheduled = True
@@ -91,7 +91,7 @@ class SocketReader:
             return False
         finally:
             if not (self._scheduled or self._reading or self.closed) and int(self.socket.get(_EVENTS)) & _POLLIN:
-                self.read_soon()
+                self.schedule_read()
         return True
 
     def discard_other_parts(self) -> bool:
@@ -119,7 +119,7 @@ class SocketReader:
         finally:
             self._reading = False
             if not empty:
-                self.read_soon()
+                self.schedule_read()
 
     def close(self, *, linger_ms: int = 0) -> None:
         """Stop reading and close the socket. Idempotent."""
@@ -133,7 +133,7 @@ class SocketReader:
         self.drain()
 
 
-class Monitor:
+class SocketEventMonitor:
     """Reports a socket's connection events to ``on_event(event, value)``.
 
     Its queue is unlimited, because a full queue would block libzmq's I/O thread. Close the monitor before the watched
@@ -201,7 +201,7 @@ def open_socket(context: Context, kind: int, options: Options, *, frame_bytes_ma
     return socket
 
 
-async def resolve(host: str, port: int, timeout_s: float = RESOLVE_TIMEOUT_S) -> list[str]:
+async def resolve_host(host: str, port: int, timeout_s: float = RESOLVE_TIMEOUT_S) -> list[str]:
     """Return the IP addresses of a host.
 
     Names are resolved here because libzmq would resolve them in its I/O thread, which would block all other traffic.

@@ -1,6 +1,6 @@
 """The interfaces through which every swarmbus process is started, run, and stopped.
 
-Each process implements ``App``. The app is created with a ``Runtime``, which provides its dependencies, and is then
+Each process implements ``App``. The app is created with a ``AppDependencies``, which provides its dependencies, and is then
 started, served, and stopped.
 """
 
@@ -54,11 +54,11 @@ class Node(Protocol):
     async def report_ready(self) -> None:
         """Report that this process is ready.
 
-        This is called automatically after ``App.start``, unless the app inherits from ``ReadyLater``.
+        This is called automatically after ``App.start``, unless the app inherits from ``DeferredReadinessMixin``.
         """
 
 
-class Runtime(Struct, frozen=True, kw_only=True):
+class AppDependencies(Struct, frozen=True, kw_only=True):
     """The external dependencies that an app may use."""
 
     process: str
@@ -85,5 +85,5 @@ class App(Protocol):
         """Reject new work, finish work in progress within a time limit, flush, and close."""
 
 
-class ReadyLater:
+class DeferredReadinessMixin:
     """A mixin for an app, such as the agent, that calls ``node.report_ready`` itself some time after ``start``."""

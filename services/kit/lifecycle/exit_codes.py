@@ -28,7 +28,7 @@ class ExitCode(IntEnum):
     """The store has data from a newer version. The manager stops before its state can diverge."""
 
     @property
-    def final(self) -> bool:
+    def is_permanent(self) -> bool:
         """Whether restarting the process can't help."""
         return self in {
             ExitCode.USAGE,
@@ -48,7 +48,7 @@ _BY_ERROR: tuple[tuple[type[SwarmError], ExitCode], ...] = (
 )
 
 
-def exit_code_of(error: BaseException, *, is_serving: bool = False) -> ExitCode:
+def exit_code_from_error(error: BaseException, *, is_serving: bool = False) -> ExitCode:
     """Return the exit code for the error that stopped a process.
 
     An unexpected error counts as a crash, after which the supervisor restarts the process.

@@ -24,14 +24,14 @@ from swarmbus.kit.bus.identity import load_identity
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import Cancelled, DeadlineExceeded, Unavailable
 from swarmbus.kit.lifecycle import memory_trim
-from swarmbus.kit.lifecycle.app import App, ReadyLater, Runtime
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.app import App, AppDependencies, DeferredReadinessMixin
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.lifecycle.settings import ProcessSettings, load_settings
 from swarmbus.kit.lifecycle.supervisor_client import SupervisorClient
 from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
-from swarmbus.kit.runtime.ids import SystemIds, system_rng
+from swarmbus.kit.runtime.ids import SystemIds, create_system_rng
 from swarmbus.kit.runtime.log import Log, set_node, set_up
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.telemetry import debug_dump, tracing
@@ -47,7 +47,7 @@ an immediate exit.
 """
 
 SettingsT = TypeVar("SettingsT", bound=ProcessSettings)
-Build = Callable[[SettingsT, Runtime], App]
+Build = Callable[[SettingsT, AppDependencies], App]
 
 
 def run_process(
@@ -55,17 +55,17 @@ def run_process(
 ) -> NoReturn:
     """Run the process ``name`` and exit with its exit code.
 
-    Set ``is_public`` for a process that listens on the network. Its open file limit is then raised, so that unknown
+    Set ``is_auth_exempt`` for a process that listens on the network. Its open file limit is then raised, so that unknown
     peers can't easily exhaust it.
     """
     settings = load_settings(settings_class)
     set_up(name, settings.log_level, settings.log_format)
-    tracing.set_up(name, settings.trace_endpoint)
+    tracing.configure_tracing(name, settings.trace_endpoint)
     faulthandler.enable()
     if is_public:
         raise_descriptor_limit()
     _signal_on_parent_exit()
-    sys.exit(asyncio.run(_Lifecycle(name, settings, build).run()))
+    sys.exit(asyncio.run(_ProcessLifecycle(name, settings, build).run()))
 
 
 def _signal_on_parent_exit() -> None:
@@ -73,19 +73,19 @@ def _signal_on_parent_exit() -> None:
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, _PARENT_DIED, 0, 0, 0)
 
 
-async def _release_memory() -> None:
+async def _trim_memory_periodically() -> None:
     while True:
         await asyncio.sleep(memory_trim.INTERVAL_S)
         await asyncio.to_thread(memory_trim.release)
 
 
-class _Lifecycle:
+class _ProcessLifecycle:
     def __init__(self, name: str, settings: SettingsT, build: Build[SettingsT]) -> None:
         self._name = name
         self._socket = settings.socket("supervisor")
         self._metrics_interval_s = settings.metrics_interval_s
-        self._debug_socket = debug_dump.socket_of(settings.run_dir, name) if settings.diagnosis else None
-        self._build: Callable[[Runtime], App] = lambda runtime: build(settings, runtime)
+        self._debug_socket = debug_dump.get_debug_socket_path(settings.run_dir, name) if settings.diagnosis else None
+        self._build: Callable[[AppDependencies], App] = lambda runtime: build(settings, runtime)
         self._log = Log("lifecycle")
         self._stop_requested = asyncio.Event()
         self._app: App | None = None
@@ -94,24 +94,24 @@ class _Lifecycle:
         self._bus: ZmqBus | None = None
 
     async def run(self) -> ExitCode:
-        self._watch_signals()
+        self._install_signal_handlers()
         if self._debug_socket:
             debug_dump.serve_debug_dumps(self._debug_socket, asyncio.get_running_loop())
         code = ExitCode.OK
         self._bus = ZmqBus(process=self._name, clock=SystemClock())
         try:
-            await self._serve(self._bus)
+            await self._run_until_stopped(self._bus)
         except Exception as error:  # noqa: BLE001 - the top-level handler converts every error to an exit code
-            code = exit_code_of(error, is_serving=self._is_serving)
-            self._report(error, code)
+            code = exit_code_from_error(error, is_serving=self._is_serving)
+            self._log_exit_error(error, code)
         finally:
-            code = await self._stop(code)
+            code = await self._stop_app(code)
             await self._bus.close()
-            tracing.shut_down()
+            tracing.shut_down_tracing()
         self._log.info("process exiting", code=code.name)
         return code
 
-    async def _serve(self, bus: ZmqBus) -> None:
+    async def _run_until_stopped(self, bus: ZmqBus) -> None:
         """Run the app until a stop is requested or the supervisor is gone.
 
         If an error stops the process instead, raise that error.
@@ -124,10 +124,10 @@ class _Lifecycle:
             except Unavailable:
                 self._log.warning("cannot connect to the supervisor")
                 return
-            supervisor = SupervisorClient(connection, self._name, os.getpid(), self._use_identity)
+            supervisor = SupervisorClient(connection, self._name, os.getpid(), self._load_node_identity)
             commands = owner.spawn("orders", supervisor.receive_commands())
-            work = owner.spawn("work", self._work(bus, supervisor))
-            owner.spawn("memory", _release_memory())
+            work = owner.spawn("work", self._start_and_serve_app(bus, supervisor))
+            owner.spawn("memory", _trim_memory_periodically())
             if self._metrics_interval_s:
                 owner.spawn("metrics", self._send_metrics(supervisor))
             await asyncio.wait((signals, broken, commands, work), return_when=asyncio.FIRST_COMPLETED)
@@ -138,15 +138,15 @@ class _Lifecycle:
             elif commands.done() and commands.exception() is not None:
                 self._on_commands_closed(commands.exception())
 
-    async def _work(self, bus: ZmqBus, supervisor: SupervisorClient) -> None:
+    async def _start_and_serve_app(self, bus: ZmqBus, supervisor: SupervisorClient) -> None:
         await supervisor.started()
-        runtime = Runtime(
-            process=self._name, clock=SystemClock(), ids=SystemIds(), rng=system_rng(), bus=bus, node=supervisor
+        runtime = AppDependencies(
+            process=self._name, clock=SystemClock(), ids=SystemIds(), rng=create_system_rng(), bus=bus, node=supervisor
         )
         self._app = self._build(runtime)
         await self._app.start()
         self._is_serving = True
-        if not isinstance(self._app, ReadyLater):
+        if not isinstance(self._app, DeferredReadinessMixin):
             await supervisor.report_ready()
         await self._app.serve()
 
@@ -168,14 +168,14 @@ class _Lifecycle:
             raise error
         self._log.warning("lost connection to the supervisor")
 
-    def _use_identity(self, facts: Facts) -> None:
+    def _load_node_identity(self, facts: Facts) -> None:
         assert self._bus is not None
         if facts.node_id:
             set_node(facts.node_id)
         if facts.identity_serial:
             self._bus.set_identity(load_identity(facts.certificates_dir, secret=facts.node_secret))
 
-    async def _stop(self, code: ExitCode) -> ExitCode:
+    async def _stop_app(self, code: ExitCode) -> ExitCode:
         if self._app is None:
             return code
         try:
@@ -185,10 +185,10 @@ class _Lifecycle:
             self._log.warning("process did not stop within its shutdown timeout", budget_s=STOP_BUDGET_S)
         except Exception as error:  # noqa: BLE001 - a failure in stop must not hide the original exit reason
             self._log.crash("stop failed", error)
-            return code if code is not ExitCode.OK else exit_code_of(error, is_serving=True)
+            return code if code is not ExitCode.OK else exit_code_from_error(error, is_serving=True)
         return code
 
-    def _report(self, error: Exception, code: ExitCode) -> None:
+    def _log_exit_error(self, error: Exception, code: ExitCode) -> None:
         if isinstance(error, AssertionError):
             self._log.crash("broken invariant", error)
         elif code is ExitCode.CRASH:
@@ -196,7 +196,7 @@ class _Lifecycle:
         else:
             self._log.error("process failed", code=code.name, reason=str(error))
 
-    def _watch_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)

@@ -67,7 +67,7 @@ def checked_state_dir(path: Path) -> Path:
     return absolute
 
 
-class Secret:
+class SecretString:
     """A string that is never displayed in messages."""
 
     __slots__ = ("_text",)
@@ -95,17 +95,17 @@ def load_settings(
         if text is not None:
             is_list = field.type is not str and text.startswith("[")
             value = msgspec.json.decode(text) if is_list else text
-            values[field.name] = text if field.type is str else read_value(field.type, value)
+            values[field.name] = text if field.type is str else parse_setting_value(field.type, value)
     return settings_class(**values)
 
 
-def read_value(kind: Any, value: object) -> object:
+def parse_setting_value(kind: Any, value: object) -> object:
     """Convert a plain value or its text form to this type. Raises ValueError."""
-    return msgspec.convert(value, kind, strict=False, dec_hook=_decode_custom)
+    return msgspec.convert(value, kind, strict=False, dec_hook=_decode_secret_or_path)
 
 
-def _decode_custom(kind: type, value: Any) -> object:
-    if kind is Secret:
-        return Secret(str(value))
+def _decode_secret_or_path(kind: type, value: Any) -> object:
+    if kind is SecretString:
+        return SecretString(str(value))
     assert kind is Path, f"unsupported setting type {kind}"
     return checked_state_dir(Path(value))

@@ -20,8 +20,8 @@ from swarmbus.kit.messages import supervise
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.supervise import Facts, ShutdownNotice
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.runtime.notifier import Changes
-from swarmbus.kit.runtime.telemetry.metrics import families
+from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.telemetry.metrics import collect_metric_families
 
 UseIdentity = Callable[[Facts], None]
 """Sets the bus's identity from the supervisor's information about the node."""
@@ -35,7 +35,7 @@ class SupervisorClient:
         self._attach = supervise.Attach(process=process, pid=pid)
         self._use_identity = use_identity
         self._facts: Facts | None = None
-        self._changed = Changes()
+        self._changed = ChangeNotifier()
 
     @property
     def facts(self) -> Facts:
@@ -73,7 +73,7 @@ class SupervisorClient:
         return None
 
     async def report_metrics(self) -> None:
-        report = supervise.MetricsReport(process=self._attach.process, families=families())
+        report = supervise.MetricsReport(process=self._attach.process, families=collect_metric_families())
         await self._connection.call(supervise.METRICS, report)
 
     async def report_ready(self) -> None:
@@ -86,11 +86,11 @@ class SupervisorClient:
                 if command.drain:
                     return
                 if command.facts is not None:
-                    self._apply(command.facts)
+                    self._apply_node_info(command.facts)
         raise Unavailable("the supervisor closed the command stream")
 
-    def _apply(self, facts: Facts) -> None:
+    def _apply_node_info(self, facts: Facts) -> None:
         if self._facts is None or facts.identity_serial != self._facts.identity_serial:
             self._use_identity(facts)
         self._facts = facts
-        self._changed.announce()
+        self._changed.notify_all()

@@ -7,7 +7,7 @@ with each alert's destination.
 from __future__ import annotations
 
 from swarmbus.kit.messages.control import GetRequest
-from swarmbus.kit.messages.method import MANAGERS, Call, Owner, leader_call
+from swarmbus.kit.messages.method import MANAGERS, Call, Owner, declare_leader_call
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.value import Value
 
@@ -34,7 +34,7 @@ class AlertDestination(Value, frozen=True, kw_only=True):
     password: str
 
 
-TRY = leader_call("alert.try", TryAlertRequest, TryAlertReply, Owner.DISPATCHER, MANAGERS, timeout_s=20.0)
+TRY = declare_leader_call("alert.try", TryAlertRequest, TryAlertReply, Owner.DISPATCHER, MANAGERS, timeout_s=20.0)
 SEND_TEST = Call(name="alert.send_test", request=TryAlertRequest, reply=TryAlertReply, owner=Owner.ALERTS)
 DESTINATION = Call(name="alert.destination", request=GetRequest, reply=AlertDestination, owner=Owner.DISPATCHER)
 """This method has no roles, so that no gateway forwards it, because the reply contains secrets."""

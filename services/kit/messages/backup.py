@@ -6,7 +6,7 @@ it to disk.
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, Owner, leader_call, leader_feed
+from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call, declare_leader_stream
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.value import Value
 
@@ -55,5 +55,7 @@ class RestoreReply(Value, frozen=True, kw_only=True):
     written: int
 
 
-BACKUP = leader_feed("control.backup", BackupRequest, BackupItem, MANAGERS)
-RESTORE = leader_call("control.restore", RestoreRequest, RestoreReply, Owner.DISPATCHER, MANAGERS, timeout_s=30.0)
+BACKUP = declare_leader_stream("control.backup", BackupRequest, BackupItem, MANAGERS)
+RESTORE = declare_leader_call(
+    "control.restore", RestoreRequest, RestoreReply, Owner.DISPATCHER, MANAGERS, timeout_s=30.0
+)

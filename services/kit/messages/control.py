@@ -14,10 +14,10 @@ from swarmbus.kit.messages.method import (
     Empty,
     Feed,
     Owner,
-    node_report,
-    user_list,
-    user_query,
-    user_write,
+    declare_node_report,
+    declare_user_list,
+    declare_user_query,
+    declare_user_write,
 )
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -75,7 +75,7 @@ class ClusterReply(Value, frozen=True, kw_only=True):
 
 
 class NodeReply(Value, frozen=True, kw_only=True):
-    """One node, with ``manager_status`` filled in."""
+    """One node, with ``get_manager_status`` filled in."""
 
     node: Node
 
@@ -315,23 +315,23 @@ class CallerInfo(Value, frozen=True, kw_only=True):
     """The time when access expires, in seconds since the epoch, or 0 for never."""
 
 
-GET_CLUSTER = user_query("control.get_cluster", GetRequest, ClusterReply)
-UPDATE_CLUSTER = user_write("control.update_cluster", UpdateClusterRequest, ClusterReply)
-LIST_NODES = user_list("control.list_nodes", ListRequest, NodeList)
-GET_NODE = user_query("control.get_node", GetRequest, NodeReply)
-UPDATE_NODE = user_write("control.update_node", UpdateNodeRequest, NodeReply)
-REMOVE_NODE = user_write("control.remove_node", RemoveNodeRequest, Empty)
-LEAVE = node_report("control.leave", DepartRequest, DepartReply)
-LIST_SERVICES = user_list("control.list_services", ListRequest, ServiceList)
-GET_SERVICE = user_query("control.get_service", GetRequest, ServiceReply)
-CREATE_SERVICE = user_write("control.create_service", CreateServiceRequest, ServiceReply)
-UPDATE_SERVICE = user_write("control.update_service", UpdateServiceRequest, ServiceReply)
-REMOVE_SERVICE = user_write("control.remove_service", RemoveServiceRequest, Empty)
-SERVICE_STATUSES = user_list("control.service_statuses", StatusesRequest, StatusesReply)
-LIST_TASKS = user_list("control.list_tasks", ListRequest, TaskList)
-COUNT_TASKS = user_list("control.count_tasks", CountTasksRequest, TaskCounts)
-GET_TASK = user_query("control.get_task", GetRequest, TaskReply)
-REMOVE_TASK = user_write("control.remove_task", RemoveTaskRequest, Empty)
+GET_CLUSTER = declare_user_query("control.get_cluster", GetRequest, ClusterReply)
+UPDATE_CLUSTER = declare_user_write("control.update_cluster", UpdateClusterRequest, ClusterReply)
+LIST_NODES = declare_user_list("control.list_nodes", ListRequest, NodeList)
+GET_NODE = declare_user_query("control.get_node", GetRequest, NodeReply)
+UPDATE_NODE = declare_user_write("control.update_node", UpdateNodeRequest, NodeReply)
+REMOVE_NODE = declare_user_write("control.remove_node", RemoveNodeRequest, Empty)
+LEAVE = declare_node_report("control.leave", DepartRequest, DepartReply)
+LIST_SERVICES = declare_user_list("control.list_services", ListRequest, ServiceList)
+GET_SERVICE = declare_user_query("control.get_service", GetRequest, ServiceReply)
+CREATE_SERVICE = declare_user_write("control.create_service", CreateServiceRequest, ServiceReply)
+UPDATE_SERVICE = declare_user_write("control.update_service", UpdateServiceRequest, ServiceReply)
+REMOVE_SERVICE = declare_user_write("control.remove_service", RemoveServiceRequest, Empty)
+SERVICE_STATUSES = declare_user_list("control.service_statuses", StatusesRequest, StatusesReply)
+LIST_TASKS = declare_user_list("control.list_tasks", ListRequest, TaskList)
+COUNT_TASKS = declare_user_list("control.count_tasks", CountTasksRequest, TaskCounts)
+GET_TASK = declare_user_query("control.get_task", GetRequest, TaskReply)
+REMOVE_TASK = declare_user_write("control.remove_task", RemoveTaskRequest, Empty)
 WATCH = Feed(name="control.watch", request=WatchObjects, item=ObjectEvents, owner=Owner.DISPATCHER, roles=MANAGERS)
 VERSION = Call(
     name="control.version", request=Empty, reply=VersionReply, owner=Owner.GATEWAY, roles=NODES, idempotent=True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmbus.kit.messages.control import ObjectEvents
-from swarmbus.kit.messages.method import user_list
+from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.value import Value
 
 
@@ -89,5 +89,5 @@ class WhyReply(Value, frozen=True, kw_only=True):
     findings: tuple[Finding, ...] = ()
 
 
-HISTORY = user_list("control.history", HistoryRequest, HistoryReply)
-WHY = user_list("control.why", WhyRequest, WhyReply)
+HISTORY = declare_user_list("control.history", HistoryRequest, HistoryReply)
+WHY = declare_user_list("control.why", WhyRequest, WhyReply)

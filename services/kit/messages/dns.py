@@ -65,7 +65,7 @@ def is_query(data: bytes) -> bool:
     return len(data) >= _HEADER.size and not struct.unpack_from("!H", data, 2)[0] & _QR
 
 
-def parse(query: bytes) -> Question:
+def parse_query(query: bytes) -> Question:
     """Parse a DNS query. Raises MalformedQuery if it is invalid."""
     number, flags, questions, ancount, authorities, additional = _HEADER.unpack_from(query)
     if questions != 1 or ancount or authorities or additional > 1 or len(query) > QUERY_BYTES_MAX:
@@ -84,13 +84,13 @@ def parse(query: bytes) -> Question:
     return Question(number, flags, name, kind, klass, raw, bytes_max, has_edns, version if has_edns else 0)
 
 
-def error_response(query: bytes, code: int = FORMERR) -> bytes:
+def encode_error_response(query: bytes, code: int = FORMERR) -> bytes:
     """Return an error response with only the query's ID and a code, for a query that is malformed or can't be served."""
     number, flags = struct.unpack_from("!HH", query)
     return _HEADER.pack(number, _QR | (flags & (_OPCODE | _RD)) | code, 0, 0, 0, 0)
 
 
-def record(kind: int, data: bytes, ttl_s: int = TTL_S, owner: bytes = b"\xc0\x0c") -> bytes:
+def encode_record(kind: int, data: bytes, ttl_s: int = TTL_S, owner: bytes = b"\xc0\x0c") -> bytes:
     """Encode a record for the queried name, or for ``owner`` if it is given."""
     return owner + struct.pack("!HHIH", kind, IN, ttl_s, len(data)) + data
 
@@ -114,22 +114,24 @@ def reply(
     authority = b""
     if zone is not None and not records:
         names = pack_name(zone) + pack_name(("hostmaster", *zone))
-        authority = record(SOA, names + struct.pack("!5I", 1, 3600, 600, 86400, NEGATIVE_TTL_S), 1, pack_name(zone))
+        authority = encode_record(
+            SOA, names + struct.pack("!5I", 1, 3600, 600, 86400, NEGATIVE_TTL_S), 1, pack_name(zone)
+        )
     extra = b"\0" + struct.pack("!HHBBHH", OPT, EDNS_BYTES_MAX, code >> 4, 0, 0, 0) if question.has_edns else b""
 
-    def packed(flags: int, records: Sequence[bytes], authority: bytes) -> bytes:
+    def pack_response(flags: int, records: Sequence[bytes], authority: bytes) -> bytes:
         header = _HEADER.pack(question.number, flags, 1, len(records), bool(authority), bool(extra))
         return header + question.raw + b"".join(records) + authority + extra
 
     bytes_max = STREAM_BYTES_MAX if is_stream else question.bytes_max
-    whole = packed(flags, records, authority)
+    whole = pack_response(flags, records, authority)
     if len(whole) <= bytes_max:
         return whole
     # Include as many records as fit, because some resolvers (musl before 1.2.4) don't retry a truncated response over
     # TCP.
-    available = bytes_max - len(packed(flags, (), b""))
+    available = bytes_max - len(pack_response(flags, (), b""))
     fitting = [each for each, end in zip(records, accumulate(map(len, records)), strict=True) if end <= available]
-    return packed(flags | _TC, fitting, b"")
+    return pack_response(flags | _TC, fitting, b"")
 
 
 def pack_name(labels: Names) -> bytes:

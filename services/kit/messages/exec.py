@@ -20,7 +20,7 @@ or belongs to another caller. It records an event with the user, the task, and t
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, leader_call, leader_feed
+from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, declare_leader_call, declare_leader_stream
 from swarmbus.kit.model.ids import ExecId, TaskId
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.value import Value
@@ -154,7 +154,7 @@ class ExecOutput(Value, frozen=True, kw_only=True):
     """The reason that the exec session failed or was interrupted. Set only with ``done``."""
 
 
-OPEN = leader_feed("exec.open", OpenExec, ExecOutput, MANAGERS)
-INPUT = leader_call("exec.input", ExecInput, Empty, Owner.DISPATCHER, MANAGERS)
-SERVE = leader_feed("exec.serve", ServeExec, ExecInput, NODES)
+OPEN = declare_leader_stream("exec.open", OpenExec, ExecOutput, MANAGERS)
+INPUT = declare_leader_call("exec.input", ExecInput, Empty, Owner.DISPATCHER, MANAGERS)
+SERVE = declare_leader_stream("exec.serve", ServeExec, ExecInput, NODES)
 PUBLISH = Call(name="exec.publish", request=ExecOutput, reply=Empty, owner=Owner.DISPATCHER, roles=NODES, leader=True)

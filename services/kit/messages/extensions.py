@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
-from swarmbus.kit.messages.method import Empty, user_list, user_query, user_write
+from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
@@ -69,12 +69,12 @@ class RemoveResourceRequest(Order, frozen=True, kw_only=True):
     resource_id: ResourceId
 
 
-LIST_EXTENSIONS = user_list("control.list_extensions", ListRequest, ExtensionList)
-GET_EXTENSION = user_query("control.get_extension", GetRequest, ExtensionReply)
-CREATE_EXTENSION = user_write("control.create_extension", CreateExtensionRequest, ExtensionReply)
-REMOVE_EXTENSION = user_write("control.remove_extension", RemoveExtensionRequest, Empty)
-LIST_RESOURCES = user_list("control.list_resources", ListRequest, ResourceList)
-GET_RESOURCE = user_query("control.get_resource", GetRequest, ResourceReply)
-CREATE_RESOURCE = user_write("control.create_resource", CreateResourceRequest, ResourceReply)
-UPDATE_RESOURCE = user_write("control.update_resource", UpdateResourceRequest, ResourceReply)
-REMOVE_RESOURCE = user_write("control.remove_resource", RemoveResourceRequest, Empty)
+LIST_EXTENSIONS = declare_user_list("control.list_extensions", ListRequest, ExtensionList)
+GET_EXTENSION = declare_user_query("control.get_extension", GetRequest, ExtensionReply)
+CREATE_EXTENSION = declare_user_write("control.create_extension", CreateExtensionRequest, ExtensionReply)
+REMOVE_EXTENSION = declare_user_write("control.remove_extension", RemoveExtensionRequest, Empty)
+LIST_RESOURCES = declare_user_list("control.list_resources", ListRequest, ResourceList)
+GET_RESOURCE = declare_user_query("control.get_resource", GetRequest, ResourceReply)
+CREATE_RESOURCE = declare_user_write("control.create_resource", CreateResourceRequest, ResourceReply)
+UPDATE_RESOURCE = declare_user_write("control.update_resource", UpdateResourceRequest, ResourceReply)
+REMOVE_RESOURCE = declare_user_write("control.remove_resource", RemoveResourceRequest, Empty)

@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from swarmbus.kit.messages.method import MANAGERS, Owner, leader_call
+from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
 from swarmbus.kit.model.value import Value
 
 ATTEMPTS_MAX = 5
@@ -92,4 +92,4 @@ class OutcomeReply(Value, frozen=True, kw_only=True):
     """The store version of the transaction that executed the request. An older manager doesn't set it."""
 
 
-OUTCOME = leader_call("control.outcome", OutcomeRequest, OutcomeReply, Owner.DISPATCHER, MANAGERS)
+OUTCOME = declare_leader_call("control.outcome", OutcomeRequest, OutcomeReply, Owner.DISPATCHER, MANAGERS)

@@ -13,7 +13,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from swarmbus.kit.messages.method import MANAGERS, NODES, OPEN, Call, Empty, Owner, leader_call
+from swarmbus.kit.messages.method import MANAGERS, NODES, OPEN, Call, Empty, Owner, declare_leader_call
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Availability, Role
@@ -76,7 +76,7 @@ class RenewRequest(Value, frozen=True, kw_only=True):
 
 BOOTSTRAP = Call(name="identity.bootstrap", request=Bootstrap, reply=Issued, owner=Owner.CA)
 ISSUE = Call(name="identity.issue", request=IssueRequest, reply=Issued, owner=Owner.CA, roles=OPEN, leader=True)
-RENEW = leader_call("identity.renew", RenewRequest, Issued, Owner.CA, NODES)
+RENEW = declare_leader_call("identity.renew", RenewRequest, Issued, Owner.CA, NODES)
 
 
 class ReturnRequest(Value, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class ReturnRequest(Value, frozen=True, kw_only=True):
     remote_addr: str = ""
 
 
-RETURN = leader_call("identity.return", ReturnRequest, Issued, Owner.CA, OPEN, timeout_s=5.0)
+RETURN = declare_leader_call("identity.return", ReturnRequest, Issued, Owner.CA, OPEN, timeout_s=5.0)
 
 
 class InstalledRequest(Value, frozen=True, kw_only=True):
@@ -100,7 +100,7 @@ class InstalledRequest(Value, frozen=True, kw_only=True):
     """The node's remote API address. If it is empty, the stored address is unchanged."""
 
 
-INSTALLED = leader_call("identity.installed", InstalledRequest, Empty, Owner.CA, NODES)
+INSTALLED = declare_leader_call("identity.installed", InstalledRequest, Empty, Owner.CA, NODES)
 
 
 class IssueTlsRequest(Value, frozen=True, kw_only=True):
@@ -123,7 +123,7 @@ class IssuedTls(Value, frozen=True, kw_only=True):
     not_after: float
 
 
-ISSUE_TLS = leader_call("identity.issue_tls", IssueTlsRequest, IssuedTls, Owner.CA, NODES)
+ISSUE_TLS = declare_leader_call("identity.issue_tls", IssueTlsRequest, IssuedTls, Owner.CA, NODES)
 
 
 class UnlockKeyRequest(Value, frozen=True, kw_only=True):
@@ -136,4 +136,4 @@ class UnlockKeyReply(Value, frozen=True, kw_only=True):
     unlock_key: str = ""
 
 
-UNLOCK_KEY = leader_call("identity.unlock_key", UnlockKeyRequest, UnlockKeyReply, Owner.CA, MANAGERS)
+UNLOCK_KEY = declare_leader_call("identity.unlock_key", UnlockKeyRequest, UnlockKeyReply, Owner.CA, MANAGERS)

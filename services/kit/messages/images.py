@@ -7,7 +7,7 @@ hostnames, and the agent reports the result with ``REPORT_RESULT``.
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, leader_call, node_report
+from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call, declare_node_report
 from swarmbus.kit.model.ids import QuestionId
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.value import Value
@@ -51,5 +51,5 @@ class ImageResult(Value, frozen=True, kw_only=True):
     """The reason that the image wasn't found."""
 
 
-RESOLVE = leader_call("image.resolve", ResolveImage, RegistryImage, Owner.DISPATCHER, MANAGERS)
-REPORT_RESULT = node_report("image.answer", ImageResult, Empty)
+RESOLVE = declare_leader_call("image.resolve", ResolveImage, RegistryImage, Owner.DISPATCHER, MANAGERS)
+REPORT_RESULT = declare_node_report("image.answer", ImageResult, Empty)

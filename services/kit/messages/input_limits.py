@@ -56,7 +56,7 @@ ValueT = TypeVar("ValueT", bound=Value)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Walk:
+class _ClampState:
     """The state for checking one message."""
 
     __slots__ = ("left", "now")
@@ -72,16 +72,16 @@ class _Walk:
             raise InvalidArgument(f"the message has more than {ITEMS_MAX} items: split them across several requests")
 
 
-def bounded(value: ValueT, now: float) -> ValueT:
+def clamp_message(value: ValueT, now: float) -> ValueT:
     """Return a message with all values clamped, or the same object if none changed.
 
     Raises InvalidArgument if the message has too many items.
     """
-    fit: ValueT = _record(value, "", _Walk(now))
+    fit: ValueT = _clamp_struct(value, "", _ClampState(now))
     return fit
 
 
-def fitted(value: ValueT) -> ValueT:
+def truncate_to_size_limit(value: ValueT) -> ValueT:
     """Shrink a record to at most ``RECORD_BYTES_MAX``, by truncating long strings first and then long lists."""
     for text, items in _STEPS:
         if len(_encode(value)) <= RECORD_BYTES_MAX:
@@ -90,7 +90,7 @@ def fitted(value: ValueT) -> ValueT:
     return value
 
 
-def _record(value: Any, name: str, walk: _Walk) -> Any:
+def _clamp_struct(value: Any, name: str, walk: _ClampState) -> Any:
     changes: dict[str, Any] = {}
     for field in value.__struct_fields__:
         old = getattr(value, field)
@@ -101,53 +101,55 @@ def _record(value: Any, name: str, walk: _Walk) -> Any:
     return replace(value, **changes) if changes else value
 
 
-def _text(value: str, name: str, walk: _Walk) -> str:
+def _text(value: str, name: str, walk: _ClampState) -> str:
     if len(value) <= TEXT_MAX and value.isprintable():
         return value
     fit = value[:TEXT_MAX].translate(_CONTROL_CHARACTERS)
     return value if fit == value else fit
 
 
-def _number(value: int, name: str, walk: _Walk) -> int:
+def _number(value: int, name: str, walk: _ClampState) -> int:
     if name.endswith("port"):
         return value if 0 < value <= PORT_MAX else 0
     return value if -NUMBER_MAX <= value <= NUMBER_MAX else int(math.copysign(NUMBER_MAX, value))
 
 
-def _float(value: float, name: str, walk: _Walk) -> float:
+def _clamp_float(value: float, name: str, walk: _ClampState) -> float:
     if name in _TIMES or name.endswith("_at"):
         return value if 0.0 <= value <= walk.now + AHEAD_MAX_S else walk.now
     return value if -NUMBER_MAX <= value <= NUMBER_MAX else 0.0
 
 
-def _list(value: tuple[Any, ...], name: str, walk: _Walk) -> tuple[Any, ...]:
+def _clamp_list(value: tuple[Any, ...], name: str, walk: _ClampState) -> tuple[Any, ...]:
     walk.count_items(len(value))
-    fit = tuple([_any(each, name, walk) for each in value])
+    fit = tuple([_clamp_value(each, name, walk) for each in value])
     return value if all(map(is_, fit, value)) else fit
 
 
-def _table(value: dict[Any, Any], name: str, walk: _Walk) -> dict[Any, Any]:
+def _clamp_dict(value: dict[Any, Any], name: str, walk: _ClampState) -> dict[Any, Any]:
     walk.count_items(len(value))
-    return {_any(key, name, walk): _any(each, name, walk) for key, each in value.items()}
+    return {_clamp_value(key, name, walk): _clamp_value(each, name, walk) for key, each in value.items()}
 
 
-def _any(value: Any, name: str, walk: _Walk) -> Any:
+def _clamp_value(value: Any, name: str, walk: _ClampState) -> Any:
     fit = _FITS[type(value)]
     return value if fit is None else fit(value, name, walk)
 
 
-Fit = Callable[[Any, str, _Walk], Any]
+Fit = Callable[[Any, str, _ClampState], Any]
 
 
-class _Fits(dict[type, Fit | None]):
+class _ClampFunctionsByType(dict[type, Fit | None]):
     """Maps a type to its clamping function, or to None if its values are always valid, as enum members are."""
 
     def __missing__(self, kind: type) -> Fit | None:
-        fit = self[kind] = _record if issubclass(kind, Value) else None
+        fit = self[kind] = _clamp_struct if issubclass(kind, Value) else None
         return fit
 
 
-_FITS = _Fits({str: _text, int: _number, float: _float, tuple: _list, dict: _table, LogLine: None})
+_FITS = _ClampFunctionsByType(
+    {str: _text, int: _number, float: _clamp_float, tuple: _clamp_list, dict: _clamp_dict, LogLine: None}
+)
 """The clamping function for each type.
 
 Log lines are skipped because there are so many of them. The type of their timestamp already limits its range, and no

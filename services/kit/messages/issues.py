@@ -5,7 +5,7 @@ Part of the control API.
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import user_list
+from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.status.issues import Need as Need
 from swarmbus.kit.model.value import Value
 
@@ -22,4 +22,4 @@ class NeedsReply(Value, frozen=True, kw_only=True):
     needs: tuple[Need, ...] = ()
 
 
-NEEDS = user_list("control.needs", NeedsRequest, NeedsReply)
+NEEDS = declare_user_list("control.needs", NeedsRequest, NeedsReply)

@@ -22,7 +22,7 @@ class LogCursor:
         """
         self._replayed: dict[TaskId, tuple[float, int]] = {}
 
-    def reopen(self, options: LogOptions, tasks: Collection[TaskId] | None = None) -> LogOptions:
+    def build_resume_options(self, options: LogOptions, tasks: Collection[TaskId] | None = None) -> LogOptions:
         """Return the options that resume the logs of these tasks, or of all tasks, from their last lines."""
         replayed = {task: last for task, last in self._last.items() if tasks is None or task in tasks}
         self._replayed |= replayed
@@ -30,16 +30,16 @@ class LogCursor:
             return options
         return replace(options, tail=-1, since=max(options.since, min(time for time, _ in replayed.values())))
 
-    def new_lines(self, lines: Iterable[LogLine]) -> tuple[LogLine, ...]:
+    def filter_new_lines(self, lines: Iterable[LogLine]) -> tuple[LogLine, ...]:
         """Return the lines, without those that were already received before resubscribing."""
-        return tuple(filter(self._is_new, lines))
+        return tuple(filter(self._is_new_line, lines))
 
     def remove(self, task: TaskId) -> None:
         """Stop tracking a task that was removed."""
         self._last.pop(task, None)
         self._replayed.pop(task, None)
 
-    def _is_new(self, line: LogLine) -> bool:
+    def _is_new_line(self, line: LogLine) -> bool:
         known, count = self._replayed.get(line.task_id, (-1.0, 0))
         if line.timestamp < known:
             return False

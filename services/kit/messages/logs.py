@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, leader_feed
+from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, declare_leader_stream
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.value import Value
@@ -92,4 +92,4 @@ class LogBatch(Value, frozen=True, kw_only=True):
 
 
 PUBLISH = Call(name="logs.publish", request=PublishLogs, reply=Empty, owner=Owner.DISPATCHER, roles=NODES, leader=True)
-SUBSCRIBE = leader_feed("logs.subscribe", SubscribeLogs, LogBatch, MANAGERS)
+SUBSCRIBE = declare_leader_stream("logs.subscribe", SubscribeLogs, LogBatch, MANAGERS)

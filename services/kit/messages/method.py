@@ -79,27 +79,27 @@ class Call(Struct, Generic[Request, Reply], frozen=True, kw_only=True):
         return self.roles == MANAGERS and not self.idempotent
 
 
-def user_query(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_user_query(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
     """Declare a user's read request, which the dispatcher on any manager can handle."""
     return Call(name=name, request=request, reply=reply, owner=Owner.DISPATCHER, roles=MANAGERS, idempotent=True)
 
 
-def user_list(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_user_list(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
     """Declare a user's read request whose reply can have any length."""
-    return replace(user_query(name, request, reply), in_parts=True)
+    return replace(declare_user_query(name, request, reply), in_parts=True)
 
 
-def user_write(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_user_write(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
     """Declare a user's write request, which the leader's dispatcher handles."""
     return Call(name=name, request=request, reply=reply, owner=Owner.DISPATCHER, roles=MANAGERS, leader=True)
 
 
-def node_report(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_node_report(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
     """Declare an idempotent report from a node to the leader's dispatcher."""
-    return leader_call(name, request, reply, Owner.DISPATCHER, NODES)
+    return declare_leader_call(name, request, reply, Owner.DISPATCHER, NODES)
 
 
-def leader_call(
+def declare_leader_call(
     name: str,
     request: type[Request],
     reply: type[Reply],
@@ -132,7 +132,9 @@ class Feed(Struct, Generic[Request, Item], frozen=True, kw_only=True):
     leader: bool = False
 
 
-def leader_feed(name: str, request: type[Request], item: type[Item], roles: frozenset[str]) -> Feed[Request, Item]:
+def declare_leader_stream(
+    name: str, request: type[Request], item: type[Item], roles: frozenset[str]
+) -> Feed[Request, Item]:
     """Declare a stream from the leader's dispatcher."""
     return Feed(name=name, request=request, item=item, owner=Owner.DISPATCHER, roles=roles, leader=True)
 

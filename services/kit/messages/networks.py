@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
-from swarmbus.kit.messages.method import Empty, user_list, user_query, user_write
+from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import NetworkSpec
@@ -36,7 +36,7 @@ class RemoveNetworkRequest(Order, frozen=True, kw_only=True):
     network_id: NetworkId
 
 
-LIST_NETWORKS = user_list("control.list_networks", ListRequest, NetworkList)
-GET_NETWORK = user_query("control.get_network", GetRequest, NetworkReply)
-CREATE_NETWORK = user_write("control.create_network", CreateNetworkRequest, NetworkReply)
-REMOVE_NETWORK = user_write("control.remove_network", RemoveNetworkRequest, Empty)
+LIST_NETWORKS = declare_user_list("control.list_networks", ListRequest, NetworkList)
+GET_NETWORK = declare_user_query("control.get_network", GetRequest, NetworkReply)
+CREATE_NETWORK = declare_user_write("control.create_network", CreateNetworkRequest, NetworkReply)
+REMOVE_NETWORK = declare_user_write("control.remove_network", RemoveNetworkRequest, Empty)

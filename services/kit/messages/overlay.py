@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
-from swarmbus.kit.messages.method import NODES, Call, Empty, Owner, Part, leader_feed, node_report
+from swarmbus.kit.messages.method import NODES, Call, Empty, Owner, Part, declare_leader_stream, declare_node_report
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.networking.network_rules import ROUTER
-from swarmbus.kit.model.networking.subnets import address_text
+from swarmbus.kit.model.networking.subnets import format_ip_address
 from swarmbus.kit.model.objects import Network, NetworkAddresses
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.value import Value
@@ -68,7 +68,7 @@ def to_overlay_network(network: Network, *, encrypted: bool = True) -> OverlayNe
 
 def _last(subnet: str) -> str:
     whole = ip_network(subnet)
-    return address_text(whole.version, int(whole.broadcast_address) - 1)
+    return format_ip_address(whole.version, int(whole.broadcast_address) - 1)
 
 
 class OverlayNode(Value, frozen=True, kw_only=True):
@@ -123,7 +123,7 @@ class OverlayTask(Value, frozen=True, kw_only=True):
     """The task's stack, if any."""
 
 
-def service_key(service: ServiceId, network: NetworkId) -> str:
+def build_service_key(service: ServiceId, network: NetworkId) -> str:
     return f"{service}/{network}"
 
 
@@ -147,7 +147,7 @@ class OverlayService(Value, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         """The key that identifies this entry in ``OverlayTable``."""
-        return service_key(self.id, self.network_id)
+        return build_service_key(self.id, self.network_id)
 
 
 class WatchOverlays(Value, frozen=True, kw_only=True):
@@ -195,8 +195,8 @@ class AckOverlays(Value, frozen=True, kw_only=True):
     epoch: int
 
 
-WATCH = leader_feed("overlay.watch", WatchOverlays, OverlayTable, NODES)
-ACK = node_report("overlay.ack", AckOverlays, Empty)
+WATCH = declare_leader_stream("overlay.watch", WatchOverlays, OverlayTable, NODES)
+ACK = declare_node_report("overlay.ack", AckOverlays, Empty)
 
 
 class JoinedNetwork(Value, frozen=True, kw_only=True):

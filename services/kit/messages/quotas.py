@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmbus.kit.messages.idempotency import Order
-from swarmbus.kit.messages.method import Empty, user_query, user_write
+from swarmbus.kit.messages.method import Empty, declare_user_query, declare_user_write
 from swarmbus.kit.model.quotas import Quota, QuotaStatus
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.value import Value
@@ -62,7 +62,7 @@ class CheckQuotasReply(Value, frozen=True, kw_only=True):
     """The services to change before the others, because the others need the quota that these release."""
 
 
-SET_QUOTA = user_write("control.set_quota", SetQuotaRequest, Empty)
-REMOVE_QUOTA = user_write("control.remove_quota", RemoveQuotaRequest, Empty)
-LIST_QUOTAS = user_query("control.list_quotas", ListQuotasRequest, QuotaList)
-CHECK_QUOTAS = user_query("control.check_quotas", CheckQuotasRequest, CheckQuotasReply)
+SET_QUOTA = declare_user_write("control.set_quota", SetQuotaRequest, Empty)
+REMOVE_QUOTA = declare_user_write("control.remove_quota", RemoveQuotaRequest, Empty)
+LIST_QUOTAS = declare_user_query("control.list_quotas", ListQuotasRequest, QuotaList)
+CHECK_QUOTAS = declare_user_query("control.check_quotas", CheckQuotasRequest, CheckQuotasReply)

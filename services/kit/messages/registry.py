@@ -59,12 +59,12 @@ PROTOCOL_MODULES = (
 )
 
 
-def methods_of(module: ModuleType) -> list[Call[Any, Any] | Feed[Any, Any] | Cast[Any]]:
+def list_declared_methods(module: ModuleType) -> list[Call[Any, Any] | Feed[Any, Any] | Cast[Any]]:
     """Return the methods that a module declares, in declaration order."""
     return [value for value in vars(module).values() if isinstance(value, Call | Feed | Cast)]
 
 
-METHODS = tuple(method for module in PROTOCOL_MODULES for method in methods_of(module))
+METHODS = tuple(method for module in PROTOCOL_MODULES for method in list_declared_methods(module))
 BY_NAME = {method.name: method for method in METHODS}
 
 assert len(BY_NAME) == len(METHODS), "a method's name is used twice"

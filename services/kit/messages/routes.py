@@ -5,7 +5,16 @@ Each version of the table has a sequence number, called its epoch.
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, Part, leader_feed, node_report
+from swarmbus.kit.messages.method import (
+    MANAGERS,
+    NODES,
+    Call,
+    Empty,
+    Owner,
+    Part,
+    declare_leader_stream,
+    declare_node_report,
+)
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.networking.ingress import is_routed_by_name
 from swarmbus.kit.model.specs import IngressConfig
@@ -161,8 +170,8 @@ class AckRoutes(Value, frozen=True, kw_only=True):
     """All current problems, up to ``PROBLEMS_MAX``."""
 
 
-WATCH = leader_feed("routes.watch", WatchRoutes, RouteTable, NODES)
-ACK = node_report("routes.ack", AckRoutes, Empty)
+WATCH = declare_leader_stream("routes.watch", WatchRoutes, RouteTable, NODES)
+ACK = declare_node_report("routes.ack", AckRoutes, Empty)
 
 
 class LatencyCounts(Value, frozen=True, kw_only=True):

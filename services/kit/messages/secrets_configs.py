@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
-from swarmbus.kit.messages.method import Empty, user_list, user_query, user_write
+from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec
@@ -111,15 +111,15 @@ class Rotation(Value, frozen=True, kw_only=True):
     """The names of the services."""
 
 
-LIST_SECRETS = user_list("control.list_secrets", ListRequest, SecretList)
-GET_SECRET = user_query("control.get_secret", GetRequest, SecretReply)
-CREATE_SECRET = user_write("control.create_secret", CreateSecretRequest, SecretReply)
-UPDATE_SECRET = user_write("control.update_secret", UpdateSecretRequest, SecretReply)
-REMOVE_SECRET = user_write("control.remove_secret", RemoveSecretRequest, Empty)
-ROTATE_SECRET = user_write("control.rotate_secret", RotateSecretRequest, Rotation)
-LIST_CONFIGS = user_list("control.list_configs", ListRequest, ConfigList)
-GET_CONFIG = user_query("control.get_config", GetRequest, ConfigReply)
-CREATE_CONFIG = user_write("control.create_config", CreateConfigRequest, ConfigReply)
-UPDATE_CONFIG = user_write("control.update_config", UpdateConfigRequest, ConfigReply)
-REMOVE_CONFIG = user_write("control.remove_config", RemoveConfigRequest, Empty)
-ROTATE_CONFIG = user_write("control.rotate_config", RotateConfigRequest, Rotation)
+LIST_SECRETS = declare_user_list("control.list_secrets", ListRequest, SecretList)
+GET_SECRET = declare_user_query("control.get_secret", GetRequest, SecretReply)
+CREATE_SECRET = declare_user_write("control.create_secret", CreateSecretRequest, SecretReply)
+UPDATE_SECRET = declare_user_write("control.update_secret", UpdateSecretRequest, SecretReply)
+REMOVE_SECRET = declare_user_write("control.remove_secret", RemoveSecretRequest, Empty)
+ROTATE_SECRET = declare_user_write("control.rotate_secret", RotateSecretRequest, Rotation)
+LIST_CONFIGS = declare_user_list("control.list_configs", ListRequest, ConfigList)
+GET_CONFIG = declare_user_query("control.get_config", GetRequest, ConfigReply)
+CREATE_CONFIG = declare_user_write("control.create_config", CreateConfigRequest, ConfigReply)
+UPDATE_CONFIG = declare_user_write("control.update_config", UpdateConfigRequest, ConfigReply)
+REMOVE_CONFIG = declare_user_write("control.remove_config", RemoveConfigRequest, Empty)
+ROTATE_CONFIG = declare_user_write("control.rotate_config", RotateConfigRequest, Rotation)

@@ -10,7 +10,14 @@ from __future__ import annotations
 from swarmbus.kit.messages.exec import ExecRequest
 from swarmbus.kit.messages.images import ImageQuestion
 from swarmbus.kit.messages.logs import LogRequest
-from swarmbus.kit.messages.method import NODES, Empty, Owner, leader_call, leader_feed, node_report
+from swarmbus.kit.messages.method import (
+    NODES,
+    Empty,
+    Owner,
+    declare_leader_call,
+    declare_leader_stream,
+    declare_node_report,
+)
 from swarmbus.kit.model.ids import SessionId, TaskId, VolumeId
 from swarmbus.kit.model.objects import (
     Config,
@@ -212,10 +219,10 @@ class ReportVolumes(Value, frozen=True, kw_only=True):
     """
 
 
-SESSION = leader_feed("session.open", SessionRequest, SessionMessage, NODES)
-HEARTBEAT = leader_call("session.heartbeat", Heartbeat, HeartbeatReply, Owner.DISPATCHER, NODES, timeout_s=5.0)
-ASSIGNMENTS = leader_feed("session.assignments", AssignmentsRequest, Assignments, NODES)
-AWAY = node_report("session.away", AwayNotice, Empty)
-UPDATE_STATUS = node_report("session.update_status", UpdateTaskStatus, Empty)
-REPORT_VOLUMES = node_report("session.tell_volumes", ReportVolumes, Empty)
-UPDATE_VOLUMES = node_report("session.update_volumes", UpdateVolumes, Empty)
+SESSION = declare_leader_stream("session.open", SessionRequest, SessionMessage, NODES)
+HEARTBEAT = declare_leader_call("session.heartbeat", Heartbeat, HeartbeatReply, Owner.DISPATCHER, NODES, timeout_s=5.0)
+ASSIGNMENTS = declare_leader_stream("session.assignments", AssignmentsRequest, Assignments, NODES)
+AWAY = declare_node_report("session.away", AwayNotice, Empty)
+UPDATE_STATUS = declare_node_report("session.update_status", UpdateTaskStatus, Empty)
+REPORT_VOLUMES = declare_node_report("session.tell_volumes", ReportVolumes, Empty)
+UPDATE_VOLUMES = declare_node_report("session.update_volumes", UpdateVolumes, Empty)

@@ -5,7 +5,7 @@ Call ``ADMIT`` before the engine creates such a container. The reply arrives whe
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import NODES, Empty, Owner, leader_call, node_report
+from swarmbus.kit.messages.method import NODES, Empty, Owner, declare_leader_call, declare_node_report
 from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.specs import NetworkAttachmentConfig
 from swarmbus.kit.model.value import Value
@@ -59,7 +59,7 @@ class DetachContainer(Value, frozen=True, kw_only=True):
     task_id: TaskId
 
 
-ADMIT = leader_call(
+ADMIT = declare_leader_call(
     "guest.admit", AttachContainer, AttachContainerReply, Owner.DISPATCHER, NODES, timeout_s=ADMIT_TIMEOUT_S
 )
-DISMISS = node_report("guest.dismiss", DetachContainer, Empty)
+DISMISS = declare_node_report("guest.dismiss", DetachContainer, Empty)

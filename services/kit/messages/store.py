@@ -7,14 +7,14 @@ sent as encoded bytes. The raft process decodes them only once, when it applies 
 from __future__ import annotations
 
 from swarmbus.kit.errors import NO_DETAILS, Details
-from swarmbus.kit.messages.method import MANAGERS, Call, Cast, Empty, Feed, Owner, Part, leader_call
+from swarmbus.kit.messages.method import MANAGERS, Call, Cast, Empty, Feed, Owner, Part, declare_leader_call
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.audit import Block
+from swarmbus.kit.state.audit import AuditBlock
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import NO_ORIGIN, Change, Origin, Transaction, TxResult
+from swarmbus.kit.state.transaction import NO_ORIGIN, Origin, StoredObjectChange, Transaction, TxResult
 
 RAFT_OFFSET = 2
 """The offset from a node's remote API port to its Raft port. The join endpoint uses the port between them."""
@@ -64,7 +64,7 @@ class WatchItem(Part, frozen=True, kw_only=True):
     """
 
     version: int
-    changes: tuple[Change, ...] = ()
+    changes: tuple[StoredObjectChange, ...] = ()
     reset: bool = False
     synced: bool = True
     """False if the full copy of the state continues in the next item."""
@@ -93,7 +93,7 @@ class AuditItem(Value, frozen=True, kw_only=True):
     """
 
     since: int = 0
-    block: Block | None = None
+    block: AuditBlock | None = None
 
 
 class Member(Value, frozen=True, kw_only=True):
@@ -235,6 +235,6 @@ ALIVE = Cast(name="store.alive", message=Empty, owner=Owner.RAFT)
 """Sent every ALIVE_INTERVAL_S by a process that watches the status, to show that its event loop is responsive."""
 ALIVE_INTERVAL_S = 1.0
 
-JOIN = leader_call("membership.join", JoinRequest, JoinReply, Owner.RAFT, MANAGERS, timeout_s=25.0)
-LEAVE = leader_call("membership.leave", LeaveRequest, Empty, Owner.RAFT, MANAGERS, timeout_s=25.0)
-TRANSFER = leader_call("membership.transfer", TransferRequest, Empty, Owner.RAFT, MANAGERS)
+JOIN = declare_leader_call("membership.join", JoinRequest, JoinReply, Owner.RAFT, MANAGERS, timeout_s=25.0)
+LEAVE = declare_leader_call("membership.leave", LeaveRequest, Empty, Owner.RAFT, MANAGERS, timeout_s=25.0)
+TRANSFER = declare_leader_call("membership.transfer", TransferRequest, Empty, Owner.RAFT, MANAGERS)

@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
-from swarmbus.kit.messages.method import Empty, user_list, user_query, user_write
+from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
 from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.objects import LocalVolume, Volume
 from swarmbus.kit.model.specs import ServiceSpec
@@ -78,7 +78,7 @@ class LocalVolumeEntry(Value, frozen=True, kw_only=True):
     backup_state: str = ""
     """One of ``warning``, ``restore test failed``, ``failed``, ``unreachable``, or ``lost``. Empty if all is well.
 
-    In the last two states, no backup is usable, so ``saved_at`` and ``drilled`` are empty.
+    In the last two states, no backup is usable, so ``latest_backup_time`` and ``drilled`` are empty.
     """
 
     @property
@@ -183,13 +183,13 @@ class VolumeProblems(Value, frozen=True, kw_only=True):
     troubles: tuple[VolumeProblem, ...] = ()
 
 
-VOLUME_PROBLEMS = user_list("control.volume_troubles", VolumeProblemsRequest, VolumeProblems)
-VOLUME_NOTICES = user_query("control.volume_notices", VolumeNoticesRequest, VolumeNotices)
-LIST_LOCAL_VOLUMES = user_list("control.list_local_volumes", ListRequest, LocalVolumeList)
-KEEP_VOLUME = user_write("control.keep_volume", KeepVolumeRequest, KeepVolumeReply)
-REMOVE_LOCAL_VOLUME = user_write("control.remove_local_volume", RemoveLocalVolumeRequest, Empty)
-LIST_VOLUMES = user_list("control.list_volumes", ListRequest, VolumeList)
-GET_VOLUME = user_query("control.get_volume", GetRequest, VolumeReply)
-CREATE_VOLUME = user_write("control.create_volume", CreateVolumeRequest, VolumeReply)
-UPDATE_VOLUME = user_write("control.update_volume", UpdateVolumeRequest, VolumeReply)
-REMOVE_VOLUME = user_write("control.remove_volume", RemoveVolumeRequest, Empty)
+VOLUME_PROBLEMS = declare_user_list("control.volume_troubles", VolumeProblemsRequest, VolumeProblems)
+VOLUME_NOTICES = declare_user_query("control.volume_notices", VolumeNoticesRequest, VolumeNotices)
+LIST_LOCAL_VOLUMES = declare_user_list("control.list_local_volumes", ListRequest, LocalVolumeList)
+KEEP_VOLUME = declare_user_write("control.keep_volume", KeepVolumeRequest, KeepVolumeReply)
+REMOVE_LOCAL_VOLUME = declare_user_write("control.remove_local_volume", RemoveLocalVolumeRequest, Empty)
+LIST_VOLUMES = declare_user_list("control.list_volumes", ListRequest, VolumeList)
+GET_VOLUME = declare_user_query("control.get_volume", GetRequest, VolumeReply)
+CREATE_VOLUME = declare_user_write("control.create_volume", CreateVolumeRequest, VolumeReply)
+UPDATE_VOLUME = declare_user_write("control.update_volume", UpdateVolumeRequest, VolumeReply)
+REMOVE_VOLUME = declare_user_write("control.remove_volume", RemoveVolumeRequest, Empty)

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.template_language import Names, fill
+from swarmbus.kit.model.languages.template_language import Names, expand_template
 from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget
 from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import Mount, ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import NAME_MAX, VolumeKey, engine_of, local_mounts
-from swarmbus.kit.model.validation.template_limits import hostname_budget, sources_budget
+from swarmbus.kit.model.storage.local_volumes import NAME_MAX, VolumeKey, find_local_volume_mounts, get_volume_engine
+from swarmbus.kit.model.validation.template_limits import hostname_template_limits, mount_source_template_limits
 from swarmbus.kit.model.value import Value
 
 SLOT = ".Task.Slot"
@@ -29,7 +29,7 @@ class DataMount(Value, frozen=True, kw_only=True):
         return SLOT in self.mount.source
 
 
-class _SlotNames(Names):
+class _SlotTemplateContext(Names):
     """The template fields that are known before a task is assigned to a node.
 
     A name that uses any other field isn't expanded, because no later task would reuse it.
@@ -47,23 +47,25 @@ class _SlotNames(Names):
             return labels.get(name.removeprefix(".Service.Labels."), "")
         return labels if name == ".Service.Labels" else self._fields[name]
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         raise KeyError(name)
 
 
-def filled_in(text: str, template: ServiceSpec | SpecVersion, service_id: str, slot: int | NodeId) -> str | None:
+def expand_slot_hostname(
+    text: str, template: ServiceSpec | SpecVersion, service_id: str, slot: int | NodeId
+) -> str | None:
     """Return a slot's expanded host name, or None if it exceeds a limit or uses a value that is not known yet."""
-    return _expand_name(text, _SlotNames(template, service_id, slot, {}), hostname_budget())
+    return _expand_name(text, _SlotTemplateContext(template, service_id, slot, {}), hostname_template_limits())
 
 
 def _expand_name(text: str, names: Names, budget: Budget) -> str | None:
     try:
-        return fill(text, names, budget, NAME_MAX)
+        return expand_template(text, names, budget, NAME_MAX)
     except BadTemplate:
         return None
 
 
-def data_mounts(
+def list_slot_volume_mounts(
     template: ServiceSpec | SpecVersion,
     service_id: str,
     slot: int | NodeId,
@@ -73,8 +75,8 @@ def data_mounts(
 
     Names that exceed ``NAME_MAX`` are skipped.
     """
-    names, budget = _SlotNames(template, service_id, slot, more), sources_budget()
-    for mount in local_mounts(template.task):
+    names, budget = _SlotTemplateContext(template, service_id, slot, more), mount_source_template_limits()
+    for mount in find_local_volume_mounts(template.task):
         name = _expand_name(mount.source, names, budget)
         if name is not None and len(name) <= NAME_MAX:
-            yield DataMount(key=VolumeKey(engine=engine_of(template.task.driver), name=name), mount=mount)
+            yield DataMount(key=VolumeKey(engine=get_volume_engine(template.task.driver), name=name), mount=mount)

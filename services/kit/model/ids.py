@@ -31,7 +31,7 @@ _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 _PAIRS = tuple(first + second for first in _DIGITS for second in _DIGITS)
 
 
-def form_id(entropy: bytes) -> str:
+def id_from_entropy(entropy: bytes) -> str:
     """Return the 25-character ID for 17 random bytes.
 
     As in SwarmKit, the bytes are written in base 36, and the first digit is dropped because it isn't uniformly random.
@@ -45,7 +45,7 @@ def form_id(entropy: bytes) -> str:
     return "".join(reversed(pairs))[2 : LENGTH + 2]  # Skip the leading 0 and the first of the 27 digits.
 
 
-def spec_version_id(service: ServiceId, version: int) -> SpecVersionId:
+def build_spec_version_id(service: ServiceId, version: int) -> SpecVersionId:
     return SpecVersionId(f"{service}.{version}")
 
 

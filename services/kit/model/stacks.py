@@ -32,7 +32,7 @@ def matches_any_stack(stack: str, patterns: Iterable[str]) -> bool:
     return bool(stack) and any(matches_wildcards(pattern, stack) for pattern in patterns)
 
 
-def shared_with(labels: Mapping[str, str]) -> tuple[str, ...]:
+def get_allowed_stack_patterns(labels: Mapping[str, str]) -> tuple[str, ...]:
     """Return the stacks and patterns whose services can use an object with these labels."""
     return tuple(part.strip() for part in labels.get(SHARED_LABEL, "").split(",") if part.strip())
 

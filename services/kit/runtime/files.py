@@ -18,7 +18,7 @@ from swarmbus.kit.errors import FailedPrecondition
 READ_BYTES: Final = 1 << 20
 
 
-class Disk:
+class DurableFileSystem:
     """The file operations that the store relies on. The simulator's implementation discards unsynced writes."""
 
     def create(self, path: Path, mode: int = 0o600) -> int:
@@ -31,7 +31,7 @@ class Disk:
         while view:
             view = view[os.write(descriptor, view) :]
 
-    def reserve(self, descriptor: int, size: int, *, with_zeros: bool) -> None:
+    def preallocate(self, descriptor: int, size: int, *, with_zeros: bool) -> None:
         """Preallocate a file to this size if there is disk space, because syncs are faster when a file doesn't grow.
 
         ``with_zeros`` writes zeros instead of only allocating the space. Without it, the first sync of each allocated
@@ -44,7 +44,7 @@ class Disk:
             else:
                 os.posix_fallocate(descriptor, 0, size)
 
-    def trim(self, descriptor: int, size: int) -> None:
+    def release_preallocated(self, descriptor: int, size: int) -> None:
         """Release the space that was preallocated beyond this size, if possible."""
         with contextlib.suppress(OSError):
             os.ftruncate(descriptor, size)
@@ -55,7 +55,7 @@ class Disk:
     def close(self, descriptor: int) -> None:
         os.close(descriptor)
 
-    def cut(self, path: Path, size: int) -> None:
+    def truncate(self, path: Path, size: int) -> None:
         """Shorten a file; durable on return."""
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -64,7 +64,7 @@ class Disk:
         finally:
             os.close(descriptor)
 
-    def settle(self, path: Path) -> None:
+    def sync_existing_file(self, path: Path) -> None:
         """Flush a file that an earlier process wrote to disk, regardless of how that process exited.
 
         The contents are rewritten first. After a failed sync, the kernel marks the data as written even though it might
@@ -102,7 +102,7 @@ class Disk:
         self.sync_directory(path.parent)
 
 
-REAL_DISK = Disk()
+REAL_DISK = DurableFileSystem()
 
 
 def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:

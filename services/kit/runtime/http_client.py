@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct, field
 
-from swarmbus.kit.runtime.telemetry.http_server import next_event
+from swarmbus.kit.runtime.telemetry.http_server import read_next_http_event
 
 if TYPE_CHECKING:
     import h11
@@ -78,7 +78,7 @@ async def _read_response(http: h11.Connection, reader: asyncio.StreamReader) -> 
     head = HttpResponse(status=0)
     body = bytearray()
     while True:
-        event = await next_event(http, reader)
+        event = await read_next_http_event(http, reader)
         if isinstance(event, h11.Response):
             named = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
             head = HttpResponse(status=event.status_code, headers=named)

@@ -6,7 +6,7 @@ import os
 import random
 from typing import Protocol
 
-from swarmbus.kit.model.ids import ENTROPY_BYTES, form_id
+from swarmbus.kit.model.ids import ENTROPY_BYTES, id_from_entropy
 
 
 class IdSource(Protocol):
@@ -19,18 +19,18 @@ class IdSource(Protocol):
     def new(self, noun: str) -> str:
         """Return a new 25-character ID for this object type."""
 
-    def secret(self, noun: str, size: int) -> bytes:
+    def generate_secret(self, noun: str, size: int) -> bytes:
         """Return unpredictable bytes for tokens and keys."""
 
 
 class SystemIds:
     def new(self, noun: str) -> str:
-        return form_id(os.urandom(ENTROPY_BYTES))
+        return id_from_entropy(os.urandom(ENTROPY_BYTES))
 
-    def secret(self, noun: str, size: int) -> bytes:
+    def generate_secret(self, noun: str, size: int) -> bytes:
         return os.urandom(size)
 
 
-def system_rng() -> random.Random:
+def create_system_rng() -> random.Random:
     """Return a generator that is seeded by the operating system, for jitter and tie-breaking."""
     return random.Random(os.urandom(16))

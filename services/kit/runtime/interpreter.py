@@ -24,13 +24,13 @@ _SWITCH_S = 0.0005
 _PAUSE_S = 0.0005
 
 
-def collect_rarely(thresholds: tuple[int, int, int]) -> None:
+def reduce_gc_frequency(thresholds: tuple[int, int, int]) -> None:
     """Collect cycles less often, and exclude all existing objects from collection. Call once at startup."""
     gc.set_threshold(*thresholds)
     gc.freeze()
 
 
-def switch_often() -> None:
+def shorten_thread_switch_interval() -> None:
     """Switch between threads ten times as often as the default. Call once at startup."""
     sys.setswitchinterval(_SWITCH_S)
 

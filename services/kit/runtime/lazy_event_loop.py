@@ -29,15 +29,15 @@ def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:
         return result
     finally:
         _is_missing.reset(before)
-    return asyncio.run(_run_remainder(work))
+    return asyncio.run(_finish_coroutine_in_loop(work))
 
 
-def is_missing() -> bool:
+def is_loop_not_started() -> bool:
     return _is_missing.get()
 
 
 async def ensure_started() -> None:
-    if is_missing():
+    if is_loop_not_started():
         await _wait_for_loop()
 
 
@@ -47,12 +47,12 @@ def _wait_for_loop() -> Generator[None, None, None]:
     yield
 
 
-async def _run_remainder(work: Coroutine[Any, Any, ResultT]) -> ResultT:
-    result: ResultT = await _resume(work)
+async def _finish_coroutine_in_loop(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    result: ResultT = await _resume_coroutine(work)
     return result
 
 
 @coroutine
-def _resume(work: Any) -> Generator[Any, Any, Any]:
+def _resume_coroutine(work: Any) -> Generator[Any, Any, Any]:
     """Continue a coroutine that has already started. A plain ``await`` would reject such a coroutine."""
     return (yield from work)

@@ -38,7 +38,7 @@ Format = Literal["text", "json", "journal"]
 Field = str | int | float | bool | None
 
 
-class Event(NamedTuple):
+class LogEvent(NamedTuple):
     level: str
     part: str
     message: str
@@ -46,7 +46,7 @@ class Event(NamedTuple):
     error: BaseException | None = None
 
 
-class _Output:
+class _LogConfig:
     """The logging configuration of this process."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class _Output:
         self.node = "-"
         self.levels = frozenset(_ORDER)
         self.line: Callable[[Record], str] = _text
-        self.sink: Callable[[Event], None] | None = None
+        self.sink: Callable[[LogEvent], None] | None = None
         """If set, receives events instead of loguru."""
 
 
@@ -68,12 +68,12 @@ def set_node(node_id: str) -> None:
     _output.node = node_id
 
 
-def send_to(sink: Callable[[Event], None] | None) -> None:
+def set_log_sink(sink: Callable[[LogEvent], None] | None) -> None:
     """Send events to a callback instead of standard error. Pass None to restore standard error."""
     _output.sink = sink
 
 
-def is_journal() -> bool:
+def is_stderr_journald() -> bool:
     """Return whether this process's standard error is connected to the systemd journal."""
     with suppress(OSError, ValueError):
         device, inode = os.environ.get("JOURNAL_STREAM", "").split(":")
@@ -109,7 +109,7 @@ class Log:
         if level not in _output.levels:
             return
         if _output.sink is not None:
-            _output.sink(Event(level, self._part, event, {**self._fields, **fields}, error))
+            _output.sink(LogEvent(level, self._part, event, {**self._fields, **fields}, error))
             return
         logger = load_logger().bind(part=self._part, fields={**self._fields, **fields})
         (logger if error is None else logger.opt(exception=error)).log(level, event)
@@ -121,11 +121,11 @@ def load_logger() -> Logger:
     from loguru import logger  # noqa: PLC0415
 
     logger.remove()
-    logger.add(_print, level=0, format=lambda _: "{message}", catch=False)
+    logger.add(_write_to_stderr, level=0, format=lambda _: "{message}", catch=False)
     return logger
 
 
-def _print(message: Message) -> None:
+def _write_to_stderr(message: Message) -> None:
     with suppress(OSError, ValueError):  # Ignore errors, so that a closed log stream doesn't stop the process.
         sys.stderr.write(_output.line(message.record))
         sys.stderr.flush()
@@ -136,15 +136,15 @@ def _print(message: Message) -> None:
 
 def _text(record: Record) -> str:
     fields: dict[str, Field] = record["extra"]["fields"]
-    formatted = "".join(f" {name}={_quoted(value)}" for name, value in fields.items())
-    head = f"{_time(record)} {record['level'].name:<8} {_output.process} {_output.node} {record['extra']['part']}"
-    return f"{head}: {record['message']}{formatted}\n{_traceback(record)}"
+    formatted = "".join(f" {name}={_quote_if_needed(value)}" for name, value in fields.items())
+    head = f"{_format_record_time(record)} {record['level'].name:<8} {_output.process} {_output.node} {record['extra']['part']}"
+    return f"{head}: {record['message']}{formatted}\n{_format_traceback(record)}"
 
 
-def _json(record: Record) -> str:
+def _format_as_json(record: Record) -> str:
     """Format a record as one JSON object per line, for log collectors."""
     entry = {
-        "time": _time(record),
+        "time": _format_record_time(record),
         "level": record["level"].name.lower(),
         "process": _output.process,
         "node": _output.node,
@@ -152,22 +152,22 @@ def _json(record: Record) -> str:
         "event": record["message"],
         "fields": record["extra"]["fields"],
     }
-    if trace := _traceback(record):
+    if trace := _format_traceback(record):
         entry["traceback"] = trace
     return json.dumps(entry, ensure_ascii=False) + "\n"
 
 
-def _journal(record: Record) -> str:
+def _format_for_journald(record: Record) -> str:
     """Prefix each line with its priority, which ``journalctl -p`` filters by."""
     priority = f"<{_PRIORITIES[record['level'].name]}>"
     return "".join(priority + line for line in _text(record).splitlines(keepends=True))
 
 
-def _time(record: Record) -> str:
+def _format_record_time(record: Record) -> str:
     return record["time"].isoformat(timespec="milliseconds")
 
 
-def _traceback(record: Record) -> str:
+def _format_traceback(record: Record) -> str:
     """Format an error's traceback without variable values, which can be secrets."""
     import traceback  # noqa: PLC0415 - commands that log nothing start faster without it
 
@@ -175,10 +175,14 @@ def _traceback(record: Record) -> str:
     return "" if error is None or error.value is None else "".join(traceback.format_exception(error.value))
 
 
-def _quoted(value: Field) -> str:
+def _quote_if_needed(value: Field) -> str:
     text = str(value)
     return repr(text) if not text or any(c.isspace() or c in "'\"=" for c in text) else text
 
 
-_LINES: dict[Format, Callable[[Record], str]] = {"text": _text, "json": _json, "journal": _journal}
-_output = _Output()
+_LINES: dict[Format, Callable[[Record], str]] = {
+    "text": _text,
+    "json": _format_as_json,
+    "journal": _format_for_journald,
+}
+_output = _LogConfig()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 
-class Changes:
+class ChangeNotifier:
     """A change notifier that has almost no cost when there are no waiters."""
 
     def __init__(self) -> None:
         self._waiting: list[asyncio.Future[None]] = []
 
-    def announce(self) -> None:
+    def notify_all(self) -> None:
         if self._waiting:
             woken, self._waiting = self._waiting, []
             for each in woken:

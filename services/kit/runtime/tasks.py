@@ -36,7 +36,7 @@ class TaskOwner:
         assert not self._closed, f"{self.name} is closed"
         task: asyncio.Task[ResultT] = asyncio.get_running_loop().create_task(work, name=f"{self.name}/{name}")
         self._tasks.add(task)
-        task.add_done_callback(self._done)
+        task.add_done_callback(self._on_task_done)
         return task
 
     async def failed(self) -> BaseException:
@@ -61,7 +61,7 @@ class TaskOwner:
     ) -> None:
         await self.close()
 
-    def _done(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             return

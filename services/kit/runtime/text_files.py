@@ -22,14 +22,14 @@ _CHUNK_BYTES: Final = 1 << 20
 
 def read_text(path: Path, limit: int = FILE_BYTES_MAX) -> str:
     """Return a text file's contents. Raises OSError, or UnicodeDecodeError if it isn't UTF-8 or UTF-16."""
-    return decoded(read_file(path, limit))
+    return decode_text(read_file(path, limit))
 
 
 def read_file(path: Path | str, limit: int = FILE_BYTES_MAX) -> bytes:
     """Return the contents of a file, device, or pipe. Raises OSError, also if there are more than ``limit`` bytes."""
     with open(path, "rb") as file:
         if os.fstat(file.fileno()).st_size > limit:
-            raise _too_large(limit)
+            raise _file_too_large_error(limit)
         return read_stream(file, limit)
 
 
@@ -39,7 +39,7 @@ def read_stream(stream: IO[bytes], limit: int = FILE_BYTES_MAX) -> bytes:
     while chunk := stream.read(_CHUNK_BYTES):
         size += len(chunk)
         if size > limit:
-            raise _too_large(limit)
+            raise _file_too_large_error(limit)
         chunks.append(chunk)
     return b"".join(chunks)
 
@@ -67,11 +67,11 @@ def format_secret_path(path: Path | str) -> str:
     return text if is_path else "the given file (name hidden, in case it is the secret itself)"
 
 
-def _too_large(limit: int) -> OSError:
+def _file_too_large_error(limit: int) -> OSError:
     return OSError(errno.EFBIG, f"it is larger than {limit} bytes")
 
 
-def decoded(content: bytes) -> str:
+def decode_text(content: bytes) -> str:
     """Decode a file's bytes and normalize its line endings. Raises UnicodeDecodeError."""
     encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     text = content.decode(encoding).replace("\r\n", "\n")

@@ -16,7 +16,7 @@ Holder = Service | Task
 _NONE: tuple[NetworkAddresses, ...] = ()
 
 
-def held_by(holder: Holder) -> tuple[NetworkAddresses, ...]:
+def get_held_addresses(holder: Holder) -> tuple[NetworkAddresses, ...]:
     if isinstance(holder, Service):
         return _NONE if holder.endpoint is None else holder.endpoint.virtual_ips
     if not holder.networks or holder.status.state.terminal:
@@ -26,7 +26,7 @@ def held_by(holder: Holder) -> tuple[NetworkAddresses, ...]:
     return holder.networks
 
 
-def pairs(held: tuple[NetworkAddresses, ...]) -> Iterator[tuple[NetworkId, str]]:
+def iter_network_address_pairs(held: tuple[NetworkAddresses, ...]) -> Iterator[tuple[NetworkId, str]]:
     for each in held:
         for address in each.addresses:
             yield each.network_id, address
@@ -37,11 +37,11 @@ class AddressIndex:
         self._holders: dict[NetworkId, dict[str, str]] = {}
 
     def add(self, holder: Holder) -> None:
-        for network, address in pairs(held_by(holder)):
+        for network, address in iter_network_address_pairs(get_held_addresses(holder)):
             self._holders.setdefault(network, {})[address] = holder.id
 
     def discard(self, holder: Holder) -> None:
-        for network, address in pairs(held_by(holder)):
+        for network, address in iter_network_address_pairs(get_held_addresses(holder)):
             held = self._holders.get(network)
             if held is not None and held.get(address) == holder.id:
                 del held[address]
@@ -59,7 +59,7 @@ class AddressIndex:
 
     def find_conflict(self, holder: Holder) -> tuple[str, str] | None:
         """Return the first address of a service or task that another holder owns, with that holder's ID."""
-        for network, address in pairs(held_by(holder)):
+        for network, address in iter_network_address_pairs(get_held_addresses(holder)):
             other = self._holders.get(network, {}).get(address)
             if other is not None and other != holder.id:
                 return address, other

@@ -19,8 +19,8 @@ import msgspec
 from swarmbus.kit.model.objects import Object, SpecVersion, Task
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.redaction import PAYLOAD_STRIPPERS, without_payload
-from swarmbus.kit.state.state import Event, State, Touched, touched_object
-from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, name_of
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState, Touched, get_changed_object
+from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, get_unique_name
 from swarmbus.kit.state.transaction import Action, Origin
 
 BLOCK_BYTES = 512 << 10
@@ -38,7 +38,7 @@ class AuditRecord(Value, frozen=True):
     touched: tuple[Touched, ...]
 
 
-def last_record(state: State, origin: Origin) -> AuditRecord:
+def build_last_audit_record(state: StoreState, origin: Origin) -> AuditRecord:
     """Return the last transaction's changes, with one entry per object.
 
     Call this before the next transaction is applied.
@@ -48,7 +48,10 @@ def last_record(state: State, origin: Origin) -> AuditRecord:
         state.version,
         origin,
         tuple(
-            [_strip_payloads(*each) if type(touched_object(each)) in PAYLOAD_STRIPPERS else each for each in touched]
+            [
+                _strip_payloads(*each) if type(get_changed_object(each)) in PAYLOAD_STRIPPERS else each
+                for each in touched
+            ]
         ),
     )
 
@@ -62,14 +65,14 @@ def _merge_by_object(steps: Iterable[Touched]) -> list[Touched]:
     """Merge the changes to each object, and omit changes that were reverted."""
     together: dict[tuple[type[Object], str], Touched] = {}
     for step in steps:
-        item = touched_object(step)
+        item = get_changed_object(step)
         key = type(item), item.id
         first = together.get(key)
         together[key] = step if first is None else (first[0], step[1])
     return [each for each in together.values() if each[0] is not each[1]]
 
 
-class Block(Value, frozen=True, kw_only=True, array_like=True):
+class AuditBlock(Value, frozen=True, kw_only=True, array_like=True):
     """A sequence of consecutive transactions."""
 
     first: int
@@ -80,16 +83,16 @@ class Block(Value, frozen=True, kw_only=True, array_like=True):
 
     def may_contain(self, keys: Iterable[str]) -> bool:
         """Return whether the block might contain one of these IDs or names. Always true if none are given."""
-        positions = [_bit_position(key) for key in keys]
+        positions = [_bloom_filter_bit(key) for key in keys]
         return not positions or any(self.marks[position >> 3] & 1 << (position & 7) for position in positions)
 
-    def records(self) -> Iterator[tuple[int, Origin, tuple[Event, ...]]]:
+    def records(self) -> Iterator[tuple[int, Origin, tuple[ObjectChangeEvent, ...]]]:
         known: dict[str, Object] = {}
         for version, origin, changes in _decoder.decode(zlib.decompress(self.data)):
-            yield version, origin, tuple(_event(change, known) for change in changes)
+            yield version, origin, tuple(_decode_change_event(change, known) for change in changes)
 
 
-class _Change(Value, frozen=True, array_like=True):
+class _EncodedChange(Value, frozen=True, array_like=True):
     table: Table
     id: str
     new: bytes
@@ -99,28 +102,28 @@ class _Change(Value, frozen=True, array_like=True):
 
 
 _PendingChange = tuple[Table, str, bytes, bytes]
-"""A change that is being added to a block. It's encoded in the format that ``_Change`` decodes."""
-_Record = tuple[int, Origin, Sequence[_Change]]
+"""A change that is being added to a block. It's encoded in the format that ``_EncodedChange`` decodes."""
+_Record = tuple[int, Origin, Sequence[_EncodedChange]]
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(tuple[_Record, ...])
 
 
-def blocks_of(records: Iterable[AuditRecord]) -> Iterator[Block]:
+def pack_records_into_blocks(records: Iterable[AuditRecord]) -> Iterator[AuditBlock]:
     """Yield blocks that contain these transactions. A large transaction can continue in the next block."""
-    writer = _Writer()
+    writer = _AuditBlockWriter()
     for record in records:
         writer.start(record)
         for touched in record.touched:
             if writer.size >= BLOCK_BYTES:
-                yield writer.block()
-                writer = _Writer()
+                yield writer.build_block()
+                writer = _AuditBlockWriter()
                 writer.start(record)
             writer.add(touched)
     if writer.records:
-        yield writer.block()
+        yield writer.build_block()
 
 
-class _Writer:
+class _AuditBlockWriter:
     def __init__(self) -> None:
         self.size = 0
         self.records: list[tuple[int, Origin, list[_PendingChange]]] = []
@@ -136,9 +139,9 @@ class _Writer:
 
     def add(self, touched: Touched) -> None:
         old, new = touched
-        item = touched_object(touched)
+        item = get_changed_object(touched)
         object_id = item.id
-        self._keys.update(_search_keys(item))
+        self._keys.update(_get_search_keys(item))
         before = b"" if old is None or object_id in self._known else encode_object(old)
         if new is None:
             after = b""
@@ -149,24 +152,24 @@ class _Writer:
         self._changes.append((TABLE_OF[type(item)], object_id, after, before))
         self.size += len(after) + len(before)
 
-    def block(self) -> Block:
+    def build_block(self) -> AuditBlock:
         marks = bytearray(_FILTER_BITS >> 3)
-        for position in map(_bit_position, self._keys):
+        for position in map(_bloom_filter_bit, self._keys):
             marks[position >> 3] |= 1 << (position & 7)
         data = zlib.compress(_encoder.encode(self.records), _FASTEST)
-        return Block(first=self.records[0][0], last=self.records[-1][0], marks=bytes(marks), data=data)
+        return AuditBlock(first=self.records[0][0], last=self.records[-1][0], marks=bytes(marks), data=data)
 
 
-def _event(change: _Change, known: dict[str, Object]) -> Event:
+def _decode_change_event(change: _EncodedChange, known: dict[str, Object]) -> ObjectChangeEvent:
     old = decode_object(change.table, change.old) if change.old else known.pop(change.id, None)
     new = decode_object(change.table, change.new) if change.new else None
     if new is not None:
         known[change.id] = new
     action = Action.REMOVE if new is None else Action.CREATE if old is None else Action.UPDATE
-    return Event(action=action, table=change.table, old=old, new=new)
+    return ObjectChangeEvent(action=action, table=change.table, old=old, new=new)
 
 
-def _search_keys(item: Object) -> tuple[str, ...]:
+def _get_search_keys(item: Object) -> tuple[str, ...]:
     """Return an object's search keys: its ID and name, or for a task, its ID and those of its service and node."""
     match item:
         case Task():
@@ -174,8 +177,8 @@ def _search_keys(item: Object) -> tuple[str, ...]:
         case SpecVersion():
             return item.id, item.service_id
         case _:
-            return item.id, name_of(item) or item.id
+            return item.id, get_unique_name(item) or item.id
 
 
-def _bit_position(key: str) -> int:
+def _bloom_filter_bit(key: str) -> int:
     return zlib.crc32(key.lower().encode()) % _FILTER_BITS

@@ -3,7 +3,7 @@
 Most of the leader's transactions consist of such operations.
 
 A task that is created, assigned, or reported in a new state differs from hundreds of others in little more than its ID,
-slot, and node. ``Packer``, in the dispatcher, collects these writes into one operation whose columns hold the
+slot, and node. ``TaskWritePacker``, in the dispatcher, collects these writes into one operation whose columns hold the
 differences. The state unpacks the operation when it applies it, and forwards it to replicas unchanged.
 
 Invariants:
@@ -31,7 +31,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action, Op
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 _NO_NODE = -1
 
@@ -59,7 +59,7 @@ class CreatedTasks(Value, frozen=True, kw_only=True, array_like=True):
 
 
 class StatusColumns(Value, frozen=True, kw_only=True, array_like=True):
-    """A task status without ``applied_by`` and ``applied_at``, which ``UpdatedTasks`` stores once for all its tasks."""
+    """A task status without ``get_peer_applied_index`` and ``applied_at``, which ``UpdatedTasks`` stores once for all its tasks."""
 
     state: TaskState
     timestamp: float
@@ -81,7 +81,7 @@ class UpdatedTasks(Value, frozen=True, kw_only=True, array_like=True):
     status: TaskStatus | None = None
     """The status that all of the tasks share."""
     seen: tuple[StatusColumns, ...] = ()
-    """Each task's own status, which is combined with this group's ``applied_by`` and ``applied_at``.
+    """Each task's own status, which is combined with this group's ``get_peer_applied_index`` and ``applied_at``.
 
     If both this and ``status`` are unset, the statuses don't change.
     """
@@ -99,7 +99,7 @@ class PackedTasks(Value, frozen=True, kw_only=True, array_like=True, rename={"cr
     def __len__(self) -> int:
         return sum(len(group.ids) for group in self.created) + sum(len(group.ids) for group in self.updated)
 
-    def groups(self) -> tuple[Group, ...]:
+    def all_write_groups(self) -> tuple[Group, ...]:
         return (*self.created, *self.updated)
 
 
@@ -107,26 +107,28 @@ _decoder = msgspec.msgpack.Decoder(PackedTasks)
 _encoder = msgspec.msgpack.Encoder()
 
 
-def decode_packed(data: bytes) -> PackedTasks:
+def decode_packed_tasks(data: bytes) -> PackedTasks:
     """Decode a packed operation. Raises msgspec.DecodeError if it's malformed."""
     packed = _decoder.decode(data)
     for created in packed.created:
-        _check_columns(len(created.ids), created.places, created.slots)
-        _check_numbers(created.of, len(created.ids), 0, len(created.services))
+        _check_column_lengths(len(created.ids), created.places, created.slots)
+        _check_column_indexes(created.of, len(created.ids), 0, len(created.services))
         if created.ids and not created.services:
             raise msgspec.ValidationError("invalid task batch: it contains tasks without a service")
     for updated in packed.updated:
-        _check_columns(len(updated.ids), updated.places, updated.bases, *((updated.seen,) if updated.seen else ()))
+        _check_column_lengths(
+            len(updated.ids), updated.places, updated.bases, *((updated.seen,) if updated.seen else ())
+        )
     return packed
 
 
-def _check_columns(tasks: int, assignments: Places, *columns: tuple[object, ...]) -> None:
+def _check_column_lengths(tasks: int, assignments: Places, *columns: tuple[object, ...]) -> None:
     if any(len(column) != tasks for column in columns):
         raise msgspec.ValidationError("invalid task batch: its per-task lists have different lengths")
-    _check_numbers(assignments.at, tasks, _NO_NODE, len(assignments.nodes))
+    _check_column_indexes(assignments.at, tasks, _NO_NODE, len(assignments.nodes))
 
 
-def _check_numbers(column: tuple[int, ...], tasks: int, least: int, end: int) -> None:
+def _check_column_indexes(column: tuple[int, ...], tasks: int, least: int, end: int) -> None:
     if column and (len(column) != tasks or min(column) < least or max(column) >= end):
         raise msgspec.ValidationError(
             "invalid task batch: a list of indexes has the wrong length or an index that is out of range"
@@ -145,7 +147,7 @@ Pair = tuple[Task | None, Task]
 
 
 def unpack_in_bulk(
-    group: Group, before: Sequence[Task | None], view: View, version: int, at: float
+    group: Group, before: Sequence[Task | None], view: StoreView, version: int, at: float
 ) -> list[Pair] | None:
     """Return each task of a group before and after the write. This is the fast path.
 
@@ -159,25 +161,25 @@ def unpack_in_bulk(
     return _update_in_bulk(group, cast("Sequence[Task]", before), view, version, at) if all(before) else None
 
 
-def _create_in_bulk(created: CreatedTasks, view: View, version: int, at: float) -> list[Pair] | None:
+def _create_in_bulk(created: CreatedTasks, view: StoreView, version: int, at: float) -> list[Pair] | None:
     if created.like.networks or any(view.spec(*each) is None for each in created.services):
         return None
-    return [(None, new) for *_, new in _create_each(created, view, version, at) if new is not None]
+    return [(None, new) for *_, new in _unpack_task_creates(created, view, version, at) if new is not None]
 
 
 def _update_in_bulk(
-    updated: UpdatedTasks, before: Sequence[Task], view: View, version: int, at: float
+    updated: UpdatedTasks, before: Sequence[Task], view: StoreView, version: int, at: float
 ) -> list[Pair] | None:
     if updated.desired is not None or updated.reason is not None or updated.places.generic:
         return None
     statuses: Iterable[TaskStatus]
     if updated.seen:
-        statuses = [_status(updated, number) for number in range(len(before))]
+        statuses = [_unpack_task_status(updated, number) for number in range(len(before))]
     elif updated.status is not None:
         statuses = repeat(updated.status, len(before))
     else:
         statuses = [old.status for old in before]
-    nodes = _nodes(updated.places) if updated.places.at else [old.node_id for old in before]
+    nodes = _unpack_node_ids(updated.places) if updated.places.at else [old.node_id for old in before]
     metas: dict[float, Meta] = {}
     pairs: list[Pair] = []
     for old, base, status, node in zip(before, updated.bases, statuses, nodes, strict=True):
@@ -191,24 +193,24 @@ def _update_in_bulk(
     return pairs
 
 
-def unpack_sequentially(group: Group, view: View, version: int, at: float) -> Iterator[Write]:
+def unpack_sequentially(group: Group, view: StoreView, version: int, at: float) -> Iterator[Write]:
     """Yield a group's writes one at a time. Each write sees the earlier ones if the caller applies them immediately.
 
     The IDs that tasks refer to are interned.
     """
     return (
-        _create_each(group, view, version, at)
+        _unpack_task_creates(group, view, version, at)
         if isinstance(group, CreatedTasks)
-        else _update_each(group, view, version, at)
+        else _unpack_task_updates(group, view, version, at)
     )
 
 
-def _create_each(created: CreatedTasks, view: View, version: int, at: float) -> Iterator[Write]:
+def _unpack_task_creates(created: CreatedTasks, view: StoreView, version: int, at: float) -> Iterator[Write]:
     like = replace(created.like, meta=Meta(version=version, created_at=at, updated_at=at))
     assignments, tasks, known = created.places, view.tasks, view.services
     services = [(held.id if (held := known.get(service)) else service, spec) for service, spec in created.services]
     of = [services[number] for number in created.of] if created.of else repeat(services[0], len(created.ids))
-    nodes = _nodes(assignments) if assignments.at else repeat(None, len(created.ids))
+    nodes = _unpack_node_ids(assignments) if assignments.at else repeat(None, len(created.ids))
     rows = zip(created.ids, created.slots, of, nodes, strict=False)
     for number, (task_id, slot, (service, spec), node) in enumerate(rows):
         task = replace(like, id=task_id, slot=slot, service_id=service, spec_version=spec, node_id=node)
@@ -220,10 +222,10 @@ def _create_each(created: CreatedTasks, view: View, version: int, at: float) -> 
         )
 
 
-def _update_each(updated: UpdatedTasks, view: View, version: int, at: float) -> Iterator[Write]:
+def _unpack_task_updates(updated: UpdatedTasks, view: StoreView, version: int, at: float) -> Iterator[Write]:
     metas: dict[float, Meta] = {}
     tasks, assignments = view.tasks, updated.places
-    nodes = _nodes(assignments) if assignments.at else None
+    nodes = _unpack_node_ids(assignments) if assignments.at else None
     overrides: dict[str, object] = {}
     if updated.desired is not None:
         overrides["desired_state"] = updated.desired
@@ -238,13 +240,13 @@ def _update_each(updated: UpdatedTasks, view: View, version: int, at: float) -> 
         meta = metas.get(created)
         if meta is None:
             meta = metas[created] = Meta(version=version, created_at=created, updated_at=at)
-        status = updated.status or (_status(updated, number) if updated.seen else old.status)
+        status = updated.status or (_unpack_task_status(updated, number) if updated.seen else old.status)
         node = old.node_id if nodes is None else nodes[number]
         new = replace(old, meta=meta, status=status, node_id=node, **overrides)
         yield old.id, base, old, _with_generic_resources(new, assignments, number) if assignments.generic else new
 
 
-def _nodes(assignments: Places) -> list[NodeId | None]:
+def _unpack_node_ids(assignments: Places) -> list[NodeId | None]:
     nodes = [*map(intern, assignments.nodes), None]
     return cast("list[NodeId | None]", [nodes[number] for number in assignments.at])
 
@@ -254,7 +256,7 @@ def _with_generic_resources(task: Task, assignments: Places, number: int) -> Tas
     return task if generic is None else replace(task, generic=generic)
 
 
-def _status(updated: UpdatedTasks, number: int) -> TaskStatus:
+def _unpack_task_status(updated: UpdatedTasks, number: int) -> TaskStatus:
     seen = updated.seen[number]
     return TaskStatus(
         state=seen.state,
@@ -271,7 +273,7 @@ def _status(updated: UpdatedTasks, number: int) -> TaskStatus:
     )
 
 
-def _columns_of(status: TaskStatus) -> StatusColumns:
+def _to_status_columns(status: TaskStatus) -> StatusColumns:
     return StatusColumns(
         state=status.state,
         timestamp=status.timestamp,
@@ -302,7 +304,7 @@ def is_packable(before: Task, after: Task) -> bool:
     return _FIXED(before) == _FIXED(after) and not after.status.saved
 
 
-class Packer:
+class TaskWritePacker:
     def __init__(self) -> None:
         self._created: dict[tuple[object, ...], list[Task]] = {}
         self._updated: list[tuple[Task, Task]] = []
@@ -315,24 +317,24 @@ class Packer:
         """Add a task update. A status object that several tasks share is encoded once."""
         self._updated.append((before, after))
 
-    def assign(self, before: list[Task], after: list[Task]) -> None:
+    def add_assignments(self, before: list[Task], after: list[Task]) -> None:
         """Add tasks whose only changes are a node assignment and one shared status object."""
         known = self._placed.setdefault(id(after[0].status), ([], []))
         known[0].extend(before)
         known[1].extend(after)
 
-    def op(self) -> Op | None:
+    def build_operation(self) -> Op | None:
         """Return the packed operation, or None if there is nothing to write."""
-        created = tuple(_created(tasks) for tasks in self._created.values())
-        updated = tuple(_updated(pairs) for pairs in self._alike())
-        updated += tuple(_placed(before, after) for before, after in self._placed.values())
+        created = tuple(_pack_created_tasks(tasks) for tasks in self._created.values())
+        updated = tuple(_pack_updated_tasks(pairs) for pairs in self._group_by_changed_fields())
+        updated += tuple(_pack_assigned_tasks(before, after) for before, after in self._placed.values())
         ids = created[0].ids if created else updated[0].ids if updated else ()
         if not ids:
             return None
         packed = _encoder.encode(PackedTasks(created=created, updated=updated))
         return Op(action=Action.TASKS, table=Table.TASK, id=ids[0], object=packed)
 
-    def _alike(self) -> Iterable[list[tuple[Task, Task]]]:
+    def _group_by_changed_fields(self) -> Iterable[list[tuple[Task, Task]]]:
         """Group the updates that change the same fields."""
         common = Counter([id(after.status) for _, after in self._updated])
         groups: dict[tuple[object, ...], list[tuple[Task, Task]]] = {}
@@ -348,7 +350,7 @@ class Packer:
         return groups.values()
 
 
-def _created(tasks: Sequence[Task]) -> CreatedTasks:
+def _pack_created_tasks(tasks: Sequence[Task]) -> CreatedTasks:
     numbers: dict[tuple[ServiceId, int], int] = {}
     of = tuple(numbers.setdefault((task.service_id, task.spec_version), len(numbers)) for task in tasks)
     first = tasks[0]
@@ -366,7 +368,7 @@ def _created(tasks: Sequence[Task]) -> CreatedTasks:
     )
 
 
-def _updated(pairs: Sequence[tuple[Task, Task]]) -> UpdatedTasks:
+def _pack_updated_tasks(pairs: Sequence[tuple[Task, Task]]) -> UpdatedTasks:
     before, after = pairs[0]
     moved = after.node_id != before.node_id
     tasks = [task for _, task in pairs]
@@ -378,7 +380,7 @@ def _updated(pairs: Sequence[tuple[Task, Task]]) -> UpdatedTasks:
         ids=tuple(task.id for task in tasks),
         bases=tuple(old.meta.version for old, _ in pairs),
         status=after.status if shared else None,
-        seen=tuple(_columns_of(task.status) for task in tasks) if own else (),
+        seen=tuple(_to_status_columns(task.status) for task in tasks) if own else (),
         applied_by=after.status.applied_by if own else "",
         applied_at=after.status.applied_at if own else 0.0,
         desired=after.desired_state if after.desired_state is not before.desired_state else None,
@@ -387,7 +389,7 @@ def _updated(pairs: Sequence[tuple[Task, Task]]) -> UpdatedTasks:
     )
 
 
-def _placed(before: Sequence[Task], after: Sequence[Task]) -> UpdatedTasks:
+def _pack_assigned_tasks(before: Sequence[Task], after: Sequence[Task]) -> UpdatedTasks:
     return UpdatedTasks(
         ids=tuple([task.id for task in after]),
         bases=tuple([task.meta.version for task in before]),

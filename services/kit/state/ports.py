@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.kit.model.networking.ingress import effective_port, sharing_conflict
+from swarmbus.kit.model.networking.ingress import effective_port, find_port_sharing_conflict
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol
@@ -52,7 +52,7 @@ class PortIndex:
         """Return a service's first port that conflicts with another service, with that service's ID and the reason."""
         for port in published(service):
             for holder, held in self._holders.get((port.published_port, port.protocol), {}).items():
-                reason = "" if holder == service.id else sharing_conflict(held, port)
+                reason = "" if holder == service.id else find_port_sharing_conflict(held, port)
                 if reason:
                     return port, holder, reason
         return None

@@ -20,7 +20,7 @@ def redact_cluster(cluster: Cluster) -> Cluster:
     """Return the cluster without its secrets, except for the join tokens."""
     rotation = cluster.root_ca.rotation
     root = replace(cluster.root_ca, ca_key=b"", rotation=None if rotation is None else replace(rotation, ca_key=b""))
-    signers = tuple(_without_secret(signer) for signer in cluster.spec.ca.external_cas)
+    signers = tuple(_redact_external_ca_key(signer) for signer in cluster.spec.ca.external_cas)
     ca = replace(cluster.spec.ca, signing_ca_key=b"", signing_ca_cert=b"", external_cas=signers)
     account = None if cluster.acme_account is None else replace(cluster.acme_account, key=b"")
     orders = tuple(replace(order, key=b"") for order in cluster.certificate_orders)
@@ -34,7 +34,7 @@ def redact_cluster(cluster: Cluster) -> Cluster:
     )
 
 
-def _without_secret(signer: ExternalCa) -> ExternalCa:
+def _redact_external_ca_key(signer: ExternalCa) -> ExternalCa:
     options = {name: HIDDEN if name == "auth_key" else value for name, value in signer.options.items()}
     return replace(signer, options=options)
 
@@ -52,19 +52,19 @@ def without_payload(item: ObjectT) -> ObjectT:
     return item if hide is None else cast("ObjectT", hide(item))
 
 
-def _without_data(item: Secret | Config) -> Object:
+def _without_spec_data(item: Secret | Config) -> Object:
     return replace(item, spec=replace(item.spec, data=b""))
 
 
-def _without_resource(item: Resource) -> Object:
+def _without_resource_payload(item: Resource) -> Object:
     return replace(item, spec=replace(item.spec, payload=b""))
 
 
 _Hide = Callable[[Any], Object]
-_SECRET_STRIPPERS: Mapping[type[Object], _Hide] = {Cluster: redact_cluster, Secret: _without_data}
+_SECRET_STRIPPERS: Mapping[type[Object], _Hide] = {Cluster: redact_cluster, Secret: _without_spec_data}
 PAYLOAD_STRIPPERS: Mapping[type[Object], _Hide] = {
     **_SECRET_STRIPPERS,
-    Config: _without_data,
-    Resource: _without_resource,
+    Config: _without_spec_data,
+    Resource: _without_resource_payload,
 }
 """The kinds of objects that ``without_payload`` changes."""

@@ -35,7 +35,7 @@ class ClientSession(Value, frozen=True, kw_only=True):
     """Transactions with lower sequence numbers have completed, and their results were evicted."""
 
 
-class _Session(Struct):
+class _ClientResultCache(Struct):
     results: OrderedDict[int, TxResult] = field(default_factory=OrderedDict)
     """Results by sequence number.
 
@@ -43,7 +43,7 @@ class _Session(Struct):
     """
     begins_at: int = 0
 
-    def remember(self, sequence: int, result: TxResult, unanswered_from: int) -> None:
+    def store_result(self, sequence: int, result: TxResult, unanswered_from: int) -> None:
         results = self.results
         results[sequence] = result
         if unanswered_from > self.begins_at:
@@ -55,12 +55,12 @@ class _Session(Struct):
             self.begins_at = max(self.begins_at, oldest + 1)
 
 
-class Sessions:
+class ClientSessionTable:
     def __init__(self) -> None:
-        self._clients: dict[str, _Session] = {}
+        self._clients: dict[str, _ClientResultCache] = {}
 
     @property
-    def complete_from(self) -> int:
+    def eviction_watermark(self) -> int:
         """A store version such that every client that wrote after it still has a session, or 0 if no session was
         evicted.
         """
@@ -69,23 +69,23 @@ class Sessions:
         oldest = next(iter(self._clients.values()))
         return next(reversed(oldest.results.values())).version
 
-    def recall(self, client: str, sequence: int) -> TxResult | None:
+    def get_stored_result(self, client: str, sequence: int) -> TxResult | None:
         """Return a transaction's stored result, or None if it's new or was evicted."""
         session = self._clients.get(client)
         return None if session is None else session.results.get(sequence)
 
-    def is_expired(self, client: str, sequence: int) -> bool:
+    def is_result_evicted(self, client: str, sequence: int) -> bool:
         """Return whether a transaction completed earlier and its result was evicted. It must not be applied again."""
         session = self._clients.get(client)
         return session is not None and sequence < session.begins_at
 
-    def remember(self, client: str, sequence: int, result: TxResult, unanswered_from: int = 0) -> None:
+    def store_result(self, client: str, sequence: int, result: TxResult, unanswered_from: int = 0) -> None:
         """Store a result, and evict acknowledged results and those that exceed the limits."""
         session = self._clients.pop(client, None)
         if session is None:
-            session = _Session()
+            session = _ClientResultCache()
         self._clients[client] = session
-        session.remember(sequence, result, unanswered_from)
+        session.store_result(sequence, result, unanswered_from)
         if len(self._clients) > CLIENTS_MAX:
             del self._clients[next(iter(self._clients))]
 
@@ -97,4 +97,6 @@ class Sessions:
         )
 
     def load(self, dumped: tuple[ClientSession, ...]) -> None:
-        self._clients = {entry.client: _Session(OrderedDict(entry.results), entry.begins_at) for entry in dumped}
+        self._clients = {
+            entry.client: _ClientResultCache(OrderedDict(entry.results), entry.begins_at) for entry in dumped
+        }

@@ -1,7 +1,7 @@
 """The in-memory cluster state: its tables and indexes, and the methods that apply changes to them.
 
 ``apply`` runs a transaction and determines its outcome. The Raft process calls it for every committed entry, in the
-same order on every manager, so it must depend only on the state and the transaction. Replicas call ``absorb`` with the
+same order on every manager, so it must depend only on the state and the transaction. Replicas call ``apply_committed_changes`` with the
 changes that ``apply`` produced elsewhere.
 
 Invariant: the same transactions in the same order produce the same state.
@@ -27,7 +27,7 @@ from swarmbus.kit.model.ids import (
     SpecVersionId,
     TaskId,
     VolumeId,
-    spec_version_id,
+    build_spec_version_id,
 )
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -49,9 +49,9 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.addresses import AddressIndex
 from swarmbus.kit.state.checks import check_operation
-from swarmbus.kit.state.packed import CreatedTasks, Group, decode_packed, unpack_in_bulk, unpack_sequentially
+from swarmbus.kit.state.packed import CreatedTasks, Group, decode_packed_tasks, unpack_in_bulk, unpack_sequentially
 from swarmbus.kit.state.ports import PortIndex
-from swarmbus.kit.state.sessions import ClientSession, Sessions
+from swarmbus.kit.state.sessions import ClientSession, ClientSessionTable
 from swarmbus.kit.state.spec_interning import intern_spec_parts
 from swarmbus.kit.state.tables import (
     TABLE_OF,
@@ -59,7 +59,7 @@ from swarmbus.kit.state.tables import (
     Table,
     decode_object,
     encode_object,
-    name_of,
+    get_unique_name,
     pinned_volume_name,
     with_meta,
 )
@@ -67,16 +67,16 @@ from swarmbus.kit.state.tasks import TaskTable
 from swarmbus.kit.state.transaction import (
     OPS_MAX,
     Action,
-    Change,
     ConflictReason,
     Op,
+    StoredObjectChange,
     Transaction,
     TxConflict,
     TxResult,
 )
 
 
-class Event(Value, frozen=True, kw_only=True):
+class ObjectChangeEvent(Value, frozen=True, kw_only=True):
     """One object before and after a transaction; ``old`` is None for a create, ``new`` for a remove."""
 
     action: Action
@@ -92,37 +92,37 @@ class Event(Value, frozen=True, kw_only=True):
         return item
 
 
-class FrozenState(Struct, frozen=True, kw_only=True):
+class StateSnapshot(Struct, frozen=True, kw_only=True):
     """All objects and sessions at one version."""
 
     version: int
     tables: tuple[tuple[Table, Collection[Object]], ...]
     sessions: tuple[ClientSession, ...]
 
-    def changes(self) -> Iterator[Change]:
-        """Yield every object as a create, in an order that ``State.absorb`` accepts."""
+    def changes(self) -> Iterator[StoredObjectChange]:
+        """Yield every object as a create, in an order that ``State.apply_committed_changes`` accepts."""
         for table, objects in self.tables:
             for item in objects:
-                yield Change(action=Action.CREATE, table=table, id=item.id, object=encode_object(item))
+                yield StoredObjectChange(action=Action.CREATE, table=table, id=item.id, object=encode_object(item))
 
 
 Touched = tuple[Object | None, Object | None]
 """One object before a step of a transaction (None for a create) and after it (None for a remove)."""
 
 
-def touched_object(touched: Touched) -> Object:
+def get_changed_object(touched: Touched) -> Object:
     """Return a touched object's current version, or its last version if it was removed."""
     item = touched[0] if touched[1] is None else touched[1]
     assert item is not None
     return item
 
 
-class State:
-    """All objects in the store. Implements ``View``."""
+class StoreState:
+    """All objects in the store. Implements ``StoreView``."""
 
     def __init__(self) -> None:
         self.version = 0
-        self.sessions = Sessions()
+        self.sessions = ClientSessionTable()
         self.tasks = TaskTable()
         self._others: dict[Table, dict[str, Object]] = {table: {} for table in TYPES if table is not Table.TASK}
         self._tables: dict[Table, Mapping[str, Object]] = {
@@ -156,101 +156,105 @@ class State:
     def get(self, table: Table, object_id: str) -> Object | None:
         return self._tables[table].get(object_id)
 
-    def holder_of_name(self, table: Table, name: str) -> str | None:
+    def find_id_by_name(self, table: Table, name: str) -> str | None:
         """Return the ID of the object with this name, in a table with unique names."""
         return self._names[table].get(name.lower())
 
     def spec(self, service: ServiceId, version: int) -> SpecVersion | None:
-        return self.templates.get(spec_version_id(service, version))
+        return self.templates.get(build_spec_version_id(service, version))
 
-    def specs_of(self, service: ServiceId) -> Mapping[int, SpecVersion]:
+    def get_spec_versions(self, service: ServiceId) -> Mapping[int, SpecVersion]:
         return {spec.version: spec for spec in self._specs.get(service, ())}
 
-    def service_named(self, name: str) -> Service | None:
-        held = self.holder_of_name(Table.SERVICE, name)
+    def find_service_by_name(self, name: str) -> Service | None:
+        held = self.find_id_by_name(Table.SERVICE, name)
         return None if held is None else self.services[ServiceId(held)]
 
-    def pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
-        held = self.holder_of_name(Table.LOCAL_VOLUME, pinned_volume_name(key))
+    def find_pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
+        held = self.find_id_by_name(Table.LOCAL_VOLUME, pinned_volume_name(key))
         return None if held is None else self.local_volumes[LocalVolumeId(held)]
 
     def tasks_of_service(self, service: ServiceId) -> Mapping[TaskId, Task]:
-        return self.tasks.of_service(service)
+        return self.tasks.get_service_tasks(service)
 
     def tasks_of_node(self, node: NodeId) -> Mapping[TaskId, Task]:
-        return self.tasks.of_node(node)
+        return self.tasks.get_node_tasks(node)
 
     # -- modifying the state
 
-    def apply(self, transaction: Transaction) -> tuple[TxResult, tuple[Change, ...]]:
+    def apply(self, transaction: Transaction) -> tuple[TxResult, tuple[StoredObjectChange, ...]]:
         """Run a transaction. A repeated transaction returns its original result and changes nothing."""
-        known = self.sessions.recall(transaction.client, transaction.sequence)
+        known = self.sessions.get_stored_result(transaction.client, transaction.sequence)
         if known is not None:
             return known, ()
-        if self.sessions.is_expired(transaction.client, transaction.sequence):
-            return TxResult(version=self.version, conflict=_repeated(transaction.ops)), ()
+        if self.sessions.is_result_evicted(transaction.client, transaction.sequence):
+            return TxResult(version=self.version, conflict=_duplicate_transaction_conflict(transaction.ops)), ()
         version = self.version + 1
-        changes: list[Change] = []
+        changes: list[StoredObjectChange] = []
         touched: list[Touched] = []
-        conflict = self._too_large(len(transaction.ops), transaction.ops)
+        conflict = self._check_operation_count(len(transaction.ops), transaction.ops)
         for op in () if conflict else transaction.ops:
-            conflict = self._do(op, version, transaction.at, touched, changes)
+            conflict = self._apply_operation(op, version, transaction.at, touched, changes)
             if conflict is not None:
                 break
         if conflict is not None:
             for step in reversed(touched):
                 old, new = step
-                self._put(TABLE_OF[type(touched_object(step))], new, old)
+                self._put_object(TABLE_OF[type(get_changed_object(step))], new, old)
             result = TxResult(version=self.version, conflict=conflict)
             changes = []
         else:
             self.version, self.touched = version, touched
             result = TxResult(version=version)
-        self.sessions.remember(transaction.client, transaction.sequence, result, transaction.unanswered_from)
+        self.sessions.store_result(transaction.client, transaction.sequence, result, transaction.unanswered_from)
         return result, tuple(changes)
 
-    def absorb(self, version: int, changes: tuple[Change, ...], at: float) -> list[Event]:
+    def apply_committed_changes(
+        self, version: int, changes: tuple[StoredObjectChange, ...], at: float
+    ) -> list[ObjectChangeEvent]:
         """Apply the changes of the transaction that produced ``version``, and return them as events.
 
         Each event includes the object's previous version. ``at`` is the transaction's time, by the proposer's clock. It
         isn't used if the changes are a full copy of the state.
         """
-        events: list[Event] = []
+        events: list[ObjectChangeEvent] = []
         for change in changes:
             if change.action is Action.TASKS:
-                events += self._unpack(change, version, at)
+                events += self._replay_packed_change(change, version, at)
                 continue
             old, new = self._tables[change.table].get(change.id), None
             if change.action is not Action.REMOVE:
                 new = intern_spec_parts(decode_object(change.table, change.object), self)
-            self._put(change.table, old, new)
-            events.append(Event(action=change.action, table=change.table, old=old, new=new))
+            self._put_object(change.table, old, new)
+            events.append(ObjectChangeEvent(action=change.action, table=change.table, old=old, new=new))
         self.version = version
         return events
 
-    def full(self) -> Iterator[Change]:
-        return self.freeze().changes()
+    def iter_objects_as_creates(self) -> Iterator[StoredObjectChange]:
+        return self.take_snapshot().changes()
 
-    def freeze(self) -> FrozenState:
+    def take_snapshot(self) -> StateSnapshot:
         """Return the current state, for a snapshot that is written concurrently. Objects are shared, not copied."""
         tables = tuple(
-            (table, self.tasks.frozen() if table is Table.TASK else tuple(objects.values()))
+            (table, self.tasks.snapshot_all() if table is Table.TASK else tuple(objects.values()))
             for table, objects in self._tables.items()
         )
-        return FrozenState(version=self.version, tables=tables, sessions=self.sessions.dump())
+        return StateSnapshot(version=self.version, tables=tables, sessions=self.sessions.dump())
 
     def __len__(self) -> int:
         return sum(len(objects) for objects in self._tables.values())
 
     # -- internals
 
-    def _too_large(self, count: int, ops: tuple[Op, ...]) -> TxConflict | None:
+    def _check_operation_count(self, count: int, ops: tuple[Op, ...]) -> TxConflict | None:
         if count <= OPS_MAX:
             return None
         message = f"a transaction has at most {OPS_MAX} operations, this one has {count}"
         return TxConflict(reason=ConflictReason.TOO_LARGE, table=ops[0].table, id=ops[0].id, message=message)
 
-    def _do(self, op: Op, version: int, at: float, touched: list[Touched], changes: list[Change]) -> TxConflict | None:
+    def _apply_operation(
+        self, op: Op, version: int, at: float, touched: list[Touched], changes: list[StoredObjectChange]
+    ) -> TxConflict | None:
         """Apply an operation.
 
         If a check raises an exception, the operation is rejected as malformed. Otherwise, the exception would crash
@@ -258,9 +262,11 @@ class State:
         """
         try:
             if op.action is not Action.TASKS:
-                return self._run(op, version, at, touched, changes)
-            changes.append(Change(action=op.action, table=op.table, id=op.id, object=op.object))
-            return self._run_packed(op, version, at, touched) or self._too_large(len(touched), (op,))
+                return self._apply_plain_operation(op, version, at, touched, changes)
+            changes.append(StoredObjectChange(action=op.action, table=op.table, id=op.id, object=op.object))
+            return self._apply_packed_operation(op, version, at, touched) or self._check_operation_count(
+                len(touched), (op,)
+            )
         # Don't reject the operation, because other managers might have enough memory and all must get the same result.
         except MemoryError:
             raise
@@ -268,7 +274,9 @@ class State:
             message = f"failed to validate {op.table} {op.id}: {type(error).__name__}: {error}"
             return TxConflict(reason=ConflictReason.MALFORMED, table=op.table, id=op.id, message=message)
 
-    def _run(self, op: Op, version: int, at: float, touched: list[Touched], changes: list[Change]) -> TxConflict | None:
+    def _apply_plain_operation(
+        self, op: Op, version: int, at: float, touched: list[Touched], changes: list[StoredObjectChange]
+    ) -> TxConflict | None:
         old = self._tables[op.table].get(op.id)
         new: Object | None = None
         if op.action is not Action.REMOVE:
@@ -282,23 +290,23 @@ class State:
         if new is not None:
             created = at if old is None else old.meta.created_at
             new = intern_spec_parts(with_meta(new, Meta(version=version, created_at=created, updated_at=at)), self)
-        self._put(op.table, old, new)
+        self._put_object(op.table, old, new)
         last = old if new is None else new
         assert last is not None
         touched.append((old, new))
-        changes.append(Change(action=op.action, table=op.table, id=op.id, object=encode_object(last)))
+        changes.append(StoredObjectChange(action=op.action, table=op.table, id=op.id, object=encode_object(last)))
         return None
 
-    def _run_packed(self, op: Op, version: int, at: float, touched: list[Touched]) -> TxConflict | None:
+    def _apply_packed_operation(self, op: Op, version: int, at: float, touched: list[Touched]) -> TxConflict | None:
         """Apply a packed operation's writes in order, with the same checks as plain operations."""
         try:
-            packed = decode_packed(op.object)
+            packed = decode_packed_tasks(op.object)
         except (msgspec.DecodeError, RecursionError) as err:
             return TxConflict(reason=ConflictReason.MALFORMED, table=op.table, id=op.id, message=str(err))
-        for group in packed.groups():
+        for group in packed.all_write_groups():
             pairs = unpack_in_bulk(group, self.tasks.get_many(group.ids), self, version, at)
             if pairs is None:
-                conflict = self._run_sequentially(group, version, at, touched)
+                conflict = self._apply_writes_sequentially(group, version, at, touched)
                 if conflict is not None:
                     return conflict
             else:
@@ -306,7 +314,9 @@ class State:
                 touched += pairs
         return None
 
-    def _run_sequentially(self, group: Group, version: int, at: float, touched: list[Touched]) -> TxConflict | None:
+    def _apply_writes_sequentially(
+        self, group: Group, version: int, at: float, touched: list[Touched]
+    ) -> TxConflict | None:
         for task_id, base, old, new in unpack_sequentially(group, self, version, at):
             if new is None or not self._is_trivially_valid(base, old, new):
                 action = Action.CREATE if base is None else Action.UPDATE
@@ -328,32 +338,32 @@ class State:
         forward = new.status.state >= old.status.state and new.desired_state >= old.desired_state
         return forward and base == old.meta.version
 
-    def _unpack(self, change: Change, version: int, at: float) -> Iterator[Event]:
+    def _replay_packed_change(self, change: StoredObjectChange, version: int, at: float) -> Iterator[ObjectChangeEvent]:
         """Apply a packed operation that was already run elsewhere, and yield its events."""
-        packed = decode_packed(change.object)
-        for group in packed.groups():
+        packed = decode_packed_tasks(change.object)
+        for group in packed.all_write_groups():
             action = Action.CREATE if isinstance(group, CreatedTasks) else Action.UPDATE
             pairs = unpack_in_bulk(group, self.tasks.get_many(group.ids), self, version, at)
             if pairs is not None:
                 self.tasks.put(pairs)
                 table = Table.TASK
-                yield from [Event(action=action, table=table, old=old, new=new) for old, new in pairs]
+                yield from [ObjectChangeEvent(action=action, table=table, old=old, new=new) for old, new in pairs]
                 continue
             for _, _, old, new in unpack_sequentially(group, self, version, at):
                 assert new is not None, "the replica's tasks differ from the store's"
                 self._put_task(old, new)
-                yield Event(action=action, table=Table.TASK, old=old, new=new)
+                yield ObjectChangeEvent(action=action, table=Table.TASK, old=old, new=new)
 
-    def _put(self, table: Table, old: Object | None, new: Object | None) -> None:
+    def _put_object(self, table: Table, old: Object | None, new: Object | None) -> None:
         """Replace an object and update every index. None means that the object is absent."""
         if table is Table.TASK:
             self._put_task(cast("Task | None", old), cast("Task | None", new))
             return
         if old is not None:
-            self._unindex(table, old)
+            self._remove_from_indexes(table, old)
         if new is not None:
             self._others[table][new.id] = new
-            self._index(table, new)
+            self._add_to_indexes(table, new)
         elif old is not None:
             del self._others[table][old.id]
 
@@ -365,10 +375,10 @@ class State:
             if new.networks:
                 self.addresses.add(new)
         elif old is not None:
-            self.tasks.drop(old)
+            self.tasks.remove_task(old)
 
-    def _index(self, table: Table, item: Object) -> None:
-        name = name_of(item)
+    def _add_to_indexes(self, table: Table, item: Object) -> None:
+        name = get_unique_name(item)
         if name:
             self._names[table][name] = item.id
         match item:
@@ -380,8 +390,8 @@ class State:
             case _:
                 pass
 
-    def _unindex(self, table: Table, item: Object) -> None:
-        name = name_of(item)
+    def _remove_from_indexes(self, table: Table, item: Object) -> None:
+        name = get_unique_name(item)
         if name and self._names[table].get(name) == item.id:
             del self._names[table][name]
         match item:
@@ -397,7 +407,7 @@ class State:
                 pass
 
 
-def _repeated(ops: tuple[Op, ...]) -> TxConflict:
+def _duplicate_transaction_conflict(ops: tuple[Op, ...]) -> TxConflict:
     table, object_id = (ops[0].table, ops[0].id) if ops else (Table.CLUSTER, "")
     message = "this transaction was already processed"
     return TxConflict(reason=ConflictReason.REPEATED, table=table, id=object_id, message=message)

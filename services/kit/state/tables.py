@@ -24,7 +24,7 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 
 
 class Table(StrEnum):
@@ -62,7 +62,7 @@ TYPES: dict[Table, type[Object]] = {
 TABLE_OF: dict[type[Object], Table] = {kind: table for table, kind in TYPES.items()}
 
 
-class _Decoders(dict[Table, msgspec.msgpack.Decoder[Object]]):
+class _LazyDecoderCache(dict[Table, msgspec.msgpack.Decoder[Object]]):
     """Decoders, created on first use because most commands need none and each is slow to create."""
 
     def __missing__(self, table: Table) -> msgspec.msgpack.Decoder[Object]:
@@ -70,7 +70,7 @@ class _Decoders(dict[Table, msgspec.msgpack.Decoder[Object]]):
         return decoder
 
 
-_decoders = _Decoders()
+_decoders = _LazyDecoderCache()
 _encoder = msgspec.msgpack.Encoder()
 
 ObjectT = TypeVar("ObjectT", bound=Object)
@@ -97,7 +97,7 @@ def pinned_volume_name(key: VolumeKey) -> str:
 _NAMELESS = frozenset({Node, SpecVersion, Task})
 
 
-def name_of(item: Object) -> str:
+def get_unique_name(item: Object) -> str:
     """Return the lowercase name that must be unique in the object's table, or an empty string if there is none."""
     if type(item) in _NAMELESS:  # This is a fast path, because most objects have one of these types.
         return ""
@@ -110,7 +110,7 @@ def name_of(item: Object) -> str:
             # Reuse the original string if it's already lowercase, so that the index doesn't store a copy.
             return name if name == lowered else lowered
         case LocalVolume(kept=True):
-            return pinned_volume_name(key_of(item.held))
+            return pinned_volume_name(get_volume_key(item.held))
         case Cluster():
             return "default"
         case _:

@@ -26,7 +26,7 @@ TEMPLATES_MAX = 4096
 _RUNNING = TaskState.RUNNING
 
 
-class _UniqueFields(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class _PerTaskFields(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The fields that differ between most tasks. The last four are omitted if they are all empty."""
 
     created_at: float
@@ -44,7 +44,7 @@ class _UniqueFields(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _encode_into = msgspec.msgpack.Encoder().encode_into
-_decode = msgspec.msgpack.Decoder(_UniqueFields).decode
+_decode = msgspec.msgpack.Decoder(_PerTaskFields).decode
 
 
 class CompactTask(msgspec.Struct, frozen=True, gc=False):
@@ -82,7 +82,7 @@ class CompactTask(msgspec.Struct, frozen=True, gc=False):
 StoredTask = Task | CompactTask
 
 
-class TaskValues(ValuesView[Task]):
+class LazyTaskCollection(ValuesView[Task]):
     """A view of tasks that expands each one during iteration."""
 
     def __init__(self, stored: Collection[StoredTask]) -> None:
@@ -97,32 +97,32 @@ class TaskValues(ValuesView[Task]):
     def __contains__(self, task: object) -> bool:
         return any(task == each for each in self)
 
-    def outlines(self) -> Iterator[tuple[Task, ServiceId, NodeId | None]]:
+    def iter_task_summaries(self) -> Iterator[tuple[Task, ServiceId, NodeId | None]]:
         """Yield each task's shared fields (such as its states), service ID, and node ID, without expanding the task."""
         for stored in self._stored:
             yield (stored if isinstance(stored, Task) else stored.form), stored.service_id, stored.node_id
 
-    def filter_by_template(self, predicate: Callable[[Task], bool]) -> TaskValues:
+    def filter_by_template(self, predicate: Callable[[Task], bool]) -> LazyTaskCollection:
         """Return the tasks whose shared fields satisfy the predicate."""
-        return TaskValues(
+        return LazyTaskCollection(
             [stored for stored in self._stored if predicate(stored if isinstance(stored, Task) else stored.form)]
         )
 
-    def chunks(self, size: int) -> Iterator[TaskValues]:
+    def iter_chunks(self, size: int) -> Iterator[LazyTaskCollection]:
         """Yield the tasks in chunks of at most ``size``."""
         rest = iter(self._stored)
         while chunk := list(islice(rest, size)):
-            yield TaskValues(chunk)
+            yield LazyTaskCollection(chunk)
 
-    def by_service(self) -> dict[ServiceId, TaskValues]:
+    def group_by_service(self) -> dict[ServiceId, LazyTaskCollection]:
         """Group the tasks by service, without expanding them."""
         groups: defaultdict[ServiceId, list[StoredTask]] = defaultdict(list)
         for stored in self._stored:
             groups[stored.service_id].append(stored)
-        return {service: TaskValues(group) for service, group in groups.items()}
+        return {service: LazyTaskCollection(group) for service, group in groups.items()}
 
 
-class Tasks(Mapping[TaskId, Task]):
+class LazyTaskMapping(Mapping[TaskId, Task]):
     __slots__ = ("_ids", "_stored")
 
     def __init__(self, stored: dict[TaskId, StoredTask], ids: Mapping[TaskId, object]) -> None:
@@ -141,8 +141,8 @@ class Tasks(Mapping[TaskId, Task]):
             return default
         return stored if type(stored) is Task else stored.expand()  # type: ignore[union-attr]
 
-    def values(self) -> TaskValues:
-        return TaskValues(
+    def values(self) -> LazyTaskCollection:
+        return LazyTaskCollection(
             self._stored.values() if self._ids is self._stored else [self._stored[each] for each in self._ids]
         )
 
@@ -157,7 +157,7 @@ class Tasks(Mapping[TaskId, Task]):
         return len(self._ids)
 
 
-class TaskTable(Tasks):
+class TaskTable(LazyTaskMapping):
     __slots__ = ("_buffer", "_by_node", "_by_service", "_templates")
 
     def __init__(self) -> None:
@@ -176,21 +176,21 @@ class TaskTable(Tasks):
         It saves memory, because the bytes objects that the encoder returns are overallocated.
         """
 
-    def of_service(self, service: ServiceId) -> Tasks:
-        return Tasks(self._stored, self._by_service.get(service, {}))
+    def get_service_tasks(self, service: ServiceId) -> LazyTaskMapping:
+        return LazyTaskMapping(self._stored, self._by_service.get(service, {}))
 
-    def of_node(self, node: NodeId) -> Tasks:
-        return Tasks(self._stored, dict.fromkeys(self._by_node.get(node, ())))
+    def get_node_tasks(self, node: NodeId) -> LazyTaskMapping:
+        return LazyTaskMapping(self._stored, dict.fromkeys(self._by_node.get(node, ())))
 
-    def frozen(self) -> TaskValues:
+    def snapshot_all(self) -> LazyTaskCollection:
         """Return a snapshot of all tasks, which a slow reader can iterate over while the table changes."""
-        return TaskValues(tuple(self._stored.values()))
+        return LazyTaskCollection(tuple(self._stored.values()))
 
-    def frozen_of_services(self, services: Iterable[ServiceId]) -> TaskValues:
-        return self._frozen(self._by_service.get(each, {}) for each in dict.fromkeys(services))
+    def snapshot_for_services(self, services: Iterable[ServiceId]) -> LazyTaskCollection:
+        return self._snapshot_by_ids(self._by_service.get(each, {}) for each in dict.fromkeys(services))
 
-    def frozen_of_nodes(self, nodes: Iterable[NodeId]) -> TaskValues:
-        return self._frozen(self._by_node.get(each, []) for each in dict.fromkeys(nodes))
+    def snapshot_for_nodes(self, nodes: Iterable[NodeId]) -> LazyTaskCollection:
+        return self._snapshot_by_ids(self._by_node.get(each, []) for each in dict.fromkeys(nodes))
 
     def get_many(self, ids: Iterable[TaskId]) -> list[Task | None]:
         """Return the tasks with these IDs, with None for each missing one."""
@@ -206,7 +206,7 @@ class TaskTable(Tasks):
             task_id, old_service, old_node = (
                 (new.id, None, None) if old is None else (old.id, old.service_id, old.node_id)
             )
-            stored[task_id] = new if new.status.state < _RUNNING else self._compact(task_id, new)
+            stored[task_id] = new if new.status.state < _RUNNING else self._to_compact_task(task_id, new)
             if old_service != service:
                 if old_service is not None:
                     self._remove_from_service(old_service, task_id)
@@ -217,14 +217,14 @@ class TaskTable(Tasks):
                 if node is not None:
                     by_node[node].append(task_id)
 
-    def drop(self, task: Task) -> None:
+    def remove_task(self, task: Task) -> None:
         del self._stored[task.id]
         self._remove_from_service(task.service_id, task.id)
         if task.node_id is not None:
             self._remove_from_node(task.node_id, task.id)
 
-    def _frozen(self, ids: Iterable[Iterable[TaskId]]) -> TaskValues:
-        return TaskValues([self._stored[each] for each in chain.from_iterable(ids)])
+    def _snapshot_by_ids(self, ids: Iterable[Iterable[TaskId]]) -> LazyTaskCollection:
+        return LazyTaskCollection([self._stored[each] for each in chain.from_iterable(ids)])
 
     def _remove_from_service(self, service: ServiceId, task_id: TaskId) -> None:
         tasks = self._by_service[service]
@@ -238,21 +238,21 @@ class TaskTable(Tasks):
         if not tasks:
             del self._by_node[node]
 
-    def _compact(self, task_id: TaskId, task: Task) -> CompactTask:
+    def _to_compact_task(self, task_id: TaskId, task: Task) -> CompactTask:
         meta, status = task.meta, task.status
         times = meta.created_at, meta.updated_at, status.timestamp, status.applied_at
         more = status.ran_s, status.container_id, task.networks, status.ports
         own = (*times, meta.version, task.spec_version, task.slot, status.pid, *(more if any(more) else ()))
         _encode_into(own, self._buffer)
         return CompactTask(
-            form=self._template(task),
+            form=self._intern_shared_fields(task),
             id=task_id,
             service_id=ServiceId(intern(task.service_id)),
             node_id=None if task.node_id is None else NodeId(intern(task.node_id)),
             own=bytes(self._buffer),
         )
 
-    def _template(self, task: Task) -> Task:
+    def _intern_shared_fields(self, task: Task) -> Task:
         """Return a task without its unique fields. Tasks that are otherwise equal share one object."""
         status = replace(task.status, timestamp=0.0, applied_at=0.0, ran_s=0.0, pid=0, ports=(), container_id="")
         template = replace(

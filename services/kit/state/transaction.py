@@ -120,7 +120,7 @@ class TxResult(Value, frozen=True, kw_only=True):
     conflict: TxConflict | None = None
 
 
-class Change(Value, frozen=True, kw_only=True):
+class StoredObjectChange(Value, frozen=True, kw_only=True):
     """An object's state after a transaction, or its last state if it was removed."""
 
     action: Action
@@ -138,7 +138,7 @@ def create(stored_object: Object) -> Op:
     )
 
 
-def update(stored_object: Object, *, base: int | None = None) -> Op:
+def build_update_op(stored_object: Object, *, base: int | None = None) -> Op:
     """Return an update operation. ``base`` defaults to the object's version."""
     version = stored_object.meta.version if base is None else base
     return Op(
@@ -150,7 +150,7 @@ def update(stored_object: Object, *, base: int | None = None) -> Op:
     )
 
 
-def remove(stored_object: Object, *, base: int | None = None) -> Op:
+def build_remove_op(stored_object: Object, *, base: int | None = None) -> Op:
     """Return a remove operation. ``base`` defaults to the object's version."""
     version = stored_object.meta.version if base is None else base
     return Op(action=Action.REMOVE, table=TABLE_OF[type(stored_object)], id=stored_object.id, base=version)

@@ -37,7 +37,7 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 
 
-class View(Protocol):
+class StoreView(Protocol):
     """A consistent view of the store. Iteration is deterministic, in creation order."""
 
     @property
@@ -78,16 +78,16 @@ class View(Protocol):
     @property
     def local_volumes(self) -> Mapping[LocalVolumeId, LocalVolume]: ...
 
-    def pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
+    def find_pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
         """The pinned local volume with this name. Tasks that mount the name are scheduled on its node."""
 
     def spec(self, service: ServiceId, version: int) -> SpecVersion | None:
         """The task template of one version of a service's spec."""
 
-    def specs_of(self, service: ServiceId) -> Mapping[int, SpecVersion]:
+    def get_spec_versions(self, service: ServiceId) -> Mapping[int, SpecVersion]:
         """All stored task templates of a service, by spec version."""
 
-    def service_named(self, name: str) -> Service | None:
+    def find_service_by_name(self, name: str) -> Service | None:
         """The service with this name, ignoring case."""
 
     def tasks_of_service(self, service: ServiceId) -> Mapping[TaskId, Task]:
@@ -97,7 +97,7 @@ class View(Protocol):
         """The tasks that are assigned to a node, both active and finished."""
 
 
-def node_name(view: View, node_id: NodeId) -> str:
+def get_node_name(view: StoreView, node_id: NodeId) -> str:
     """Return a node's name, or its ID if the node has no name or doesn't exist."""
     node = view.nodes.get(node_id)
     return node_id if node is None else node.name or node_id

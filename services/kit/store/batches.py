@@ -29,23 +29,23 @@ CLOSED = "the client was closed"
 Response = TxResult | SwarmError
 
 
-class _Waiting(Struct):
+class _PendingTransaction(Struct):
     transaction: Transaction
     timeout_s: float
     answer: asyncio.Future[Response]
 
 
-class _Batch(Struct, eq=False):
+class _ProposalBatch(Struct, eq=False):
     connection: Connection
-    waiting: list[_Waiting] = field(default_factory=list)
+    waiting: list[_PendingTransaction] = field(default_factory=list)
     bytes: int = 0
 
 
-class Batches:
+class TransactionBatcher:
     def __init__(self) -> None:
-        self._open: _Batch | None = None
+        self._open: _ProposalBatch | None = None
         """The batch that still accepts transactions, until the next event loop iteration."""
-        self._in_flight: dict[_Batch, None] = {}
+        self._in_flight: dict[_ProposalBatch, None] = {}
         self._closed = False
 
     async def propose(self, connection: Connection, transaction: Transaction, *, timeout_s: float) -> TxResult:
@@ -53,12 +53,12 @@ class Batches:
         if self._closed:
             raise Unavailable(CLOSED)
         loop = asyncio.get_running_loop()
-        waiting = _Waiting(transaction, timeout_s, loop.create_future())
+        waiting = _PendingTransaction(transaction, timeout_s, loop.create_future())
         batch = self._open
         if batch is None or batch.connection is not connection or batch.bytes >= BATCH_BYTES_MAX:
-            batch = self._open = _Batch(connection)
+            batch = self._open = _ProposalBatch(connection)
             self._in_flight[batch] = None
-            loop.call_soon(self._send, batch)
+            loop.call_soon(self._send_batch, batch)
         batch.waiting.append(waiting)
         batch.bytes += sum(len(op.object) for op in transaction.ops)
         response = await waiting.answer
@@ -70,9 +70,9 @@ class Batches:
         """Fail all batches in flight. Idempotent."""
         self._closed = True
         for batch in list(self._in_flight):
-            self._settle(batch, Unavailable(CLOSED, Details(maybe_executed=True)))
+            self._deliver_batch_results(batch, Unavailable(CLOSED, Details(maybe_executed=True)))
 
-    def _send(self, batch: _Batch) -> None:
+    def _send_batch(self, batch: _ProposalBatch) -> None:
         if self._open is batch:
             self._open = None
         if batch not in self._in_flight:
@@ -80,11 +80,13 @@ class Batches:
         request = store.Propose(transactions=tuple(waiting.transaction for waiting in batch.waiting))
         timeout_s = min(waiting.timeout_s for waiting in batch.waiting)
         try:
-            batch.connection.start_call(store.PROPOSE, request, partial(self._settle, batch), timeout_s=timeout_s)
+            batch.connection.start_call(
+                store.PROPOSE, request, partial(self._deliver_batch_results, batch), timeout_s=timeout_s
+            )
         except SwarmError as error:
-            self._settle(batch, error)
+            self._deliver_batch_results(batch, error)
 
-    def _settle(self, batch: _Batch, reply: store.ProposeReply | SwarmError) -> None:
+    def _deliver_batch_results(self, batch: _ProposalBatch, reply: store.ProposeReply | SwarmError) -> None:
         if batch not in self._in_flight:
             return
         del self._in_flight[batch]

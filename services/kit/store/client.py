@@ -30,8 +30,8 @@ from swarmbus.kit.runtime.telemetry.metrics import STORE_WRITE
 from swarmbus.kit.state.sessions import IN_FLIGHT_MAX
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action, ConflictReason, Op, Transaction, TxConflict, TxResult
-from swarmbus.kit.store.batches import Batches
-from swarmbus.kit.store.sequences import Sequences
+from swarmbus.kit.store.batches import TransactionBatcher
+from swarmbus.kit.store.sequences import SequenceNumberAllocator
 
 STATUS_TIMEOUT_S = 3.0
 
@@ -64,8 +64,8 @@ class StoreClient:
         self._actor = actor
         self._shared = SharedConnection(dial)
         self._clock = clock
-        self._sequences = Sequences(IN_FLIGHT_MAX)
-        self._batches = Batches()
+        self._sequences = SequenceNumberAllocator(IN_FLIGHT_MAX)
+        self._batches = TransactionBatcher()
 
     async def propose(
         self,
@@ -91,7 +91,7 @@ class StoreClient:
         client_id, sequences = self.client_id, self._sequences
         sequence = await sequences.acquire(sum(len(op.object) for op in written))
         try:
-            own = Identity(client_id, sequence, sequences.oldest)
+            own = Identity(client_id, sequence, sequences.oldest_pending)
             client, number, unanswered_from = identity or own
             transaction = Transaction(
                 client=client,
@@ -102,7 +102,7 @@ class StoreClient:
                 cause=cause,
                 unanswered_from=unanswered_from,
             )
-            result = await self._outcome(transaction, self._clock.monotonic() + timeout_s)
+            result = await self._propose_with_retries(transaction, self._clock.monotonic() + timeout_s)
         finally:
             sequences.release(sequence)
             STORE_WRITE.observe(self._clock.monotonic() - started_at)
@@ -127,24 +127,24 @@ class StoreClient:
                 return result.version
             if result.conflict.reason is ConflictReason.REPEATED:
                 return None
-        connection = await self._shared.connection()
+        connection = await self._shared.get_connection()
         reply = await connection.call(store.REMEMBERS, store.Remembers(within_s=within_s))
         return 0 if reply.everybody else None
 
-    async def barrier(self, *, timeout_s: float = store.BARRIER.timeout_s) -> int:
+    async def read_barrier(self, *, timeout_s: float = store.BARRIER.timeout_s) -> int:
         """Return a version such that any view at or after it includes every write acknowledged before this call."""
-        connection = await self._shared.connection()
+        connection = await self._shared.get_connection()
         return (await connection.call(store.BARRIER, store.Barrier(), timeout_s=timeout_s)).version
 
-    async def audit(self, request: store.AuditRequest) -> AsyncGenerator[store.AuditItem, None]:
-        connection = await self._shared.connection()
+    async def stream_audit_log(self, request: store.AuditRequest) -> AsyncGenerator[store.AuditItem, None]:
+        connection = await self._shared.get_connection()
         async with connection.open(store.AUDIT, request) as items:
             async for item in items:
                 yield item
 
     async def status(self) -> store.RaftStatus:
         """Return the local member's Raft status."""
-        connection = await self._shared.connection()
+        connection = await self._shared.get_connection()
         return await connection.call(store.STATUS, Empty())
 
     async def watch_status(self) -> AsyncGenerator[store.RaftStatus | None, None]:
@@ -158,13 +158,13 @@ class StoreClient:
         back_off = BackOff()
         while True:
             try:
-                connection = await self._shared.connection()
+                connection = await self._shared.get_connection()
                 async with connection.open(store.STATUS_FEED, Empty()) as items:
                     back_off.reset()
-                    heartbeat = _Heartbeat(connection, items)
+                    heartbeat = _RaftProcessHeartbeat(connection, items)
                     try:
                         async for status in items:
-                            self._start_term(status)
+                            self._renew_client_id_for_term(status)
                             heartbeat.update(status)
                             yield status
                     finally:
@@ -174,25 +174,25 @@ class StoreClient:
             yield None
             await back_off.wait()
 
-    def _start_term(self, status: store.RaftStatus) -> None:
+    def _renew_client_id_for_term(self, status: store.RaftStatus) -> None:
         client_id = f"{self._run}-{status.term}"
         if status.state == "leader" and client_id != self.client_id:
-            self.client_id, self._sequences = client_id, Sequences(IN_FLIGHT_MAX)
+            self.client_id, self._sequences = client_id, SequenceNumberAllocator(IN_FLIGHT_MAX)
 
     async def close(self) -> None:
         await self._shared.close()
         self._batches.close()
 
-    async def _outcome(self, transaction: Transaction, deadline: float) -> TxResult:
+    async def _propose_with_retries(self, transaction: Transaction, deadline: float) -> TxResult:
         back_off = BackOff()
         maybe_executed = False
         while True:
             remaining_s = deadline - self._clock.monotonic()
             if remaining_s <= 0:
-                _raise(DeadlineExceeded("the transaction timed out"), maybe_executed)
+                _raise_with_maybe_executed(DeadlineExceeded("the transaction timed out"), maybe_executed)
             responded = False
             try:
-                connection = await self._shared.connection()
+                connection = await self._shared.get_connection()
                 try:
                     return await self._batches.propose(connection, transaction, timeout_s=remaining_s)
                 finally:
@@ -202,11 +202,11 @@ class StoreClient:
             except Unavailable as error:
                 maybe_executed = maybe_executed or error.details.maybe_executed
                 if responded and not error.details.maybe_executed:
-                    _raise(error, maybe_executed)
+                    _raise_with_maybe_executed(error, maybe_executed)
             await back_off.wait(max_delay_s=deadline - self._clock.monotonic())
 
 
-class _Heartbeat:
+class _RaftProcessHeartbeat:
     """Exchanges heartbeats with raft while this node is the leader and other managers exist.
 
     This lets the cluster replace a leader whose dispatcher hangs, and lets this process detect that raft hangs.
@@ -225,24 +225,24 @@ class _Heartbeat:
         if status.state != "leader" or len(status.members) <= 1:
             self.stop()
         elif self._timer is None:
-            self._beat()
+            self._send_heartbeat()
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _beat(self) -> None:
-        self._timer = asyncio.get_running_loop().call_at(self._schedule.next(), self._beat)
+    def _send_heartbeat(self) -> None:
+        self._timer = asyncio.get_running_loop().call_at(self._schedule.next_heartbeat_time(), self._send_heartbeat)
         self._connection.cast(store.ALIVE, Empty())
         with contextlib.suppress(SwarmError):  # Ignore a lost connection here, because it also ends the status stream.
-            self._connection.start_call(store.STATUS, Empty(), self._on_status, timeout_s=STATUS_TIMEOUT_S)
+            self._connection.start_call(store.STATUS, Empty(), self._on_heartbeat_response, timeout_s=STATUS_TIMEOUT_S)
 
-    def _on_status(self, response: store.RaftStatus | SwarmError) -> None:
+    def _on_heartbeat_response(self, response: store.RaftStatus | SwarmError) -> None:
         if isinstance(response, DeadlineExceeded) and self._timer is not None:
             self._statuses.end(response)
 
 
-def _raise(error: Unavailable | DeadlineExceeded, maybe_executed: bool) -> NoReturn:
+def _raise_with_maybe_executed(error: Unavailable | DeadlineExceeded, maybe_executed: bool) -> NoReturn:
     details = replace(error.details, maybe_executed=maybe_executed)
     raise type(error)(error.message, details) from error

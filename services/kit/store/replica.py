@@ -21,33 +21,33 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, Dial, SharedConnection
 from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, Unavailable
 from swarmbus.kit.messages import store
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
-from swarmbus.kit.state.transaction import NO_ORIGIN, Action, Change, Origin
+from swarmbus.kit.state.transaction import NO_ORIGIN, Action, Origin, StoredObjectChange
 from swarmbus.kit.wire.chunking import join_stream_parts
 
 
-class Batch(Struct, frozen=True, kw_only=True):
+class ChangeBatch(Struct, frozen=True, kw_only=True):
     """The changes from one transaction or, if ``reset`` is true, from a resync."""
 
     version: int
-    events: tuple[Event, ...]
+    events: tuple[ObjectChangeEvent, ...]
     reset: bool = False
     origin: Origin = NO_ORIGIN
 
 
-Listener = Callable[[Batch], None]
+Listener = Callable[[ChangeBatch], None]
 
 
-class Replica:
+class StoreReplica:
     """Keeps a State up to date.
 
-    Either iterate over ``watch``, or spawn ``run`` and register listeners with ``listen``.
+    Either iterate over ``watch``, or spawn ``run`` and register listeners with ``add_listener``.
     """
 
     def __init__(self, dial: Dial, tables: tuple[Table, ...] = ()) -> None:
         """``tables`` selects the tables to replicate. The default is all. Changes to other tables aren't delivered."""
-        self.state = State()
+        self.state = StoreState()
         self.state_lock = asyncio.Lock()
         """The state doesn't change while this lock is held. Hold it as briefly as possible."""
         self._tables = tables
@@ -61,7 +61,7 @@ class Replica:
     def version(self) -> int:
         return self.state.version
 
-    def listen(self, listener: Listener) -> None:
+    def add_listener(self, listener: Listener) -> None:
         """Call the listener with each batch, immediately after the batch is applied to the state."""
         self._listeners.append(listener)
 
@@ -69,20 +69,20 @@ class Replica:
         async for _ in self.watch():
             pass
 
-    async def watch(self) -> AsyncIterator[Batch]:
+    async def watch(self) -> AsyncIterator[ChangeBatch]:
         """Yield batches, and reconnect as needed. The state advances only when the next batch is requested."""
         back_off = BackOff()
         while True:
             try:
-                connection = await self._shared.connection()
-                async for batch in self._batches(connection):
+                connection = await self._shared.get_connection()
+                async for batch in self._receive_batches(connection):
                     back_off.reset()
                     yield batch
             except (Unavailable, DeadlineExceeded, ResourceExhausted):
                 pass
             await back_off.wait()
 
-    async def wait_version(self, version: int) -> None:
+    async def wait_for_version(self, version: int) -> None:
         """Wait until the state is at or after this version. The caller must apply its own timeout."""
         if self.synced and self.state.version >= version:
             return
@@ -93,36 +93,36 @@ class Replica:
     async def close(self) -> None:
         await self._shared.close()
 
-    async def _batches(self, connection: Connection) -> AsyncIterator[Batch]:
-        full: list[Change] | None = None
+    async def _receive_batches(self, connection: Connection) -> AsyncIterator[ChangeBatch]:
+        full: list[StoredObjectChange] | None = None
         request = store.WatchRequest(version=self.state.version if self.synced else 0, tables=self._tables)
         async with connection.open(store.WATCH, request) as parts, aclosing(join_stream_parts(parts)) as items:
             async for item in items:
                 if item.reset:
                     full = []
                 if full is None:
-                    yield await self._apply(item.version, item.changes, origin=item.origin)
+                    yield await self._apply_changes(item.version, item.changes, origin=item.origin)
                     continue
                 full.extend(item.changes)
                 if item.synced:
-                    changes, full = difference(self.state, full), None
-                    yield await self._apply(item.version, changes, reset=True)
+                    changes, full = diff_against_snapshot(self.state, full), None
+                    yield await self._apply_changes(item.version, changes, reset=True)
 
-    async def _apply(
-        self, version: int, changes: Iterable[Change], *, reset: bool = False, origin: Origin = NO_ORIGIN
-    ) -> Batch:
+    async def _apply_changes(
+        self, version: int, changes: Iterable[StoredObjectChange], *, reset: bool = False, origin: Origin = NO_ORIGIN
+    ) -> ChangeBatch:
         follows = version > self.state.version if self._tables else version == self.state.version + 1
         assert reset or follows, f"watch jumped from {self.state.version} to {version}"
         async with self.state_lock:
-            events = tuple(self.state.absorb(version, tuple(changes), origin.at))
-            batch = Batch(version=version, events=events, reset=reset, origin=origin)
+            events = tuple(self.state.apply_committed_changes(version, tuple(changes), origin.at))
+            batch = ChangeBatch(version=version, events=events, reset=reset, origin=origin)
             self.synced = True
             for listener in self._listeners:
                 listener(batch)
-            self._wake(version)
+            self._wake_version_waiters(version)
             return batch
 
-    def _wake(self, version: int) -> None:
+    def _wake_version_waiters(self, version: int) -> None:
         waiting, self._waiters = self._waiters, []
         for wanted, future in waiting:
             if wanted > version:
@@ -131,29 +131,29 @@ class Replica:
                 future.set_result(None)
 
 
-def difference(state: State, full: list[Change]) -> list[Change]:
+def diff_against_snapshot(state: StoreState, full: list[StoredObjectChange]) -> list[StoredObjectChange]:
     """Return the changes that make ``state`` equal to the snapshot ``full``.
 
     Removes come first, with dependent objects before the objects that they refer to. Creates and updates follow.
     """
-    wanted: dict[Table, dict[str, Change]] = {table: {} for table in TYPES}
+    wanted: dict[Table, dict[str, StoredObjectChange]] = {table: {} for table in TYPES}
     for change in full:
         wanted[change.table][change.id] = change
-    current: dict[Table, dict[str, Change]] = {table: {} for table in TYPES}
-    for change in state.full():
+    current: dict[Table, dict[str, StoredObjectChange]] = {table: {} for table in TYPES}
+    for change in state.iter_objects_as_creates():
         current[change.table][change.id] = change
     removes = [
-        Change(action=Action.REMOVE, table=table, id=removed.id, object=removed.object)
+        StoredObjectChange(action=Action.REMOVE, table=table, id=removed.id, object=removed.object)
         for table in reversed(TYPES)
         for removed in current[table].values()
         if removed.id not in wanted[table]
     ]
-    writes: list[Change] = []
+    writes: list[StoredObjectChange] = []
     for table in TYPES:
         for change in wanted[table].values():
             known = current[table].get(change.id)
             if known is None:
                 writes.append(change)
             elif known.object != change.object:
-                writes.append(Change(action=Action.UPDATE, table=table, id=change.id, object=change.object))
+                writes.append(StoredObjectChange(action=Action.UPDATE, table=table, id=change.id, object=change.object))
     return removes + writes

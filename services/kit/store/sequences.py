@@ -10,10 +10,10 @@ import asyncio
 from collections import OrderedDict
 from functools import cached_property
 
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 
-class Sequences:
+class SequenceNumberAllocator:
     def __init__(self, ahead_max: int, bytes_max: int = 4 << 20) -> None:
         """``bytes_max`` limits the bytes in flight.
 
@@ -28,7 +28,7 @@ class Sequences:
         This is an OrderedDict, because a plain dict would scan its deleted entries to find the oldest one.
         """
         self._bytes = 0
-        self._released = Changes()
+        self._released = ChangeNotifier()
 
     @cached_property
     def _lock(self) -> asyncio.Lock:
@@ -39,7 +39,7 @@ class Sequences:
         return asyncio.Lock()
 
     @property
-    def oldest(self) -> int:
+    def oldest_pending(self) -> int:
         """The oldest pending number. At least one must be pending."""
         return next(iter(self._pending))
 
@@ -59,7 +59,7 @@ class Sequences:
     def release(self, number: int) -> None:
         """Release a number whose result won't be requested again."""
         self._bytes -= self._pending.pop(number)
-        self._released.announce()
+        self._released.notify_all()
 
     def _has_capacity(self, size: int) -> bool:
-        return self._newest + 1 - self.oldest < self._ahead_max and self._bytes + size <= self._bytes_max
+        return self._newest + 1 - self.oldest_pending < self._ahead_max and self._bytes + size <= self._bytes_max

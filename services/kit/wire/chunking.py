@@ -31,7 +31,7 @@ PartT = TypeVar("PartT", bound=Part)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Packer(Generic[MessageT]):
+class MessageChunker(Generic[MessageT]):
     """Packs the list entries of messages into evenly sized parts.
 
     The entries of a part are already encoded, so the only valid use of a part is to encode it.
@@ -46,35 +46,35 @@ class Packer(Generic[MessageT]):
 
     def add(self, message: MessageT) -> Iterator[MessageT]:
         """Add a message, and yield the parts that are full."""
-        lists = _lists(message)
+        lists = _get_list_fields(message)
         self._bare = bare = replace(message, **dict.fromkeys(lists, ()))
         for name, entries in lists.items():
             for entry in entries:
                 data = _encode(entry)
                 if self._entries and self._size + len(data) > PART_BYTES:
-                    yield self._part(bare)
+                    yield self._build_part(bare)
                 self._entries.setdefault(name, []).append(msgspec.Raw(data))
                 self._size += len(data)
 
     def finish(self) -> Iterator[MessageT]:
         """Yield the last part, if entries remain or no part has been yielded yet."""
         if self._bare is not None and (self._entries or not self._has_yielded):
-            yield self._part(self._bare)
+            yield self._build_part(self._bare)
 
     def flush_partial(self) -> Iterator[MessageT]:
         """Yield the current part even if it is empty, which shows the receiver that the reply is still in progress."""
         if self._bare is not None:
-            yield self._part(self._bare)
+            yield self._build_part(self._bare)
 
-    def _part(self, bare: MessageT) -> MessageT:
+    def _build_part(self, bare: MessageT) -> MessageT:
         part = replace(bare, **self._entries)
         self._entries, self._size, self._has_yielded = {}, 0, True
         return part
 
 
-def encoded_parts(message: Value) -> Iterator[bytes]:
+def encode_in_parts(message: Value) -> Iterator[bytes]:
     """Yield a message as at least one encoded part. Every part includes the fields that aren't lists."""
-    packer: Packer[Value] = Packer()
+    packer: MessageChunker[Value] = MessageChunker()
     yield from map(_encode, packer.add(message))
     yield from map(_encode, packer.finish())
 
@@ -87,19 +87,20 @@ def join_parts(parts: Iterable[MessageT]) -> MessageT:
     if len(all_parts) == 1:
         return all_parts[0]
     whole = {
-        name: tuple(chain.from_iterable(getattr(part, name) for part in all_parts)) for name in _lists(all_parts[0])
+        name: tuple(chain.from_iterable(getattr(part, name) for part in all_parts))
+        for name in _get_list_fields(all_parts[0])
     }
     return replace(all_parts[-1], **whole)
 
 
-def stream_parts(message: PartT) -> Iterator[PartT]:
+def split_stream_message(message: PartT) -> Iterator[PartT]:
     """Split a stream message into parts for encoding.
 
     Optional fields that aren't lists appear only in the last part.
     """
-    lists = _lists(message)
+    lists = _get_list_fields(message)
     field_names = [each.name for each in msgspec.structs.fields(message) if each.required or each.name in lists]
-    packer: Packer[PartT] = Packer()
+    packer: MessageChunker[PartT] = MessageChunker()
     for part in packer.add(message):
         yield type(message)(more_follows=True, **{name: getattr(part, name) for name in field_names})
     yield from packer.finish()
@@ -115,5 +116,5 @@ async def join_stream_parts(parts: AsyncIterable[PartT]) -> AsyncGenerator[PartT
             waiting.clear()
 
 
-def _lists(message: Value) -> dict[str, tuple[object, ...]]:
+def _get_list_fields(message: Value) -> dict[str, tuple[object, ...]]:
     return {name: value for name in message.__struct_fields__ if isinstance(value := getattr(message, name), tuple)}

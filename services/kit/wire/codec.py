@@ -54,7 +54,7 @@ def decode(kind: type[StructT], data: bytes) -> StructT:
     if len(data) > BYTES_MAX:
         raise InvalidArgument.at(kind.__name__, f"has {len(data)} bytes, more than the {BYTES_MAX} allowed")
     try:
-        value: StructT = _decoder(kind).decode(data)
+        value: StructT = _get_decoder(kind).decode(data)
     except _DECODE_ERRORS as error:
         raise _to_invalid_argument(kind.__name__, error) from None
     return value
@@ -64,7 +64,7 @@ def decode_strict(kind: type[StructT], data: bytes) -> StructT:
     """Like ``decode``, but also reject unknown fields, because ignoring one would change the message's meaning."""
     value = decode(kind, data)
     try:
-        path = next(_unknown_fields(msgspec.msgpack.decode(data), value, kind.__name__), None)
+        path = next(_find_unknown_fields(msgspec.msgpack.decode(data), value, kind.__name__), None)
     except _DECODE_ERRORS as error:
         raise _to_invalid_argument(kind.__name__, error) from None
     if path is not None:
@@ -88,39 +88,39 @@ def decode_frame(data: bytes) -> frames.Frame | frames.Unknown:
         except (*_DECODE_ERRORS, LookupError, TypeError):
             pass  # Use the slower path: the frame has error details, comes from a newer peer, or is malformed.
     try:
-        return _decode_fields(data)
+        return _decode_frame_by_field(data)
     except (msgpack.UnpackException, *_DECODE_ERRORS) as error:
         raise _to_invalid_argument("frame", error) from None
 
 
 @cache
-def _decoder(kind: type[StructT]) -> msgspec.msgpack.Decoder[StructT]:
+def _get_decoder(kind: type[StructT]) -> msgspec.msgpack.Decoder[StructT]:
     return msgspec.msgpack.Decoder(kind)
 
 
-def _unknown_fields(raw: object, decoded: object, path: str) -> Iterator[str]:
+def _find_unknown_fields(raw: object, decoded: object, path: str) -> Iterator[str]:
     """Yield the paths of fields that are in the raw data but not in the decoded value."""
     if isinstance(raw, dict) and isinstance(decoded, msgspec.Struct):
         known = {*decoded.__struct_fields__, decoded.__struct_config__.tag_field}
         for name, part in raw.items():
             if name in known:
-                yield from _unknown_fields(part, getattr(decoded, name, None), f"{path}.{name}")
+                yield from _find_unknown_fields(part, getattr(decoded, name, None), f"{path}.{name}")
             else:
                 yield f"{path}.{name}"
     elif isinstance(raw, dict) and isinstance(decoded, dict):
         for (key, part), value in zip(raw.items(), decoded.values(), strict=False):
-            yield from _unknown_fields(part, value, f"{path}.{key}")
+            yield from _find_unknown_fields(part, value, f"{path}.{key}")
     elif isinstance(raw, list) and isinstance(decoded, tuple):
         for number, (part, value) in enumerate(zip(raw, decoded, strict=False)):
-            yield from _unknown_fields(part, value, f"{path}[{number}]")
+            yield from _find_unknown_fields(part, value, f"{path}[{number}]")
 
 
-def _decode_fields(data: bytes) -> frames.Frame | frames.Unknown:
+def _decode_frame_by_field(data: bytes) -> frames.Frame | frames.Unknown:
     """Decode a frame field by field, unpacking only the fields that this version supports.
 
     The rest of the frame is skipped and takes no memory.
     """
-    reader = _reader(data)
+    reader = _create_unpacker(data)
     length = reader.read_array_header()
     kind = reader.unpack() if length else None
     if type(kind) is not int or kind < 0:
@@ -138,14 +138,14 @@ def _decode_fields(data: bytes) -> frames.Frame | frames.Unknown:
             fields.append(decode(Details, data[start : reader.tell()]))
         else:
             fields.append(reader.unpack())
-    whole = _reader(data)
+    whole = _create_unpacker(data)
     whole.skip()
     if whole.tell() != len(data):
         raise ValueError("the encoded message is followed by extra bytes")
     return msgspec.convert(fields, _FRAMES[kind], builtin_types=_BINARY)
 
 
-def _reader(data: bytes) -> msgpack.Unpacker:
+def _create_unpacker(data: bytes) -> msgpack.Unpacker:
     reader = msgpack.Unpacker(max_buffer_size=len(data), max_array_len=0, max_map_len=0)
     reader.feed(data)
     return reader

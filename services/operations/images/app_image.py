@@ -21,8 +21,8 @@ from typing import IO, Final, Self
 
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.runtime.files import READ_BYTES
-from swarmbus.kit.runtime.host.executable_headers import read_compiled
-from swarmbus.operations.images.source_files import program_files, walk_files
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.operations.images.source_files import list_application_files, walk_files
 
 CHUNK_BYTES_MIN: Final = 1 << 18
 PYTHON_CHUNK_BYTES_MIN: Final = 4 << 20
@@ -59,18 +59,20 @@ class PackedApplication:
         return self.image_id.removeprefix("sha256:")[:12]
 
     @contextmanager
-    def opened(self) -> Iterator[IO[bytes]]:
+    def open_archive(self) -> Iterator[IO[bytes]]:
         """Yield the archive from its start."""
         self._archive.seek(0)
         yield self._archive
 
 
-def pack(directory: Path, include: Sequence[str] = (), pythons: Mapping[str, Path] | None = None) -> PackedApplication:
+def pack_application(
+    directory: Path, include: Sequence[str] = (), pythons: Mapping[str, Path] | None = None
+) -> PackedApplication:
     """Pack a directory and its Python runtimes, keyed by architecture.
 
     Raises InvalidArgument for files that can't be uploaded.
     """
-    names = program_files(directory, include)
+    names = list_application_files(directory, include)
     out = TemporaryFile()  # noqa: SIM115 - the returned object owns the file
     with tarfile.open(fileobj=out, mode="w") as archive:
         blobs = _BlobWriter(archive)
@@ -90,21 +92,21 @@ def pack(directory: Path, include: Sequence[str] = (), pythons: Mapping[str, Pat
         per_architecture = [{"architecture": architecture, **part} for architecture, part in parts.items()]
         program = per_architecture if len(parts) > 1 else next(iter(parts.values()), {"app": app})
         description = {"program": program, "rootfs": {"type": "layers", "diff_ids": blobs.digests}}
-        layers = [_path(each) for each in blobs.digests]
+        layers = [_get_blob_path(each) for each in blobs.digests]
         config = blobs.add(io.BytesIO(json.dumps(description, sort_keys=True).encode()))
-        contents = [{"Config": _path(config), "Layers": layers}]
-        _put(archive, "manifest.json", io.BytesIO(json.dumps(contents).encode()))
+        contents = [{"Config": _get_blob_path(config), "Layers": layers}]
+        _add_archive_member(archive, "manifest.json", io.BytesIO(json.dumps(contents).encode()))
     platforms = tuple(Platform(os="linux", architecture=each) for each in parts)
-    return PackedApplication(out, config, platforms or compiled_for(directory, names))
+    return PackedApplication(out, config, platforms or detect_binary_platforms(directory, names))
 
 
-def compiled_for(directory: Path, names: Iterable[str]) -> tuple[Platform, ...]:
+def detect_binary_platforms(directory: Path, names: Iterable[str]) -> tuple[Platform, ...]:
     """Return the platform that these files are compiled for. Empty if there are no binaries, or they target several."""
     found = {
         compiled.architecture
         for name in names
         if not (directory / name).is_symlink() and os.access(directory / name, os.X_OK)
-        if (compiled := read_compiled(directory / name)) is not None and compiled.system == "Linux"
+        if (compiled := read_binary_platform(directory / name)) is not None and compiled.system == "Linux"
     }
     return tuple(Platform(os="linux", architecture=each) for each in found) if len(found) == 1 else ()
 
@@ -165,16 +167,16 @@ class _BlobWriter:
             digest = f"sha256:{found.hexdigest()}"
             if digest not in self.digests:
                 self.digests.append(digest)
-                _put(self._archive, _path(digest), content)
+                _add_archive_member(self._archive, _get_blob_path(digest), content)
         return digest
 
 
-def _put(archive: tarfile.TarFile, name: str, content: IO[bytes]) -> None:
+def _add_archive_member(archive: tarfile.TarFile, name: str, content: IO[bytes]) -> None:
     member = tarfile.TarInfo(name)
     member.size = content.seek(0, os.SEEK_END)
     content.seek(0)
     archive.addfile(member, content)
 
 
-def _path(digest: str) -> str:
+def _get_blob_path(digest: str) -> str:
     return f"blobs/{digest.replace(':', '/')}"

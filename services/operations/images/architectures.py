@@ -15,8 +15,8 @@ from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, Placement, Platform, ServiceSpec
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
-from swarmbus.kit.runtime.host.executable_headers import read_compiled
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 
 PLATFORMS: Final = {
     "aarch64": "aarch64-manylinux_2_28",
@@ -37,7 +37,7 @@ _INCLUDE_HINT: Final = (
 _DRIVER: Final = "process"
 
 
-class Architectures(NamedTuple):
+class TargetArchitectures(NamedTuple):
     """The architectures and nodes on which an application can run."""
 
     nodes: Mapping[str, tuple[str, ...]]
@@ -48,7 +48,7 @@ class Architectures(NamedTuple):
 
 def choose_architectures(
     nodes: Sequence[Node], specs: Sequence[ServiceSpec], compiled: Iterable[Platform]
-) -> Architectures:
+) -> TargetArchitectures:
     """Return the architectures of the nodes that satisfy the placement rules of at least one service.
 
     ``compiled`` lists the platforms of any executables in the source directory. A placement rule that no node satisfies
@@ -68,10 +68,12 @@ def choose_architectures(
             f"{', '.join(sorted(found))}"
         )
     services = tuple(spec.annotations.name for spec in specs)
-    return Architectures({each: tuple(found[each]) for each in sorted(found.keys() & PLATFORMS)}, services)
+    return TargetArchitectures({each: tuple(found[each]) for each in sorted(found.keys() & PLATFORMS)}, services)
 
 
-def check_commands(directory: Path, files: Container[str], nodes: Sequence[Node], specs: Iterable[ServiceSpec]) -> None:
+def check_command_executables(
+    directory: Path, files: Container[str], nodes: Sequence[Node], specs: Iterable[ServiceSpec]
+) -> None:
     """Reject commands whose executable is in the source directory but would be missing or unusable on the nodes.
 
     Raises InvalidArgument if the executable isn't among the uploaded ``files``, or if it is compiled for another
@@ -79,7 +81,7 @@ def check_commands(directory: Path, files: Container[str], nodes: Sequence[Node]
     """
     problems = []
     for spec in specs:
-        executable = _executable(spec.task.container)
+        executable = _find_command_executable(spec.task.container)
         name = os.path.normpath(executable)
         if "/" not in executable or name.startswith(("/", "..")) or not os.path.isfile(directory / name):
             continue
@@ -88,7 +90,7 @@ def check_commands(directory: Path, files: Container[str], nodes: Sequence[Node]
             reason, hint = "is not included in the upload", _INCLUDE_HINT.format(name)
             if name.startswith(_ENVIRONMENTS):
                 hint = f"use {os.path.basename(name)} without a path to run the uploaded executable"
-        elif compiled_for := _incompatible_platform(directory / name, node_architectures):
+        elif compiled_for := _find_incompatible_platform(directory / name, node_architectures):
             reason = (
                 f"is compiled for {compiled_for}, but the nodes run Linux on {' and '.join(sorted(node_architectures))}"
             )
@@ -99,9 +101,9 @@ def check_commands(directory: Path, files: Container[str], nodes: Sequence[Node]
     reject(problems)
 
 
-def _incompatible_platform(program: Path, architectures: Container[str]) -> str:
+def _find_incompatible_platform(program: Path, architectures: Container[str]) -> str:
     """Return the platform that an executable is compiled for, or an empty string if the given architectures can run it."""
-    compiled = read_compiled(program)
+    compiled = read_binary_platform(program)
     if compiled is None:
         return ""
     own = normalize_architecture(compiled.architecture)
@@ -110,7 +112,7 @@ def _incompatible_platform(program: Path, architectures: Container[str]) -> str:
     return "" if runs else own or compiled.system
 
 
-def _executable(container: ContainerSpec) -> str:
+def _find_command_executable(container: ContainerSpec) -> str:
     """Return the executable of a command, looking inside ``sh -c``, or an empty string if it can't be determined."""
     argv = [*container.command, *container.args]
     if argv[:2] == ["sh", "-c"]:
@@ -124,14 +126,16 @@ def _executable(container: ContainerSpec) -> str:
 def _eligible_nodes(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -> Sequence[Node]:
     """Return the nodes that can run tasks of any of the services, ignoring filters that no node passes."""
     capable = [node for node in nodes if _DRIVER in node.description.drivers and not node.status.archived] or nodes
-    return [node for node in capable if any(_allows(spec.task.placement, node) for spec in specs)] or capable
+    return [
+        node for node in capable if any(_placement_allows_node(spec.task.placement, node) for spec in specs)
+    ] or capable
 
 
-def _allows(placement: Placement, node: Node) -> bool:
+def _placement_allows_node(placement: Placement, node: Node) -> bool:
     named = {normalize_architecture(each.architecture) for each in placement.platforms}
     if named and not named & {"", node.description.platform.architecture}:
         return False
     try:
-        return satisfies(node, parse_constraints(placement.constraints))
+        return satisfies_all_constraints(node, parse_constraints(placement.constraints))
     except ValueError:  # The invalid constraint is reported when the service is created.
         return True

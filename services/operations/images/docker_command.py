@@ -19,13 +19,13 @@ ERROR_CHARACTERS_MAX: Final = 1000
 _READ_BYTES: Final = 64 << 10
 
 
-async def docker(*args: str, output: TextIO | None = None) -> str:
+async def run_docker(*args: str, output: TextIO | None = None) -> str:
     """Run docker and return its output, or write the output to ``output`` if given. Raises FailedPrecondition."""
     await lazy_event_loop.ensure_started()
-    return await asyncio.to_thread(_run, args, output)
+    return await asyncio.to_thread(_run_docker_process, args, output)
 
 
-def _run(args: tuple[str, ...], output: TextIO | None) -> str:
+def _run_docker_process(args: tuple[str, ...], output: TextIO | None) -> str:
     try:
         if output is None:
             done = subprocess.run(("docker", *args), capture_output=True, text=True, errors="replace", check=False)
@@ -52,16 +52,16 @@ def open_saved_image(image: str) -> Iterator[IO[bytes]]:
             while process.stdout.read(_READ_BYTES):  # Discard the padding after the end of the archive.
                 pass
             if process.wait():
-                raise _save_error(image, log)
+                raise _build_docker_save_error(image, log)
         except SwarmError as error:  # The caller rejected the archive, possibly because docker failed.
             if process.poll():
-                raise _save_error(image, log) from error
+                raise _build_docker_save_error(image, log) from error
             raise
         finally:
             process.kill()
 
 
-def _save_error(image: str, log: IO[bytes]) -> FailedPrecondition:
+def _build_docker_save_error(image: str, log: IO[bytes]) -> FailedPrecondition:
     error = FailedPrecondition(f"docker could not save {image}")
     log.seek(0)
     if reason := log.read().decode(errors="replace").strip():

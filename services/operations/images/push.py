@@ -23,9 +23,9 @@ from swarmbus.addons.images.archive import (
     config_digest_from_manifest,
     find_image,
     load_archive,
-    omit_blobs,
+    stream_archive_without_blobs,
 )
-from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, Store, store_for_task
+from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, BlobStore, store_for_task
 from swarmbus.client.build import service_spec
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, ResourceExhausted, SwarmError
@@ -33,16 +33,16 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.image_names import DEFAULT_TAG, SERVE_IMAGES, host_of, split_image
+from swarmbus.kit.model.languages.image_names import DEFAULT_TAG, SERVE_IMAGES, parse_registry_host, split_image
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import IngressConfig, Platform, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import BalanceAlgorithm, LogStream, TaskState
-from swarmbus.kit.model.workloads.system_tasks import ImageStore, system_task
+from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
-from swarmbus.operations.images.docker_command import ERROR_CHARACTERS_MAX, docker, open_saved_image
-from swarmbus.operations.volume_backups.jobs import unused_name
+from swarmbus.operations.images.docker_command import ERROR_CHARACTERS_MAX, open_saved_image, run_docker
+from swarmbus.operations.volume_backups.jobs import choose_unused_service_name
 
 SERVICE: Final = "images"
 ENGINES: Final = PortConfig(
@@ -68,7 +68,7 @@ REPLICATION_ATTEMPTS_MAX: Final = 3
 """Maximum number of nodes to try for the second replica."""
 
 
-class Source(NamedTuple):
+class ImageUploadSource(NamedTuple):
     """An image or application to store on the nodes."""
 
     image_id: str
@@ -84,7 +84,7 @@ def _ignore_notification(_: Container[str] | None) -> None:
     """The default ``notify`` callback, which does nothing."""
 
 
-def images_spec(name: str = SERVICE) -> ServiceSpec:
+def build_image_store_spec(name: str = SERVICE) -> ServiceSpec:
     """Return the spec of the image store, a global service that only the local node and its peer tasks can reach."""
     ports = (f'{{{{.Task.Port "{port.name}"}}}}' for port in (ENGINES, NODES))
     command = (*SERVE_IMAGES, *ports, str(NODES.published_port))
@@ -94,22 +94,27 @@ def images_spec(name: str = SERVICE) -> ServiceSpec:
     return replace(spec, task=replace(spec.task, container=container))
 
 
-async def push(context: Context, image: str, *names: str) -> tuple[tuple[str, ...], RegistryImage]:
+async def push_image(context: Context, image: str, *names: str) -> tuple[tuple[str, ...], RegistryImage]:
     """Push an image to the cluster. Return the cluster's reference for each of its names, and the resolved image.
 
     Raises a SwarmError.
     """
     # Inspect the image first, so that a missing image doesn't create the service.
-    described = await docker("image", "inspect", "--format", "{{.Id}} {{.Os}} {{.Architecture}}", image)
+    described = await run_docker("image", "inspect", "--format", "{{.Id}} {{.Os}} {{.Architecture}}", image)
     image_id, os_name, architecture = described.split()
     image_id = f"sha256:{image_id.removeprefix('sha256:')}"
-    port, digest = await upload(context, Source(image_id, partial(open_saved_image, _exact_reference(image, image_id))))
+    port, digest = await upload_image(
+        context, ImageUploadSource(image_id, partial(open_saved_image, _get_single_image_reference(image, image_id)))
+    )
     found = RegistryImage(digest=digest, platforms=(Platform(os=os_name, architecture=architecture),))
-    return tuple(cluster_reference(each, port) for each in (image, *names)), found
+    return tuple(build_cluster_image_reference(each, port) for each in (image, *names)), found
 
 
-async def upload(
-    context: Context, source: Source, *, notify: Callable[[Container[str] | None], None] = _ignore_notification
+async def upload_image(
+    context: Context,
+    source: ImageUploadSource,
+    *,
+    notify: Callable[[Container[str] | None], None] = _ignore_notification,
 ) -> tuple[int, str]:
     """Upload an image to the cluster's image store. Return the port at which nodes pull it, and its digest.
 
@@ -117,9 +122,9 @@ async def upload(
     upload starts, ``notify`` is called with the layers that the first node already has, or with None if the node has
     the whole image. Raises a SwarmError.
     """
-    service, tasks = await _store_tasks(context)
+    service, tasks = await _get_image_store_tasks(context)
     port = _port(service, ENGINES)
-    local = _local_store(context.client.socket, tasks)
+    local = _find_local_image_store(context.client.socket, tasks)
     # Try the nodes in a stable order, local node first, because the nodes used last time have the unchanged layers.
     candidates = sorted(tasks, key=lambda each: (local is None or each is not local[0], each.node_id or ""))
     digest = None
@@ -131,13 +136,15 @@ async def upload(
         except (UploadRejected, ResourceExhausted) as error:
             if not candidates:
                 raise
-            name = await _node_name(context, task)
-            context.output.note(f"warning: upload to {name} failed, trying another node: {error}")
-    await _replicate(context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _port(service, NODES), digest)
+            name = await _get_task_node_name(context, task)
+            context.output.print_to_stderr(f"warning: upload to {name} failed, trying another node: {error}")
+    await _replicate_image(context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _port(service, NODES), digest)
     return port, digest
 
 
-async def _replicate(context: Context, source: Source, tasks: Sequence[Task], port: int, digest: str) -> None:
+async def _replicate_image(
+    context: Context, source: ImageUploadSource, tasks: Sequence[Task], port: int, digest: str
+) -> None:
     """Replicate an image to the first of these tasks that can store it. If none can, the first upload remains valid."""
     failed: tuple[Task, str] | None = None
     for task in tasks:
@@ -156,51 +163,53 @@ async def _replicate(context: Context, source: Source, tasks: Sequence[Task], po
         else:
             return
     if failed is not None:
-        name = await _node_name(context, failed[0])
-        context.output.note(f"warning: only one node has this upload so far; replication to {name} failed: {failed[1]}")
+        name = await _get_task_node_name(context, failed[0])
+        context.output.print_to_stderr(
+            f"warning: only one node has this upload so far; replication to {name} failed: {failed[1]}"
+        )
 
 
-async def _node_name(context: Context, task: Task) -> str:
+async def _get_task_node_name(context: Context, task: Task) -> str:
     """Return the display name of a task's node."""
-    return (await context.node_names()).get(task.node_id or NodeId(""), "a node")
+    return (await context.fetch_node_names()).get(task.node_id or NodeId(""), "a node")
 
 
-def _exact_reference(image: str, image_id: str) -> str:
+def _get_single_image_reference(image: str, image_id: str) -> str:
     """Return a reference to exactly one image. Given a name without a tag, ``docker save`` exports all tags."""
     _, tag, digest = split_image(image)
     return image if tag or digest or image_id.startswith(f"sha256:{image}") else f"{image}:{DEFAULT_TAG}"
 
 
-def cluster_reference(image: str, port: int) -> str:
+def build_cluster_image_reference(image: str, port: int) -> str:
     repository, tag, _ = split_image(image)
-    repository = repository.removeprefix(f"{host_of(image)}/")
+    repository = repository.removeprefix(f"{parse_registry_host(image)}/")
     return f"{LOOPBACK}:{port}/{repository}:{tag or DEFAULT_TAG}"
 
 
-async def _store_tasks(context: Context) -> tuple[Service, Sequence[Task]]:
+async def _get_image_store_tasks(context: Context) -> tuple[Service, Sequence[Task]]:
     """Return the image store service and its running tasks."""
     services = context.client.services
     existing = await services.list()
-    stores = (each for each in existing if isinstance(system_task(each.spec), ImageStore))
+    stores = (each for each in existing if isinstance(classify_system_task(each.spec), ImageStore))
     service = min(stores, key=lambda each: each.meta.created_at, default=None)
     if service is None:
-        if await context.own_stacks():
+        if await context.get_permitted_stacks():
             raise PermissionDenied(
                 "the cluster's image store is shared by all users, but your access is limited to specific "
                 "stacks: push your images to a registry instead"
             )
-        name = unused_name(existing, SERVICE)
-        context.output.note(f"creating service {name}, which stores images for all nodes")
-        service = await services.create(images_spec(name))
-    if not (tasks := await _running_tasks(context, service)):
+        name = choose_unused_service_name(existing, SERVICE)
+        context.output.print_to_stderr(f"creating service {name}, which stores images for all nodes")
+        service = await services.create(build_image_store_spec(name))
+    if not (tasks := await _list_running_tasks(context, service)):
         await services.wait(service.id, timeout_s=READY_TIMEOUT_S, stable_s=0.0)
-        tasks = await _running_tasks(context, service)
+        tasks = await _list_running_tasks(context, service)
     if not tasks:
         raise FailedPrecondition(f"service {service.name} has no running task")
     return service, tasks
 
 
-async def _running_tasks(context: Context, service: Service) -> Sequence[Task]:
+async def _list_running_tasks(context: Context, service: Service) -> Sequence[Task]:
     """Return the service's running tasks, excluding those on nodes that are down."""
     tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
     return [task for task in tasks if task.status.state is task.desired_state is TaskState.RUNNING]
@@ -216,7 +225,11 @@ def _port(service: Service, wanted: PortConfig) -> int:
 
 
 async def _upload_to_task(
-    context: Context, source: Source, task: Task, store: Store | None, notify: Callable[[Container[str] | None], None]
+    context: Context,
+    source: ImageUploadSource,
+    task: Task,
+    store: BlobStore | None,
+    notify: Callable[[Container[str] | None], None],
 ) -> str:
     """Upload an image to a task unless the task already has it, and return the manifest digest.
 
@@ -226,7 +239,7 @@ async def _upload_to_task(
         await asyncio.to_thread(store.open)
         known = await asyncio.to_thread(find_image, store, source.image_id)
         notify(None if known else await asyncio.to_thread(lambda: frozenset(store.list_digests())))
-        return known or await asyncio.to_thread(_store_locally, store, source, context.clock.wall())
+        return known or await asyncio.to_thread(_load_into_local_store, store, source, context.clock.wall())
     code, output, _ = await context.client.exec.run(task.id, ("swarmctl", "image", "held", source.image_id))
     # The output has the image's digest and then the task's layers. Older nodes don't report their layers.
     known, *held = output.decode(errors="replace").splitlines() if code == 0 and output else [""]
@@ -243,7 +256,7 @@ async def _upload_to_task(
     return known
 
 
-async def _verify_digest(context: Context, source: Source, task: Task, digest: str) -> None:
+async def _verify_digest(context: Context, source: ImageUploadSource, task: Task, digest: str) -> None:
     """Raise UploadRejected unless the digest that a task returned identifies the uploaded image.
 
     All nodes run the image with this digest, and a compromised worker could return the digest of another image.
@@ -256,21 +269,21 @@ async def _verify_digest(context: Context, source: Source, task: Task, digest: s
         return
     # With the containerd image store, the engine's image ID isn't the config digest, so compare with the config in the
     # archive.
-    if not config or config != await asyncio.to_thread(_config_of, source):
+    if not config or config != await asyncio.to_thread(_read_config_digest, source):
         raise UploadRejected("the stored image does not match the uploaded image")
 
 
-def _config_of(source: Source) -> str:
+def _read_config_digest(source: ImageUploadSource) -> str:
     with source.opened() as archive:
         return config_digest_from_archive(archive)
 
 
-def _store_locally(store: Store, source: Source, now: float) -> str:
+def _load_into_local_store(store: BlobStore, source: ImageUploadSource, now: float) -> str:
     with source.opened() as archive:
         return load_archive(store, archive, now)
 
 
-async def _upload_via_exec(context: Context, source: Source, task: Task, held: frozenset[str]) -> str:
+async def _upload_via_exec(context: Context, source: ImageUploadSource, task: Task, held: frozenset[str]) -> str:
     """Send a task the layers that it lacks, and return the output of its upload command.
 
     Raises UploadRejected with that command's error message if it fails.
@@ -279,7 +292,7 @@ async def _upload_via_exec(context: Context, source: Source, task: Task, held: f
     output = {stream: bytearray() for stream in LogStream}
     with source.opened() as archive:
         async with context.client.exec.open(task.id, action) as session, TaskOwner("image") as owner:
-            owner.spawn("archive", _send(_compressed_chunks(archive, held), session))
+            owner.spawn("archive", _send_chunks(_iter_compressed_chunks(archive, held), session))
             async for chunk in session.output():
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
         if session.exit_code:
@@ -287,23 +300,23 @@ async def _upload_via_exec(context: Context, source: Source, task: Task, held: f
     return output[LogStream.STDOUT].decode(errors="replace").strip()
 
 
-def _local_store(control_socket: str, tasks: Sequence[Task]) -> tuple[Task, Store] | None:
+def _find_local_image_store(control_socket: str, tasks: Sequence[Task]) -> tuple[Task, BlobStore] | None:
     """Return the local node's task and its image store, or None if this process can't write to the store."""
     state_dir = Path(control_socket).resolve().parent  # The default socket is a symlink to the node's socket.
     started = ((task, state_dir / "worker" / "process" / task.id / "work") for task in tasks)
     return next(((task, store_for_task(each)) for task, each in started if os.access(each, os.W_OK)), None)
 
 
-def _compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterator[bytes]:
+def _iter_compressed_chunks(archive: IO[bytes], held: frozenset[str]) -> Iterator[bytes]:
     """Yield the compressed chunks to upload."""
     compressor = zlib.compressobj(1, wbits=31)
     whole = iter(partial(archive.read, CHUNK_BYTES_MAX), b"")
-    for data in omit_blobs(archive, held) if held else whole:
+    for data in stream_archive_without_blobs(archive, held) if held else whole:
         yield compressor.compress(data)
     yield compressor.flush()
 
 
-async def _send(chunks: Iterator[bytes], session: ExecSession) -> None:
+async def _send_chunks(chunks: Iterator[bytes], session: ExecSession) -> None:
     try:
         while (data := await asyncio.to_thread(next, chunks, None)) is not None:
             await session.write(data)

@@ -22,8 +22,13 @@ from typing import Final
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import remove_atomically
-from swarmbus.operations.images.architectures import PLATFORMS, Architectures
-from swarmbus.operations.images.requirements import Requirements, find_lock, read_requirements, required_python
+from swarmbus.operations.images.architectures import PLATFORMS, TargetArchitectures
+from swarmbus.operations.images.requirements import (
+    Requirements,
+    find_lock,
+    read_required_python_version,
+    read_requirements,
+)
 from swarmbus.operations.images.uv import UvFailed, run_uv
 
 UNUSED_S: Final = 30 * 86400.0
@@ -48,14 +53,16 @@ _NO_PYTHON: Final = "No download found for request"
 _NODES_LISTED_MAX: Final = 5
 
 
-def python_trees(directory: Path, cache: Path, clock: Clock, architectures: Architectures) -> dict[str, Path]:
+def build_python_runtimes(
+    directory: Path, cache: Path, clock: Clock, architectures: TargetArchitectures
+) -> dict[str, Path]:
     """Return a directory for each architecture, containing the interpreter and the application's packages.
 
     Raises FailedPrecondition with uv's error message, or InvalidArgument.
     """
     lock = find_lock(directory)
     assert lock is not None, "the caller checked that a lock file exists"
-    program = _interpreter(required_python(directory, lock)).resolve()
+    program = _ensure_interpreter(read_required_python_version(directory, lock)).resolve()
     cache.mkdir(parents=True, exist_ok=True)
     _prune_cache(cache, clock)
     trees: dict[str, Path] = {}
@@ -64,9 +71,9 @@ def python_trees(directory: Path, cache: Path, clock: Clock, architectures: Arch
         wanted = read_requirements(directory, lock, program, Path(scratch))
         for architecture in architectures.nodes:
             try:
-                trees[architecture] = _tree(cache, program, lock, wanted, architecture)
+                trees[architecture] = _get_or_build_runtime(cache, program, lock, wanted, architecture)
             except UvFailed as error:
-                if not (description := _describe_missing(error.stderr, program)):
+                if not (description := _describe_missing_download(error.stderr, program)):
                     raise
                 missing[architecture] = description
     if missing:
@@ -74,14 +81,14 @@ def python_trees(directory: Path, cache: Path, clock: Clock, architectures: Arch
     return trees
 
 
-def _tree(cache: Path, program: Path, lock: Path, wanted: Requirements, architecture: str) -> Path:
-    interpreter_dir = _interpreter_dir(program, architecture)
+def _get_or_build_runtime(cache: Path, program: Path, lock: Path, wanted: Requirements, architecture: str) -> Path:
+    interpreter_dir = _ensure_interpreter_for_arch(program, architecture)
     cache_key = "\0".join((str(interpreter_dir / "bin" / program.name), PLATFORMS[architecture])).encode()
     tree = cache / hashlib.sha256(_LAYOUT + cache_key + wanted.text + wanted.others).hexdigest()
     if not tree.exists():
         staging = Path(mkdtemp(prefix=".half-", dir=cache))
         try:
-            _build_tree(staging, interpreter_dir, program, lock, wanted, architecture)
+            _build_runtime_directory(staging, interpreter_dir, program, lock, wanted, architecture)
             staging.chmod(0o755)
             os.sync()  # Flush before renaming, so that a power failure can't leave an incomplete tree.
             staging.rename(tree)
@@ -94,7 +101,7 @@ def _tree(cache: Path, program: Path, lock: Path, wanted: Requirements, architec
     return tree
 
 
-def _build_tree(
+def _build_runtime_directory(
     tree: Path, interpreter_dir: Path, program: Path, lock: Path, wanted: Requirements, architecture: str
 ) -> None:
     """Fill a directory with the interpreter from ``interpreter_dir`` and the required packages.
@@ -157,16 +164,16 @@ def _remove_host_metadata(packages: Path) -> None:
             lines = record.read_text().splitlines(keepends=True)
             record.unlink()  # Replace the file, because it may be a link into uv's cache.
             record.write_text(
-                "".join(line for line in lines if not line.startswith(_record_prefixes(dist_info, removed)))
+                "".join(line for line in lines if not line.startswith(_wheel_record_line_prefixes(dist_info, removed)))
             )
 
 
-def _record_prefixes(dist_info: Path, files: Iterable[str]) -> tuple[str, ...]:
+def _wheel_record_line_prefixes(dist_info: Path, files: Iterable[str]) -> tuple[str, ...]:
     """Return the prefixes of the RECORD lines for these files."""
     return tuple(f"{dist_info.name}/{each}," for each in files)
 
 
-def _interpreter(request: str) -> Path:
+def _ensure_interpreter(request: str) -> Path:
     """Return an interpreter of the requested version that runs on this host, installing it if necessary."""
     wanted = (request,) if request else ()
     find_args = ("python", "find", "--no-project", "--no-config", "--managed-python", *wanted)
@@ -177,7 +184,7 @@ def _interpreter(request: str) -> Path:
         return Path(run_uv(*find_args))
 
 
-def _interpreter_dir(program: Path, architecture: str) -> Path:
+def _ensure_interpreter_for_arch(program: Path, architecture: str) -> Path:
     """Return the directory of the same interpreter for another architecture, installed next to the local one."""
     local_dir = program.parent.parent
     name = _PLATFORM.sub(f"-linux-{architecture}-gnu", local_dir.name)
@@ -187,7 +194,7 @@ def _interpreter_dir(program: Path, architecture: str) -> Path:
     return interpreter_dir
 
 
-def _describe_missing(stderr: str, program: Path) -> str:
+def _describe_missing_download(stderr: str, program: Path) -> str:
     """Describe the interpreter or wheel that uv couldn't find, or return an empty string for any other failure."""
     if _NO_PYTHON in stderr:
         return f"uv has no {_PLATFORM.sub('', program.parent.parent.name)}"
@@ -199,7 +206,7 @@ def _describe_missing(stderr: str, program: Path) -> str:
     return f"{package} has no wheel for Python {program.name.removeprefix('python')}"
 
 
-def _unavailable_error(missing: dict[str, str], architectures: Architectures) -> FailedPrecondition:
+def _unavailable_error(missing: dict[str, str], architectures: TargetArchitectures) -> FailedPrecondition:
     """Build the error that lists what is unavailable for the nodes, with a remedy."""
     error = FailedPrecondition(
         "; ".join(

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.runtime.text_files import FILE_BYTES_MAX, decoded, read_file
+from swarmbus.kit.runtime.text_files import FILE_BYTES_MAX, decode_text, read_file
 from swarmbus.operations.images.uv import run_uv
-from swarmbus.spec.text_files import text_of, unreadable
+from swarmbus.spec.text_files import make_unreadable_file_problem, read_user_file
 
 _WHEEL_BYTES_MAX: Final = 4 << 30
 LOCKS: Final = ("uv.lock", "pylock.toml", "requirements.txt")
@@ -48,7 +48,7 @@ def has_requirements(directory: Path) -> bool:
     """
     if find_lock(directory) is not None:
         return True
-    if _project(directory).get("dependencies"):
+    if _read_project_table(directory).get("dependencies"):
         raise InvalidArgument.at(
             "pyproject.toml", "has dependencies but no lock file that uv supports", hint="run `uv lock`"
         )
@@ -64,21 +64,21 @@ def find_lock(directory: Path) -> Path | None:
     if own is not None or not (directory / "pyproject.toml").exists():
         return own
     for root in directory.absolute().parents:
-        if (workspace := _table(root, "tool", "uv").get("workspace")) is not None:
+        if (workspace := _read_pyproject_table(root, "tool", "uv").get("workspace")) is not None:
             lock = root / "uv.lock"
-            return lock if lock.exists() and _is_member(directory.absolute(), root, workspace) else None
+            return lock if lock.exists() and _is_workspace_member(directory.absolute(), root, workspace) else None
     return None
 
 
-def required_python(directory: Path, lock: Path) -> str:
+def read_required_python_version(directory: Path, lock: Path) -> str:
     """Return the required Python version in uv's request format, or an empty string for any version."""
     for each in (directory, lock.parent):
         if (named := each / ".python-version").exists():
-            lines = (line.partition("#")[0].strip() for line in text_of(named, "deploy").splitlines())
+            lines = (line.partition("#")[0].strip() for line in read_user_file(named, "deploy").splitlines())
             return next(filter(None, lines), "")
-    if lock.name == "uv.lock" and (allowed := _REQUIRES_PYTHON.search(text_of(lock, "deploy"))):
+    if lock.name == "uv.lock" and (allowed := _REQUIRES_PYTHON.search(read_user_file(lock, "deploy"))):
         return allowed[1]  # This is the version range that all workspace members allow.
-    return str(_project(directory).get("requires-python", ""))
+    return str(_read_project_table(directory).get("requires-python", ""))
 
 
 def read_requirements(directory: Path, lock: Path, python: Path, scratch: Path) -> Requirements:
@@ -87,9 +87,9 @@ def read_requirements(directory: Path, lock: Path, python: Path, scratch: Path) 
     Raises InvalidArgument, or FailedPrecondition with uv's error message.
     """
     if lock.name != "uv.lock":
-        text = _bytes_of(lock, FILE_BYTES_MAX)
+        text = _read_requirements_bytes(lock, FILE_BYTES_MAX)
         # Use the lock file in place, because it can refer to other files by relative path.
-        return Requirements(text, lock.absolute(), b"".join(_referenced_contents(text, directory, directory, set())))
+        return Requirements(text, lock.absolute(), b"".join(_read_referenced_files(text, directory, directory, set())))
     # Omit the header: it contains this directory's path, which would make the application's digest depend on its
     # location.
     exported = ("--quiet", "--frozen", "--no-dev", "--no-emit-project", "--no-header", "--format", "requirements.txt")
@@ -105,35 +105,37 @@ def read_requirements(directory: Path, lock: Path, python: Path, scratch: Path) 
 
     file = scratch / "requirements.txt"
     file.write_text(_PATH_DEPENDENCY.sub(build_wheel, text.decode()))
-    return Requirements(text, file, b"".join(_referenced_contents(file.read_bytes(), lock.parent, lock.parent, set())))
+    return Requirements(
+        text, file, b"".join(_read_referenced_files(file.read_bytes(), lock.parent, lock.parent, set()))
+    )
 
 
-def unpinned(directory: Path) -> list[str]:
+def find_unpinned_packages(directory: Path) -> list[str]:
     """Return the required packages that aren't pinned to a version."""
     lock = find_lock(directory)
     if lock is None or lock.suffix != ".txt":
         return []
-    found = dict(_versions(lock, set()))
+    found = dict(_iter_package_pin_status(lock, set()))
     return [name for name, is_pinned in found.items() if not is_pinned]
 
 
-def _is_member(directory: Path, root: Path, workspace: dict[str, Any]) -> bool:
-    def named(key: str) -> bool:
+def _is_workspace_member(directory: Path, root: Path, workspace: dict[str, Any]) -> bool:
+    def matches_workspace_globs(key: str) -> bool:
         return any(directory in root.glob(str(each)) for each in workspace.get(key, ()))
 
-    return named("members") and not named("exclude")
+    return matches_workspace_globs("members") and not matches_workspace_globs("exclude")
 
 
-def _project(directory: Path) -> dict[str, Any]:
-    return _table(directory, "project")
+def _read_project_table(directory: Path) -> dict[str, Any]:
+    return _read_pyproject_table(directory, "project")
 
 
-def _table(directory: Path, *names: str) -> dict[str, Any]:
+def _read_pyproject_table(directory: Path, *names: str) -> dict[str, Any]:
     """Return a table from a directory's pyproject.toml, or an empty dict if the table doesn't exist."""
     if not (file := directory / "pyproject.toml").exists():
         return {}
     try:
-        found: Any = tomllib.loads(text_of(file, "deploy"))
+        found: Any = tomllib.loads(read_user_file(file, "deploy"))
     except tomllib.TOMLDecodeError as error:
         raise InvalidArgument.at("pyproject.toml", str(error)) from None
     for name in names:
@@ -141,7 +143,7 @@ def _table(directory: Path, *names: str) -> dict[str, Any]:
     return found if isinstance(found, dict) else {}
 
 
-def _referenced_contents(requirements: bytes, base_dir: Path, directory: Path, visited: set[Path]) -> Iterator[bytes]:
+def _read_referenced_files(requirements: bytes, base_dir: Path, directory: Path, visited: set[Path]) -> Iterator[bytes]:
     """Yield the contents of the requirements files and wheels that ``requirements`` refers to.
 
     Raises InvalidArgument for a directory dependency, whose installed copy would either go stale or contain a path on
@@ -161,28 +163,28 @@ def _referenced_contents(requirements: bytes, base_dir: Path, directory: Path, v
         if path in visited or not path.is_file():
             continue
         visited.add(path)
-        yield (content := _bytes_of(path, FILE_BYTES_MAX if is_list else _WHEEL_BYTES_MAX))
+        yield (content := _read_requirements_bytes(path, FILE_BYTES_MAX if is_list else _WHEEL_BYTES_MAX))
         if is_list:
-            yield from _referenced_contents(content, path.parent, directory, visited)
+            yield from _read_referenced_files(content, path.parent, directory, visited)
 
 
-def _bytes_of(path: Path, limit: int) -> bytes:
+def _read_requirements_bytes(path: Path, limit: int) -> bytes:
     try:
         return read_file(path, limit)
     except OSError as error:
-        raise InvalidArgument.of((unreadable(error, path, "requirements"),)) from None
+        raise InvalidArgument.of((make_unreadable_file_problem(error, path, "requirements"),)) from None
 
 
-def _versions(file: Path, visited: set[Path]) -> Iterator[tuple[str, bool]]:
+def _iter_package_pin_status(file: Path, visited: set[Path]) -> Iterator[tuple[str, bool]]:
     """Yield each package and whether it is pinned to an exact version. Pinned packages come last."""
     if (file := file.resolve()) in visited or not file.is_file():
         return
     visited.add(file)
-    lines = text_of(file, "requirements").replace("\\\n", " ").splitlines()
+    lines = read_user_file(file, "requirements").replace("\\\n", " ").splitlines()
     pinned: list[tuple[str, bool]] = []
     for line in lines:
         if (named := _REFERENCE.match(line)) and named[1] in _INCLUDE_OPTIONS:
-            pinned += _versions(file.parent / named[2], visited)
+            pinned += _iter_package_pin_status(file.parent / named[2], visited)
         elif (found := _PACKAGE.match(line)) and "/" not in line.partition("#")[0].partition("@")[0]:
             specifier = found[2].partition(" --")[0].strip()
             pinned.append(
@@ -196,6 +198,6 @@ def _versions(file: Path, visited: set[Path]) -> Iterator[tuple[str, bool]]:
 
 def _text(requirements: bytes) -> str:
     try:
-        return decoded(requirements)
+        return decode_text(requirements)
     except UnicodeDecodeError as error:
-        raise InvalidArgument.of((unreadable(error, "", "requirements"),)) from None
+        raise InvalidArgument.of((make_unreadable_file_problem(error, "", "requirements"),)) from None

@@ -16,7 +16,7 @@ from msgspec import Struct
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.kit.errors import SwarmError, Unimplemented
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.languages.image_names import is_exact, without_digest
+from swarmbus.kit.model.languages.image_names import is_immutable_reference, without_digest
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.operations.context import Context
@@ -28,56 +28,58 @@ ImageQuery = tuple[str, str]
 """An image reference and its registry credentials."""
 
 
-class _Choice(Struct, frozen=True, kw_only=True):
+class _ImageResolutionPlan(Struct, frozen=True, kw_only=True):
     spec: ServiceSpec
     before: ServiceSpec | None = None
     """The spec with the service's current image, or None if there is no current image with the same name."""
     query: ImageQuery | None = None
 
 
-async def with_images(
+async def resolve_image_digests(
     context: Context, specs: Iterable[ServiceSpec], existing: Mapping[str, ServiceSpec], when: str
 ) -> tuple[ServiceSpec, ...]:
     """Return the specs with their images resolved to digests. ``existing`` has the running services by name."""
-    choices = [_choice(spec, existing.get(spec.annotations.name), when) for spec in specs]
-    results = await _resolve_all(context, {choice.query for choice in choices if choice.query is not None})
-    return tuple(_apply_result(context, choice, results) for choice in choices)
+    choices = [_plan_image_resolution(spec, existing.get(spec.annotations.name), when) for spec in specs]
+    results = await _resolve_all_images(context, {choice.query for choice in choices if choice.query is not None})
+    return tuple(_apply_resolved_image(context, choice, results) for choice in choices)
 
 
-def _choice(spec: ServiceSpec, old: ServiceSpec | None, when: str) -> _Choice:
+def _plan_image_resolution(spec: ServiceSpec, old: ServiceSpec | None, when: str) -> _ImageResolutionPlan:
     container = spec.task.container
-    if spec.task.driver != DRIVER or not container.image or is_exact(container.image):
-        return _Choice(spec=spec)
+    if spec.task.driver != DRIVER or not container.image or is_immutable_reference(container.image):
+        return _ImageResolutionPlan(spec=spec)
     before = None
     if old is not None and without_digest(old.task.container.image) == without_digest(container.image):
         platforms = spec.task.placement.platforms or old.task.placement.platforms
         before = with_image(spec, old.task.container.image, platforms)
     if when == NEVER or (when == CHANGED and before is not None):
-        return _Choice(spec=spec, before=before)
+        return _ImageResolutionPlan(spec=spec, before=before)
     auth = container.registry_auth or ("" if old is None else old.task.container.registry_auth)
-    return _Choice(spec=spec, before=before, query=(container.image, auth))
+    return _ImageResolutionPlan(spec=spec, before=before, query=(container.image, auth))
 
 
-async def _resolve_all(context: Context, wanted: Iterable[ImageQuery]) -> dict[ImageQuery, RegistryImage | SwarmError]:
+async def _resolve_all_images(
+    context: Context, wanted: Iterable[ImageQuery]
+) -> dict[ImageQuery, RegistryImage | SwarmError]:
     """Resolve all images concurrently, so that an unreachable registry costs only one timeout."""
     ordered = sorted(wanted)
     if len(ordered) > 1:
         await lazy_event_loop.ensure_started()
         return dict(
-            zip(ordered, await asyncio.gather(*(_resolve_one(context, *each) for each in ordered)), strict=True)
+            zip(ordered, await asyncio.gather(*(_resolve_image(context, *each) for each in ordered)), strict=True)
         )
-    return {each: await _resolve_one(context, *each) for each in ordered}
+    return {each: await _resolve_image(context, *each) for each in ordered}
 
 
-async def _resolve_one(context: Context, image: str, registry_auth: str) -> RegistryImage | SwarmError:
+async def _resolve_image(context: Context, image: str, registry_auth: str) -> RegistryImage | SwarmError:
     try:
         return await context.client.images.resolve(image, registry_auth)
     except SwarmError as error:
         return error
 
 
-def _apply_result(
-    context: Context, choice: _Choice, results: Mapping[ImageQuery, RegistryImage | SwarmError]
+def _apply_resolved_image(
+    context: Context, choice: _ImageResolutionPlan, results: Mapping[ImageQuery, RegistryImage | SwarmError]
 ) -> ServiceSpec:
     spec, fallback = choice.spec, choice.before or choice.spec
     result = None if choice.query is None else results[choice.query]
@@ -91,5 +93,7 @@ def _apply_result(
             else "each node resolves the name itself, and nodes may run different images"
         )
         name, image = spec.annotations.name, spec.task.container.image
-        context.output.note(f"warning: service {name}: cannot resolve image {image}, so {consequence}: {result}")
+        context.output.print_to_stderr(
+            f"warning: service {name}: cannot resolve image {image}, so {consequence}: {result}"
+        )
     return fallback

@@ -55,7 +55,7 @@ def is_settings_file(name: str) -> bool:
     return _SETTINGS.fullmatch(name) is not None and _EXAMPLES.search(name) is None
 
 
-def is_private(path: Path) -> bool:
+def contains_credentials(path: Path) -> bool:
     """Return whether a file contains a key or password."""
     if path.is_symlink() or not path.is_file():
         return False

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, Problem
-from swarmbus.operations.images.sensitive_files import is_private, is_settings_file
+from swarmbus.operations.images.sensitive_files import contains_credentials, is_settings_file
 
 BYTES_MAX: Final = 4 << 30
 FILES_MAX: Final = 100_000
@@ -39,33 +39,35 @@ _SQLITE: Final = b"SQLite format 3\0"
 _LFS: Final = b"version https://git-lfs.github.com/spec/"
 
 
-def program_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def list_application_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
     """Return the sorted paths of an application's files. Raises InvalidArgument listing the files that can't be
     uploaded.
 
     ``include`` lists files and directories to upload even though git ignores them, such as build output.
     """
     found = _select_files(directory, include)[0]
-    problems = [problem for name in found if (problem := _problem(directory, name)) is not None][:REPORTED_MAX]
+    problems = [problem for name in found if (problem := _find_file_problem(directory, name)) is not None][
+        :REPORTED_MAX
+    ]
     if not found:
         problems.append(Problem(path="build", reason="there are no files", value=str(directory)))
-    problems += _limit_problems(directory, found)
+    problems += _check_upload_limits(directory, found)
     if problems:
         raise InvalidArgument.of(tuple(problems))
     return found
 
 
-def secret_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def list_excluded_secret_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
     """Return the paths of the files that are excluded because they contain keys or passwords."""
     return _select_files(directory, include)[1]
 
 
-def databases(directory: Path, include: Sequence[str] = ()) -> list[str]:
+def find_sqlite_databases(directory: Path, include: Sequence[str] = ()) -> list[str]:
     """Return the paths of the application's files that are SQLite databases."""
-    return [name for name in _select_files(directory, include)[0] if _starts_with(directory / name, _SQLITE)]
+    return [name for name in _select_files(directory, include)[0] if _file_starts_with(directory / name, _SQLITE)]
 
 
-def _starts_with(path: Path, text: bytes) -> bool:
+def _file_starts_with(path: Path, text: bytes) -> bool:
     if path.is_symlink() or not path.is_file():
         return False
     with path.open("rb") as file:
@@ -77,12 +79,12 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
 
     A file with a private key is uploaded only if git tracks it or ``include`` covers it.
     """
-    if _is_checkout(directory):
-        names = dict(_checkout_files(directory))
+    if _is_git_checkout(directory):
+        names = dict(_list_git_files(directory))
     else:
         names = dict.fromkeys(walk_files(directory, without=_TOOL_ARTIFACTS), False)
     for each in include:
-        names |= dict.fromkeys(_included(directory, each), True)
+        names |= dict.fromkeys(_list_included_files(directory, each), True)
     # A settings file is uploaded only if ``include`` names the file itself. It isn't enough that git tracks the file or
     # that its directory is included.
     named = set(map(os.path.normpath, include))
@@ -91,25 +93,25 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
     for name, is_explicit in names.items():
         if name not in _DEPLOYMENT_FILES:
             is_secret = (
-                _is_settings(name)
+                _is_dotenv_file(name)
                 or (is_settings_file(name.rpartition("/")[2]) and name not in named)
-                or (not is_explicit and is_private(directory / name))
+                or (not is_explicit and contains_credentials(directory / name))
             )
             (secret if is_secret else wanted).append(name)
     return sorted(wanted, key=os.fsencode), sorted(secret, key=os.fsencode)
 
 
-def _is_settings(name: str) -> bool:
+def _is_dotenv_file(name: str) -> bool:
     """Return whether a file is a local ``.env`` file."""
     last = name.rpartition("/")[2]
     return last == ".env" or (last.startswith(".env.") and last != _EXAMPLE)
 
 
-def _is_checkout(directory: Path) -> bool:
+def _is_git_checkout(directory: Path) -> bool:
     return any((each / ".git").exists() for each in (directory.absolute(), *directory.absolute().parents))
 
 
-def _checkout_files(directory: Path) -> Iterator[tuple[str, bool]]:
+def _list_git_files(directory: Path) -> Iterator[tuple[str, bool]]:
     """Yield each tracked or unignored file, including files in submodules, and whether git tracks it."""
     try:
         done = subprocess.run(
@@ -130,12 +132,12 @@ def _checkout_files(directory: Path) -> Iterator[tuple[str, bool]]:
                 raise InvalidArgument.at(
                     "build", "a submodule has not been fetched", name, "git submodule update --init"
                 )
-            yield from ((f"{name.rstrip('/')}/{each}", is_tracked) for each, is_tracked in _checkout_files(path))
+            yield from ((f"{name.rstrip('/')}/{each}", is_tracked) for each, is_tracked in _list_git_files(path))
         elif os.path.lexists(path):  # Skip deleted files, which git still lists until the deletion is committed.
             yield name, kind != _UNTRACKED
 
 
-def _included(directory: Path, name: str) -> Iterator[str]:
+def _list_included_files(directory: Path, name: str) -> Iterator[str]:
     path = directory / name
     if os.path.isabs(name) or ".." in Path(name).parts or not os.path.lexists(path):
         raise InvalidArgument.at("x-include", "is not in the build context", name)
@@ -155,7 +157,7 @@ def walk_files(directory: Path, prefix: str = "", without: Container[str] = ()) 
             yield from walk_files(Path(entry.path), f"{prefix}{entry.name}/", without)
 
 
-def _problem(directory: Path, name: str) -> Problem | None:
+def _find_file_problem(directory: Path, name: str) -> Problem | None:
     path = directory / name
     status = path.lstat()
     if stat.S_ISLNK(status.st_mode):
@@ -175,7 +177,7 @@ def _problem(directory: Path, name: str) -> Problem | None:
     return None
 
 
-def _limit_problems(directory: Path, names: Iterable[str]) -> Iterator[Problem]:
+def _check_upload_limits(directory: Path, names: Iterable[str]) -> Iterator[Problem]:
     sizes: Counter[str] = Counter()
     number = 0
     for name in names:

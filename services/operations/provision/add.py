@@ -17,7 +17,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.operations.context import Context
-from swarmbus.operations.provision.install_archive import System, build_archive, unsupported_reason
+from swarmbus.operations.provision.install_archive import TargetPlatform, build_archive, find_unsupported_reason
 from swarmbus.operations.provision.remote_host import RemoteHost
 
 READY_TIMEOUT_S = 60.0
@@ -33,7 +33,7 @@ Report = Callable[[str], None]
 class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the remote host, as reported by ``remote_install.check``."""
 
-    system: System
+    system: TargetPlatform
     home: str
     installed: str
     is_taken: bool
@@ -49,7 +49,7 @@ class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-class StartResult(msgspec.Struct, frozen=True, kw_only=True):
+class NodeStartResult(msgspec.Struct, frozen=True, kw_only=True):
     by: str
     """How the node was started: ``systemd``, ``itself`` (as a detached process), or empty if it was already running."""
     node_id: str
@@ -59,7 +59,7 @@ class StartResult(msgspec.Struct, frozen=True, kw_only=True):
     """The node's control socket, if it isn't at the default path."""
 
 
-def blocking_reason(info: HostInfo, cluster_id: str) -> str:
+def find_join_blocker(info: HostInfo, cluster_id: str) -> str:
     """Return the reason that a host can't join this cluster, with a remedy, or an empty string if it can join."""
     if info.is_node and info.installed and info.cluster_id != cluster_id:
         return f"the host is a node of another cluster: run `{info.home}/bin/supervisor leave` on it to remove it"
@@ -70,7 +70,7 @@ def blocking_reason(info: HostInfo, cluster_id: str) -> str:
         )
     if info.is_taken:
         return f"{info.home} on the host contains other files: move it out of the way"
-    if not info.installed and (why := unsupported_reason(info.system)):
+    if not info.installed and (why := find_unsupported_reason(info.system)):
         return f"{why}. Alternatively, install swarmbus in {info.home} on the host, and run this command again"
     if info.ports_taken:
         ports = ", ".join(map(str, info.ports_taken))
@@ -91,11 +91,13 @@ async def add_node(context: Context, target: str, role: Role, settings: Mapping[
     context.output.on_interrupt = RESUMABLE
     info = await asyncio.to_thread(host.run_step, "check", HostInfo, settings=dict(settings), managers=managers)
     reached = [address for address in managers if address not in info.unreached]
-    if why := blocking_reason(info if not reached else msgspec.structs.replace(info, unreached={}), cluster.id):
+    if why := find_join_blocker(info if not reached else msgspec.structs.replace(info, unreached={}), cluster.id):
         raise FailedPrecondition(f"{host}: {why}")
     join_settings = {} if info.is_node else {"SWARMBUS_JOIN_ADDR": ",".join(reached)}
     token = "" if info.is_node else tokens.manager if role is Role.MANAGER else tokens.worker
-    started = await asyncio.to_thread(_run, host, info, settings, join_settings, token, engine, context.output.note)
+    started = await asyncio.to_thread(
+        _install_and_start_node, host, info, settings, join_settings, token, engine, context.output.print_to_stderr
+    )
     timeout_message = (
         f"node {started.node_id} is running but not ready: run `swarmctl why {started.node_id}` for details"
     )
@@ -106,16 +108,20 @@ async def add_node(context: Context, target: str, role: Role, settings: Mapping[
     return node
 
 
-async def create_cluster(context: Context, target: str, settings: Mapping[str, str], *, engine: bool) -> StartResult:
+async def create_cluster(
+    context: Context, target: str, settings: Mapping[str, str], *, engine: bool
+) -> NodeStartResult:
     """Bootstrap a cluster on the host at an ssh target, unless the host is already a node; raises a SwarmError."""
     host = RemoteHost(target)
     context.output.on_interrupt = RESUMABLE
     info = await asyncio.to_thread(host.run_step, "check", HostInfo, settings=dict(settings), managers=[])
-    if why := blocking_reason(info, info.cluster_id):
+    if why := find_join_blocker(info, info.cluster_id):
         raise FailedPrecondition(f"{host}: {why}")
     if info.lone_address and not info.is_node and not settings.keys() & _ADDRESSES:
         settings = {**settings, _LISTEN: format_address(info.lone_address, _PORT)}
-    started = await asyncio.to_thread(_run, host, info, settings, {}, "", engine, context.output.note)
+    started = await asyncio.to_thread(
+        _install_and_start_node, host, info, settings, {}, "", engine, context.output.print_to_stderr
+    )
     context.output.on_interrupt = ""
     return started
 
@@ -148,7 +154,7 @@ def _install_sandbox(host: RemoteHost, report: Report) -> None:
         )
 
 
-def _run(
+def _install_and_start_node(
     host: RemoteHost,
     info: HostInfo,
     settings: Mapping[str, str],
@@ -156,7 +162,7 @@ def _run(
     token: str,
     with_engine: bool,
     report: Report,
-) -> StartResult:
+) -> NodeStartResult:
     """Install any missing components, and start the node."""
     if with_engine and (engine := host.run_step("engine", dict[str, str])["installed"]):
         report(f"installed the container engine {engine}")
@@ -167,7 +173,7 @@ def _run(
         _install_sandbox(host, report)
     try:
         report("the host is already a node" if info.is_node else "starting the node")
-        started = host.run_step("start", StartResult, settings={**settings, **join_settings}, token=token)
+        started = host.run_step("start", NodeStartResult, settings={**settings, **join_settings}, token=token)
     except FailedPrecondition as error:
         error.add_note(f"swarmbus is installed in {info.home} on the host; fix the problem and run this command again")
         raise

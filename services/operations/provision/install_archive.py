@@ -37,7 +37,7 @@ _UV_ARTIFACTS: Final = (".", "bin/")
 PYTHON_MIN: Final = (3, 11)
 
 
-class System(NamedTuple):
+class TargetPlatform(NamedTuple):
     """The platform that packages are compiled for."""
 
     python: tuple[int, int]
@@ -48,15 +48,15 @@ class System(NamedTuple):
         return f"Python {self.python[0]}.{self.python[1]} on {self.machine} with {self.libc or 'another C library'}"
 
 
-def this_system() -> System:
-    return System(sys.version_info[:2], platform.machine(), platform.libc_ver()[0])
+def detect_local_platform() -> TargetPlatform:
+    return TargetPlatform(sys.version_info[:2], platform.machine(), platform.libc_ver()[0])
 
 
-def unsupported_reason(system: System) -> str:
+def find_unsupported_reason(system: TargetPlatform) -> str:
     """Return the reason that this host can't build an archive for ``system``, with a remedy, or an empty string if it
     can.
     """
-    if system == this_system():
+    if system == detect_local_platform():
         return ""
     if system.python < PYTHON_MIN:
         return (
@@ -67,26 +67,26 @@ def unsupported_reason(system: System) -> str:
         return f"the host has {system}, for which no packages are available"
     if not find_uv():
         return (
-            f"the host has {system}, but the local host has {this_system()}: run `pip install uv` locally, so that "
+            f"the host has {system}, but the local host has {detect_local_platform()}: run `pip install uv` locally, so that "
             "matching packages can be downloaded"
         )
     return ""
 
 
 @lru_cache(maxsize=2)
-def build_archive(held: frozenset[str] = frozenset(), system: System | None = None) -> bytes:
+def build_archive(held: frozenset[str] = frozenset(), system: TargetPlatform | None = None) -> bytes:
     """Return an archive with the remote ``site-packages`` contents and the systemd unit. Raises FailedPrecondition.
 
     The archive contains the local swarmbus, however it was installed. Nothing is downloaded unless the target is a
     different ``system``. ``held`` lists the entries of ``third_party_entries`` that the remote host already has.
     """
     buffer = io.BytesIO()
-    is_same_system = system in {None, this_system()}
+    is_same_system = system in {None, detect_local_platform()}
     own = ((f"swarmbus/{file.relative_to(SOURCE)}", file) for file in SOURCE.rglob("*") if file.is_file())
     # Use the GNU tar format, because the default format adds a second header to every file to store sub-second
     # modification times.
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=_COMPRESSION, format=tarfile.GNU_FORMAT) as archive:
-        with _dependency_files(system or this_system()) as files:
+        with _collect_dependency_files(system or detect_local_platform()) as files:
             for name, path in chain(own, files):
                 if "__pycache__" in name.split("/") or name.partition("/")[0] in held:
                     continue
@@ -96,24 +96,24 @@ def build_archive(held: frozenset[str] = frozenset(), system: System | None = No
                 cache = Path("__pycache__", f"{path.stem}.{sys.implementation.cache_tag}.pyc")
                 if is_same_system and path.suffix == ".py" and (path.parent / cache).is_file():
                     archive.add(path.parent / cache, str(Path(name).parent / cache))
-        archive.add(_unit(), UNIT)
-        _add_record(archive)
+        archive.add(_find_systemd_unit_file(), UNIT)
+        _add_pip_record_file(archive)
     return buffer.getvalue()
 
 
 @contextmanager
-def _dependency_files(system: System) -> Iterator[Iterator[tuple[str, Path]]]:
+def _collect_dependency_files(system: TargetPlatform) -> Iterator[Iterator[tuple[str, Path]]]:
     """Provide the files of all packages that swarmbus needs on a system, with paths relative to ``site-packages``."""
-    packages = tuple(_dependencies("swarmbus"))
-    if system == this_system():
-        yield (file for package in packages for file in _files(package))
+    packages = tuple(_walk_dependencies("swarmbus"))
+    if system == detect_local_platform():
+        yield (file for package in packages for file in _list_package_files(package))
         return
     own = packages[0]
     wanted = [each for each in own.requires or () if "extra ==" not in each]
     known = [f"{each.name}=={each.version}" for each in packages[1:]]
     # Require wheels for compiled packages, because a build from source would target the local host instead of the
     # remote one.
-    compiled = [arg for each in packages if _is_compiled(each) for arg in ("--only-binary", each.name)]
+    compiled = [arg for each in packages if _has_native_code(each) for arg in ("--only-binary", each.name)]
     with TemporaryDirectory() as scratch:
         folder, requirements, constraints = (Path(scratch, name) for name in ("packages", "wanted", "known"))
         requirements.write_text("\n".join(wanted))
@@ -124,17 +124,20 @@ def _dependency_files(system: System) -> Iterator[Iterator[tuple[str, Path]]]:
             *("--requirement", str(requirements), "--constraint", str(constraints)),
         )
         names = {str(each.relative_to(folder)): each for each in folder.rglob("*") if each.is_file()}
-        yield chain(_files(own), ((name, path) for name, path in names.items() if not name.startswith(_UV_ARTIFACTS)))
+        yield chain(
+            _list_package_files(own),
+            ((name, path) for name, path in names.items() if not name.startswith(_UV_ARTIFACTS)),
+        )
 
 
 def third_party_entries() -> dict[str, Path]:
     """Return the top-level directories and files of third-party dependencies, by their names in ``site-packages``."""
-    packages = [package for package in _dependencies("swarmbus") if package.name != "swarmbus"]
-    tops = ((package, name.partition("/")[0]) for package in packages for name, _ in _files(package))
+    packages = [package for package in _walk_dependencies("swarmbus") if package.name != "swarmbus"]
+    tops = ((package, name.partition("/")[0]) for package in packages for name, _ in _list_package_files(package))
     return {top: Path(str(package.locate_file(top))) for package, top in tops}
 
 
-def _add_record(archive: tarfile.TarFile) -> None:
+def _add_pip_record_file(archive: tarfile.TarFile) -> None:
     """Add a pip RECORD file for swarmbus, so that the installation can be replaced, and copied to further hosts."""
     names = archive.getnames()
     dist_info = next(name.partition("/")[0] for name in names if re.match(r"swarmbus-[^/]*\.dist-info/", name))
@@ -146,7 +149,7 @@ def _add_record(archive: tarfile.TarFile) -> None:
     archive.addfile(member, io.BytesIO(text))
 
 
-def _unit() -> Path:
+def _find_systemd_unit_file() -> Path:
     """Return the path of the systemd unit in a virtual environment, the .deb package, or a checkout."""
     units = Path("lib/systemd/system", UNIT)
     paths = (Path(sys.prefix, units), Path("/", units), SOURCE.parent / "packaging" / UNIT)
@@ -156,7 +159,7 @@ def _unit() -> Path:
     return found
 
 
-def _dependencies(name: str) -> Iterator[Distribution]:
+def _walk_dependencies(name: str) -> Iterator[Distribution]:
     """Yield a package and each of its transitive dependencies once, excluding optional extras."""
     waiting, seen = [name], {name}
     while waiting:
@@ -173,11 +176,11 @@ def _dependencies(name: str) -> Iterator[Distribution]:
                 waiting.append(other)
 
 
-def _is_compiled(package: Distribution) -> bool:
+def _has_native_code(package: Distribution) -> bool:
     return "Root-Is-Purelib: false" in (package.read_text("WHEEL") or "")
 
 
-def _files(package: Distribution) -> Iterator[tuple[str, Path]]:
+def _list_package_files(package: Distribution) -> Iterator[tuple[str, Path]]:
     """Yield a package's files with paths relative to ``site-packages``. For swarmbus itself, yield only METADATA."""
     if package.files is None:
         raise FailedPrecondition(f"cannot determine which files belong to {package.name}: install swarmbus with pip")

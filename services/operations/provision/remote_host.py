@@ -29,14 +29,14 @@ class RemoteHost:
         The last of ``modules`` is the script to run. The others are the swarmbus modules that the script imports.
         """
         self.target = target.removeprefix(SSH)
-        self._program = _program(modules or (remote_install,))
+        self._program = _bundle_modules_as_script(modules or (remote_install,))
 
     def __str__(self) -> str:
         return self.target or "the local host"
 
     def run_step(self, verb: str, response_type: type[_ResponseT], archive: bytes = b"", **request: Any) -> _ResponseT:
         """Run one step of the script on the host. Raises Unavailable or FailedPrecondition."""
-        script = _bootstrap_script(len(self._program))
+        script = _build_bootstrap_script(len(self._program))
         argv = [*SSH_COMMAND, *ssh_target_args(self.target), f"sh -c {shlex.quote(script)}"]
         done = subprocess.run(
             argv if self.target else ["sh", "-c", script],
@@ -46,13 +46,13 @@ class RemoteHost:
         )
         if done.returncode == 0:
             return msgspec.json.decode(done.stdout.splitlines()[-1], type=response_type)
-        reason = remote_install.last_line(done.stderr.decode(errors="replace"))
+        reason = remote_install.get_last_error_line(done.stderr.decode(errors="replace"))
         if done.returncode == _SSH_FAILED and self.target:
             raise Unavailable(f"cannot connect to {self}: {reason}")
         raise FailedPrecondition(f"{self}: {reason}")
 
 
-def _program(modules: Sequence[ModuleType]) -> bytes:
+def _bundle_modules_as_script(modules: Sequence[ModuleType]) -> bytes:
     """Return a script that runs the last module and makes the other modules importable by name."""
     *others, main = [(module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8")) for module in modules]
     lines = ["import sys, types"]
@@ -62,7 +62,7 @@ def _program(modules: Sequence[ModuleType]) -> bytes:
     return "\n".join([*lines, f"exec({main[1]!r})\n"]).encode()
 
 
-def _bootstrap_script(length: int) -> str:
+def _build_bootstrap_script(length: int) -> str:
     """Return a POSIX shell script that makes Python read and run ``length`` bytes of code, as root if possible."""
     own = f"python{sys.version_info[0]}.{sys.version_info[1]}"
     loader = f"import sys; exec(sys.stdin.buffer.read({length}))"

@@ -51,7 +51,7 @@ It runs with whichever swarmbus release is installed on the host, so it must use
 """
 
 
-def serve(verbs: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]]) -> None:
+def handle_stdin_request(verbs: Mapping[str, Callable[[dict[str, Any]], dict[str, Any]]]) -> None:
     """Read one request from standard input and run it."""
     request = json.loads(sys.stdin.buffer.readline())
     try:
@@ -70,7 +70,7 @@ def install_dir() -> Path:
     return Path(INSTALL_DIR) if is_root() else Path.home() / ".local" / "share" / "swarmbus"
 
 
-def state_dir(settings: dict[str, str]) -> Path:
+def get_state_dir(settings: dict[str, str]) -> Path:
     given = settings.get(PREFIX + "STATE_DIR")
     own = Path(STATE) if is_root() else Path.home() / ".local" / "state" / "swarmbus"
     return Path(given) if given else own
@@ -78,29 +78,35 @@ def state_dir(settings: dict[str, str]) -> Path:
 
 def has_systemd() -> bool:
     """Return whether systemd can run the node: it is installed and running, and this process is root."""
-    return is_root() and bool(shutil.which("systemctl")) and not failure("systemctl", "show", "--property=Version")
+    return (
+        is_root()
+        and bool(shutil.which("systemctl"))
+        and not run_and_get_error("systemctl", "show", "--property=Version")
+    )
 
 
-def check(request: dict[str, Any]) -> dict[str, Any]:
+def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
     """Report the state of the host without changing it."""
     settings = request["settings"]
     program = install_dir() / "bin" / "supervisor"
-    certificates = state_dir(settings) / "certificates"
-    is_node = has_identity(state_dir(settings))
+    certificates = get_state_dir(settings) / "certificates"
+    is_node = has_node_identity(get_state_dir(settings))
     cluster_id = ""
     if is_node and program.exists():
-        cluster_id = output_of(str(install_dir() / "bin" / "python3"), "-P", "-c", _CLUSTER, str(certificates))
+        cluster_id = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _CLUSTER, str(certificates))
     return {
         "system": [sys.version_info[:2], platform.machine(), platform.libc_ver()[0]],
         "home": str(install_dir()),
-        "installed": output_of(str(program), "--version") if program.exists() else "",
+        "installed": run_and_get_output(str(program), "--version") if program.exists() else "",
         "is_taken": install_dir().exists() and not program.exists() and any(install_dir().iterdir()),
-        "state_dir": str(state_dir(settings)),
+        "state_dir": str(get_state_dir(settings)),
         "is_node": is_node,
         "cluster_id": cluster_id,
-        "unreached": {address: why for address in request["managers"] for why in [connection_error(address)] if why},
-        "lone_address": "" if has_default_route() else ssh_address(),
-        "ports_taken": [] if is_node else ports_taken(settings.get(PREFIX + "LISTEN_REMOTE_API", "0.0.0.0:4242")),
+        "unreached": {
+            address: why for address in request["managers"] for why in [probe_manager_connection(address)] if why
+        },
+        "lone_address": "" if has_default_route() else get_ssh_server_address(),
+        "ports_taken": [] if is_node else find_ports_in_use(settings.get(PREFIX + "LISTEN_REMOTE_API", "0.0.0.0:4242")),
     }
 
 
@@ -114,7 +120,7 @@ def has_default_route() -> bool:
         return True
 
 
-def ssh_address() -> str:
+def get_ssh_server_address() -> str:
     """Return this host's address on the ssh connection.
 
     The result is empty under sudo, which clears ``SSH_CONNECTION``.
@@ -123,12 +129,12 @@ def ssh_address() -> str:
     return fields[2] if len(fields) > 2 else ""
 
 
-def has_identity(state: Path) -> bool:
+def has_node_identity(state: Path) -> bool:
     """Return whether a state directory belongs to a node that has joined a cluster."""
     return (state / "certificates" / "swarm-node.crt").exists()
 
 
-def connection_error(address: str) -> str:
+def probe_manager_connection(address: str) -> str:
     """Return the error from connecting to a manager, or an empty string if the connection succeeds."""
     host, _, port = address.rpartition(":")
     try:
@@ -138,7 +144,7 @@ def connection_error(address: str) -> str:
     return ""
 
 
-def ports_taken(address: str) -> list[int]:
+def find_ports_in_use(address: str) -> list[int]:
     """Return the remote API ports that are already in use."""
     host, _, port = address.rpartition(":")
     taken = []
@@ -167,7 +173,7 @@ def engine(request: dict[str, Any]) -> dict[str, Any]:
     return {"installed": ENGINES[tool]}
 
 
-def sandbox(request: dict[str, Any]) -> dict[str, Any]:
+def install_bubblewrap(request: dict[str, Any]) -> dict[str, Any]:
     """Install bubblewrap if it is missing, or report the reason that it can't be installed.
 
     bubblewrap isolates native processes and mounts their volumes.
@@ -191,9 +197,9 @@ def install_os_package(tool: str, package: str, *then: str) -> str:
     """
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     for command in (*(["apt-get update"] if tool == "apt-get" else []), f"{tool} install -y {package}", *then):
-        done = run(*command.split(), env=environment, stdin=subprocess.DEVNULL)
+        done = run_command(*command.split(), env=environment, stdin=subprocess.DEVNULL)
         if done.returncode:
-            return f"`{command}`: {last_line(done.stderr or done.stdout)}"
+            return f"`{command}`: {get_last_error_line(done.stderr or done.stdout)}"
     return ""
 
 
@@ -202,7 +208,7 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
     final = install_dir()
     final.parent.mkdir(parents=True, exist_ok=True)
 
-    def prepare(staging: Path) -> None:
+    def create_virtualenv(staging: Path) -> None:
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(staging)], check=True, capture_output=True)
         for name in PROGRAMS:
             entry_point = "main" if name == "supervisor" else "command"
@@ -212,7 +218,7 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
             )
             program.chmod(0o755)
 
-    install_atomically(final, prepare)
+    install_atomically(final, create_virtualenv)
     link_executables(final / "bin")
     return {}
 
@@ -226,12 +232,12 @@ def install_atomically(final: Path, prepare: Callable[[Path], object], old: Path
     shutil.rmtree(str(staging), ignore_errors=True)
     try:
         prepare(staging)
-        unpack(staging)
+        extract_archive(staging)
         python = str(staging / "bin" / "python3")
-        why = failure(python, *SUPERVISOR, "--version")
+        why = run_and_get_error(python, *SUPERVISOR, "--version")
         if why:
             sys.exit(f"the uploaded swarmbus does not run on the host: {why}")
-        run(
+        run_command(
             python,
             "-m",
             "compileall",
@@ -240,7 +246,7 @@ def install_atomically(final: Path, prepare: Callable[[Path], object], old: Path
             str(staging),
             "-p",
             str(final),
-            str(packages_of(staging) / "swarmbus"),
+            str(find_site_packages(staging) / "swarmbus"),
         )
         if old is not None:
             os.replace(str(final), str(old))
@@ -261,9 +267,9 @@ def link_executables(programs: Path) -> None:
             link.symlink_to(programs / name)
 
 
-def unpack(staging: Path) -> None:
+def extract_archive(staging: Path) -> None:
     """Extract the archive into a virtual environment, replacing other versions of its packages."""
-    packages, replaced = packages_of(staging), set()
+    packages, replaced = find_site_packages(staging), set()
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|gz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         for member in archive:
@@ -278,7 +284,7 @@ def unpack(staging: Path) -> None:
     os.replace(str(packages / UNIT), str(unit))
 
 
-def packages_of(install_dir: Path) -> Path:
+def find_site_packages(install_dir: Path) -> Path:
     return next((install_dir / "lib").glob("python3*")) / "site-packages"
 
 
@@ -286,27 +292,27 @@ def remove_package(packages: Path, name: str) -> None:
     """Remove any installed version of a package directory or of its ``.dist-info``."""
     for path in list(packages.iterdir()):
         is_dist_info = path.suffix == Path(name).suffix == ".dist-info"
-        if path.name == name or (is_dist_info and package_name(path.name) == package_name(name)):
+        if path.name == name or (is_dist_info and parse_package_name(path.name) == parse_package_name(name)):
             shutil.rmtree(str(path)) if path.is_dir() else path.unlink()
 
 
-def package_name(name: str) -> str:
+def parse_package_name(name: str) -> str:
     """Return the normalized package name of a ``.dist-info`` directory, without the version."""
     return re.sub(r"[-_.]+", "-", name.partition("-")[0]).lower()
 
 
-def start(request: dict[str, Any]) -> dict[str, Any]:
+def start_node(request: dict[str, Any]) -> dict[str, Any]:
     """Start the node, with systemd if available, and return when the node is ready."""
     settings = request["settings"]
-    state = state_dir(settings)
+    state = get_state_dir(settings)
     settings[PREFIX + "STATE_DIR"] = str(state)
     program = str(install_dir() / "bin" / "supervisor")
     by = ""
-    if status_of(program, state).get("state") != "ready":
+    if get_node_status(program, state).get("state") != "ready":
         by = "systemd" if has_systemd() else "itself"
         launch = start_with_systemd if by == "systemd" else start_detached
         launch(program, state, settings, request["token"])
-    status = status_of(program, state)
+    status = get_node_status(program, state)
     return {
         "by": by,
         "node_id": status.get("node_id", ""),
@@ -320,12 +326,12 @@ def start_detached(program: str, state: Path, settings: dict[str, str], token: s
     if token:
         settings[PREFIX + "JOIN_TOKEN_FILE"] = "-"
     state.parent.mkdir(parents=True, exist_ok=True)
-    why = failure(program, "up", "--detach", env={**os.environ, **settings}, input=token + "\n")
+    why = run_and_get_error(program, "up", "--detach", env={**os.environ, **settings}, input=token + "\n")
     if why:
         sys.exit(why)
 
 
-def quoted(text: str) -> str:
+def quote_systemd_value(text: str) -> str:
     """Quote a value for a systemd environment file (systemd.exec(5), EnvironmentFile)."""
     return '"' + re.sub(r'(["\\`$])', r"\\\1", text) + '"'
 
@@ -333,7 +339,7 @@ def quoted(text: str) -> str:
 def start_with_systemd(program: str, state: Path, settings: dict[str, str], token: str) -> None:
     """Enable and start the node's systemd unit. If a new node doesn't become ready, undo the changes."""
     before = SETTINGS.read_text() if SETTINGS.exists() else None
-    is_new = not has_identity(state)
+    is_new = not has_node_identity(state)
     if token:
         settings[PREFIX + "JOIN_TOKEN_FILE"] = str(TOKEN)
         TOKEN.unlink() if TOKEN.exists() else None
@@ -342,16 +348,20 @@ def start_with_systemd(program: str, state: Path, settings: dict[str, str], toke
     if is_new:
         other_lines = [line for line in (before or "").splitlines() if line.partition("=")[0].strip() not in settings]
         SETTINGS.parent.mkdir(parents=True, exist_ok=True)
-        lines = [*other_lines, *(f"{name}={quoted(text)}" for name, text in settings.items()), ""]
+        lines = [*other_lines, *(f"{name}={quote_systemd_value(text)}" for name, text in settings.items()), ""]
         SETTINGS.touch(0o600)
         SETTINGS.write_text("\n".join(lines))
     try:
-        unit = str(install_dir() / "lib" / "systemd" / "system" / UNIT) if failure("systemctl", "cat", UNIT) else UNIT
+        unit = (
+            str(install_dir() / "lib" / "systemd" / "system" / UNIT)
+            if run_and_get_error("systemctl", "cat", UNIT)
+            else UNIT
+        )
         started_at = f"@{int(time.time())}"  # noqa: TID251 - the swarmbus clock isn't installed yet
-        why = failure("systemctl", "enable", "--now", unit) or wait_ready(program, state)
-        why = why and (reason_since(started_at) or why)
+        why = run_and_get_error("systemctl", "enable", "--now", unit) or wait_ready(program, state)
+        why = why and (find_last_exit_reason(started_at) or why)
         if why and is_new:
-            run("systemctl", "disable", "--now", UNIT)
+            run_command("systemctl", "disable", "--now", UNIT)
             SETTINGS.unlink() if before is None else SETTINGS.write_text(before)
         if why:
             sys.exit(why)
@@ -363,50 +373,60 @@ def wait_ready(program: str, state: Path) -> str:
     """Wait until the node is ready. Return an error message on failure, or an empty string on success."""
     end = time.monotonic() + READY_TIMEOUT_S  # noqa: TID251 - the swarmbus clock isn't installed yet
     while time.monotonic() < end:  # noqa: TID251 - the swarmbus clock isn't installed yet
-        if status_of(program, state).get("state") == "ready":
+        if get_node_status(program, state).get("state") == "ready":
             return ""
-        if not failure("systemctl", "is-failed", "--quiet", UNIT):
+        if not run_and_get_error("systemctl", "is-failed", "--quiet", UNIT):
             break
         select.select([], [], [], CHECK_INTERVAL_S)
     return f"the node is not ready: run `journalctl -u {UNIT}` on the host for details"
 
 
-def reason_since(moment: str, unit: str = UNIT) -> str:
+def find_last_exit_reason(moment: str, unit: str = UNIT) -> str:
     """Return the last exit reason that the node logged since ``moment``, or an empty string if there is none."""
-    log = output_of("journalctl", "--unit", unit, "--since", moment, "--output", "cat")
+    log = run_and_get_output("journalctl", "--unit", unit, "--since", moment, "--output", "cat")
     reasons = [line[len(ERROR_PREFIX) :] for line in log.splitlines() if line.startswith(ERROR_PREFIX)]
     return reasons[-1] if reasons else ""
 
 
-def status_of(program: str, state: Path) -> dict[str, Any]:
+def get_node_status(program: str, state: Path) -> dict[str, Any]:
     """Return the node's status, or an empty dict if no node is running."""
-    status: dict[str, Any] = json.loads(output_of(program, "status", "--json", "--state-dir", str(state)) or "{}")
+    status: dict[str, Any] = json.loads(
+        run_and_get_output(program, "status", "--json", "--state-dir", str(state)) or "{}"
+    )
     return status
 
 
-def run(*command: str, **options: Any) -> subprocess.CompletedProcess[str]:
+def run_command(*command: str, **options: Any) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, errors="replace", check=False, **options)
 
 
-def failure(*command: str, **options: Any) -> str:
+def run_and_get_error(*command: str, **options: Any) -> str:
     """Run a command and return its last error line, or an empty string if it succeeds."""
-    done = run(*command, **options)
-    return last_line(done.stderr) if done.returncode else ""
+    done = run_command(*command, **options)
+    return get_last_error_line(done.stderr) if done.returncode else ""
 
 
-def output_of(*command: str) -> str:
+def run_and_get_output(*command: str) -> str:
     """Return a command's output, or an empty string if the command fails."""
     try:
-        done = run(*command)
+        done = run_command(*command)
     except OSError:
         return ""
     return "" if done.returncode else done.stdout.strip()
 
 
-def last_line(text: str) -> str:
+def get_last_error_line(text: str) -> str:
     lines = [line for line in text.splitlines() if line.strip()] or ["no error message"]
     return lines[-1][len(ERROR_PREFIX) :] if lines[-1].startswith(ERROR_PREFIX) else lines[-1]  # noqa: FURB188 - this script must run on Python 3.7, which lacks removeprefix
 
 
 if __name__ == "__main__":
-    serve({"check": check, "engine": engine, "install": install, "sandbox": sandbox, "start": start})
+    handle_stdin_request(
+        {
+            "check": inspect_host,
+            "engine": engine,
+            "install": install,
+            "sandbox": install_bubblewrap,
+            "start": start_node,
+        }
+    )

@@ -13,7 +13,7 @@ from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.runtime.text_files import read_text
 from swarmbus.operations.images.requirements import find_lock
 from swarmbus.spec.stack.procfile import PROCFILE, read_procfile
-from swarmbus.spec.text_files import text_of
+from swarmbus.spec.text_files import read_user_file
 
 STACK_FILES: Final = ("stack.yaml", "stack.yml")
 COMPOSE_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
@@ -45,12 +45,12 @@ def read_app_definition(directory: Path) -> AppDefinition:
     Raises InvalidArgument, with a suggested Procfile, if it has none.
     """
     for name in (*STACK_FILES, *COMPOSE_FILES):
-        text = text_of(directory / name, "deploy") if (directory / name).exists() else ""
+        text = read_user_file(directory / name, "deploy") if (directory / name).exists() else ""
         # Ignore an empty file, because the shell creates one before it runs `swarmctl deploy --print > stack.yaml`.
         if text.strip() and (name in STACK_FILES or _PROCESS_DRIVER.search(text)):
             return AppDefinition(name, text, {})
     if (directory / PROCFILE).exists():
-        text = text_of(directory / PROCFILE, "deploy")
+        text = read_user_file(directory / PROCFILE, "deploy")
         return AppDefinition(PROCFILE, text, read_procfile(text))
     hint = f"create a {PROCFILE} with one line for each process, for example\n      web: {_suggest_command(directory)}\n    {PORT_HINT}"
     raise InvalidArgument.of(
@@ -63,7 +63,7 @@ def _suggest_command(directory: Path) -> str:
     for name, line in START_COMMANDS.items():
         if (directory / name).exists():
             return line
-    scripts = _project(directory).get("scripts")
+    scripts = _read_project_table(directory).get("scripts")
     entry = next(iter(scripts.values()), "") if isinstance(scripts, dict) else ""
     module, _, function = str(entry).partition(":")
     if not function:
@@ -72,7 +72,7 @@ def _suggest_command(directory: Path) -> str:
     return f'{source}python3 -c "from {module} import {function}; {function}()"'
 
 
-def _project(directory: Path) -> dict[str, Any]:
+def _read_project_table(directory: Path) -> dict[str, Any]:
     try:
         found = tomllib.loads(read_text(directory / "pyproject.toml")).get("project", {})
     # Ignore a missing or invalid file here. The code that requires pyproject.toml reports the error.
@@ -86,7 +86,7 @@ def default_stack_name(directory: Path) -> str:
     return _INVALID_CHARACTERS.sub("-", directory.absolute().name.lower()).strip("-")
 
 
-def describe_python(directory: Path, trees: Mapping[str, Path], *, is_new: bool) -> str:
+def describe_python_runtime(directory: Path, trees: Mapping[str, Path], *, is_new: bool) -> str:
     """Describe the packages and Python version that an application bundles.
 
     The description lists the architectures if there are several. For a new application, it explains how to select
@@ -96,7 +96,7 @@ def describe_python(directory: Path, trees: Mapping[str, Path], *, is_new: bool)
     lock = find_lock(directory)
     summary = format_count(len(list(packages.glob("*.dist-info"))), "package") + (f" from {lock.name}" if lock else "")
     version = packages.parent.name.removeprefix("python")
-    is_chosen = (directory / ".python-version").exists() or "requires-python" in _project(directory)
+    is_chosen = (directory / ".python-version").exists() or "requires-python" in _read_project_table(directory)
     hint = "" if is_chosen or not is_new else " (the newest that uv has locally; use .python-version to select another)"
     architectures = f" for {' and '.join(trees)}" if len(trees) > 1 else ""
     return f"{summary}, Python {version}{architectures}{hint}"

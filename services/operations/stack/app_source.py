@@ -23,7 +23,7 @@ _SUBDIRECTORY_SEPARATOR: Final = "//"
 """Separates a repository from the subdirectory in it."""
 
 
-class Origin(NamedTuple):
+class AppOrigin(NamedTuple):
     """The origin of an application, which its services store as a label.
 
     It consists of the repository and subdirectory, if any, and the host and directory of the first deployment.
@@ -43,19 +43,19 @@ class Origin(NamedTuple):
         return f"{repository}{self.location}"
 
 
-def origin_of(directory: Path) -> Origin:
+def detect_app_origin(directory: Path) -> AppOrigin:
     directory = directory.resolve()
-    lines = _git(directory, "config", "--get-regexp", r"^remote\..*\.url$").splitlines()
+    lines = _run_git(directory, "config", "--get-regexp", r"^remote\..*\.url$").splitlines()
     remotes = dict(line.partition(" ")[::2] for line in lines)
     origin_first = sorted(remotes, key=lambda name: name != "remote.origin.url")
-    found = filter(None, (_repository(remotes[name]) for name in origin_first))
-    subdirectory = _git(directory, "rev-parse", "--show-prefix").rstrip("/") if remotes else ""
-    return Origin(tuple(dict.fromkeys(found)), subdirectory, f"{os.uname().nodename}:{directory}")
+    found = filter(None, (_normalize_repository_url(remotes[name]) for name in origin_first))
+    subdirectory = _run_git(directory, "rev-parse", "--show-prefix").rstrip("/") if remotes else ""
+    return AppOrigin(tuple(dict.fromkeys(found)), subdirectory, f"{os.uname().nodename}:{directory}")
 
 
-def is_different_app(stored_label: str, local: Origin) -> bool:
+def is_different_app(stored_label: str, local: AppOrigin) -> bool:
     """Return whether an origin label belongs to a different application than the local one."""
-    repository, location = _parts(stored_label)
+    repository, location = _split_origin_label(stored_label)
     url, _, subdirectory = repository.partition(_SUBDIRECTORY_SEPARATOR)
     if url and local.repositories:
         if url not in local.repositories:
@@ -65,37 +65,41 @@ def is_different_app(stored_label: str, local: Origin) -> bool:
     host, _, path = location.partition(":")
     if location == local.location or host != local.location.partition(":")[0] or not os.path.isdir(path):
         return False
-    other = origin_of(Path(path))
+    other = detect_app_origin(Path(path))
     return not set(other.repositories) & set(local.repositories)
 
 
-def updated_label(stored_label: str, local: Origin) -> str:
+def update_origin_label(stored_label: str, local: AppOrigin) -> str:
     """Return the origin label to store when the same application is redeployed.
 
     Deploying from another host or directory doesn't change the label.
     """
-    return stored_label if stored_label and (_parts(stored_label)[0] or not local.repositories) else local.label
+    return (
+        stored_label
+        if stored_label and (_split_origin_label(stored_label)[0] or not local.repositories)
+        else local.label
+    )
 
 
 def format_origin(stored_label: str) -> str:
     """Format an origin label for display."""
-    repository, location = _parts(stored_label)
+    repository, location = _split_origin_label(stored_label)
     return repository.removesuffix(_SUBDIRECTORY_SEPARATOR).replace(_SUBDIRECTORY_SEPARATOR, "/") or location
 
 
-def version_of(directory: Path, clock: Clock) -> str:
+def compute_version_name(directory: Path, clock: Clock) -> str:
     """Return a version name: the git commit, plus a timestamp if there are uncommitted changes.
 
     Outside a git checkout, the name is only the timestamp.
     """
     now = strftime("%Y%m%d-%H%M%S", localtime(clock.wall()))
-    commit = _git(directory, "rev-parse", "--short", "HEAD")
+    commit = _run_git(directory, "rev-parse", "--short", "HEAD")
     if not commit:
         return now
-    return f"{commit}-{now}" if _git(directory, "status", "--porcelain", "--", ".") else commit
+    return f"{commit}-{now}" if _run_git(directory, "status", "--porcelain", "--", ".") else commit
 
 
-def _parts(label: str) -> tuple[str, str]:
+def _split_origin_label(label: str) -> tuple[str, str]:
     """Split an origin label into its repository, which may be empty, and its location (HOST:PATH).
 
     The two are distinguished by ``:/``, which occurs only in a location.
@@ -104,18 +108,18 @@ def _parts(label: str) -> tuple[str, str]:
     return ("", label) if ":/" in first or not rest else (first, rest)
 
 
-def _repository(url: str) -> str:
+def _normalize_repository_url(url: str) -> str:
     """Normalize a remote URL to HOST/PATH, without protocol or user. Return an empty string for a local path."""
     found = None if url.startswith(("/", ".", "file:")) else _REMOTE.fullmatch(url)
     return f"{found['host'].lower()}/{found['path'].strip('/')}".replace(" ", "%20") if found else ""
 
 
-def _repository_root(local: Origin) -> Path:
+def _repository_root(local: AppOrigin) -> Path:
     directory = Path(local.location.partition(":")[2])
     return directory.parents[local.subdirectory.count("/")] if local.subdirectory else directory
 
 
-def _git(directory: Path, *args: str) -> str:
+def _run_git(directory: Path, *args: str) -> str:
     """Return the output of a git command, or an empty string if git is missing or the directory isn't a checkout."""
     try:
         done = subprocess.run(("git", "-C", str(directory), *args), capture_output=True, text=True, check=False)

@@ -16,30 +16,36 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.secrets_configs import Rotation
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
-from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, fingerprint_labels
+from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, select_fingerprint_labels
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context, run_blocking
-from swarmbus.operations.stack.plan import Plan, Step, Verb, runs_once
+from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, is_unscheduled_job
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.networks import with_network_ids
-from swarmbus.spec.stack.secrets_configs import PayloadStep, StackPayload, config_spec, secret_spec, with_ids
+from swarmbus.spec.stack.secrets_configs import (
+    ObjectDeployStep,
+    StackSecretOrConfig,
+    build_config_spec,
+    build_secret_spec,
+    resolve_secret_and_config_ids,
+)
 
 SpecT = TypeVar("SpecT", SecretSpec, ConfigSpec)
 PROGRESS_VERBS: dict[str, str] = {
     "rotate": "rotating",
-    Verb.CREATE: "creating",
-    Verb.UPDATE: "updating",
-    Verb.LEAVE: "leaving",
-    Verb.REMOVE: "removing",
+    PlanAction.CREATE: "creating",
+    PlanAction.UPDATE: "updating",
+    PlanAction.LEAVE: "leaving",
+    PlanAction.REMOVE: "removing",
 }
 PayloadsByName = Mapping[tuple[str, str], Secret | Config]
 """Current secrets and configs by object type and name."""
 
 
-async def all_payloads(client: Client, compared: Iterable[str] = ()) -> tuple[Secret | Config, ...]:
+async def list_secrets_and_configs(client: Client, compared: Iterable[str] = ()) -> tuple[Secret | Config, ...]:
     """Return all versions of all secrets and configs. Only the configs named in ``compared`` include their data."""
     configs = await client.configs.list(bare=True)
     if names := tuple(compared):
@@ -47,85 +53,89 @@ async def all_payloads(client: Client, compared: Iterable[str] = ()) -> tuple[Se
     return (*await client.secrets.list(), *configs)
 
 
-def current(payloads: Iterable[Secret | Config]) -> dict[tuple[str, str], Secret | Config]:
+def select_current_versions(payloads: Iterable[Secret | Config]) -> dict[tuple[str, str], Secret | Config]:
     """Return the current version of each secret and config, keyed by object type and name."""
     found = (each for each in payloads if not each.superseded_by)
     return {("secret" if isinstance(each, Secret) else "config", each.name): each for each in found}
 
 
-def of_stack(existing: PayloadsByName, label: str, stack: str) -> set[tuple[str, str]]:
+def filter_keys_by_stack(existing: PayloadsByName, label: str, stack: str) -> set[tuple[str, str]]:
     return {key for key, each in existing.items() if each.spec.annotations.labels.get(label) == stack}
 
 
-async def _apply_payload(client: Client, plan: Plan, step: PayloadStep, payloads: Iterable[StackPayload]) -> Plan:
+async def _apply_secret_or_config(
+    client: Client, plan: DeploymentPlan, step: ObjectDeployStep, payloads: Iterable[StackSecretOrConfig]
+) -> DeploymentPlan:
     """Create, rotate, or relabel a secret or config, and return the plan with that object's ID in its service specs."""
     payload = next(each for each in payloads if (each.noun, each.name) == (step.noun, step.name))
     assert payload.data is not None, "external secrets and configs have no step"
     written: Secret | Config
     rotation = Rotation()
     if step.noun == "secret":
-        secret = await run_blocking(secret_spec, payload, SystemIds().secret("salt", SALT_BYTES))
+        secret = await run_blocking(build_secret_spec, payload, SystemIds().generate_secret("salt", SALT_BYTES))
         if step.verb == "rotate":
             rotation = await client.secrets.rotate(step.name, secret.data)
         written = await (
             client.secrets.create(secret)
             if step.verb == "create"
-            else client.secrets.update(step.name, lambda old: _relabelled(old, secret))
+            else client.secrets.update(step.name, lambda old: _with_new_labels(old, secret))
         )
     else:
-        config = config_spec(payload)
+        config = build_config_spec(payload)
         if step.verb == "rotate":
             rotation = await client.configs.rotate(step.name, config.data)
         written = await (
             client.configs.create(config)
             if step.verb == "create"
-            else client.configs.update(step.name, lambda old: _relabelled(old, config))
+            else client.configs.update(step.name, lambda old: _with_new_labels(old, config))
         )
     ids = {(step.noun, step.name): (rotation.secret or rotation.config or written).id}
-    return _with_references(plan, partial(with_ids, ids=ids), rotation.services)
+    return _with_resolved_references(plan, partial(resolve_secret_and_config_ids, ids=ids), rotation.services)
 
 
-def _relabelled(old: SpecT, new: SpecT) -> SpecT:
-    labels = {**fingerprint_labels(old.annotations.labels), **new.annotations.labels}
+def _with_new_labels(old: SpecT, new: SpecT) -> SpecT:
+    labels = {**select_fingerprint_labels(old.annotations.labels), **new.annotations.labels}
     return replace(old, annotations=replace(new.annotations, labels=labels))
 
 
-def _with_references(plan: Plan, resolve: Callable[[ServiceSpec], ServiceSpec], rotated: Container[str] = ()) -> Plan:
+def _with_resolved_references(
+    plan: DeploymentPlan, resolve: Callable[[ServiceSpec], ServiceSpec], rotated: Container[str] = ()
+) -> DeploymentPlan:
     """Return the plan with ``resolve`` applied to each service spec, which inserts a new secret, config, or network ID.
 
     Rotating a secret or config has already put the new ID into the services named in ``rotated``. Their old specs in
     the plan get the ID too, so that the rotation isn't mistaken for a concurrent change.
     """
 
-    def resolved(step: Step) -> Step:
+    def resolve_step(step: ServiceStep) -> ServiceStep:
         if step.spec is None:
             return step
         spec = resolve(step.spec)
         old = resolve(step.old) if step.old is not None and step.name in rotated else step.old
-        return replace(step, spec=spec, old=old, verb=Verb.UPDATE if old not in (None, spec) else step.verb)
+        return replace(step, spec=spec, old=old, verb=PlanAction.UPDATE if old not in (None, spec) else step.verb)
 
-    return replace(plan, steps=tuple(map(resolved, plan.steps)))
+    return replace(plan, steps=tuple(map(resolve_step, plan.steps)))
 
 
-async def apply_payloads(context: Context, file: StackFile, plan: Plan) -> Plan:
+async def apply_stack_resources(context: Context, file: StackFile, plan: DeploymentPlan) -> DeploymentPlan:
     """Create or update the plan's networks, secrets, and configs, and return the plan with their IDs."""
     for step in plan.payloads:
         if step.verb in {"leave", "remove"}:
             continue
-        context.output.note(f"{PROGRESS_VERBS[step.verb]} {step.noun} {step.name}")
+        context.output.print_to_stderr(f"{PROGRESS_VERBS[step.verb]} {step.noun} {step.name}")
         if step.noun == NETWORK:
             spec = next(each.spec for each in file.networks if each.name == step.name)
             assert spec is not None, "external networks have no step"
             network = await context.client.networks.create(spec)
-            plan = _with_references(plan, partial(with_network_ids, existing={step.name: network}))
+            plan = _with_resolved_references(plan, partial(with_network_ids, existing={step.name: network}))
         else:
-            plan = await _apply_payload(context.client, plan, step, file.payloads)
+            plan = await _apply_secret_or_config(context.client, plan, step, file.payloads)
     return plan
 
 
-async def remove_payload(context: Context, noun: str, name: str) -> None:
+async def remove_stack_resource(context: Context, noun: str, name: str) -> None:
     """Remove a network, secret, or config. Raises a SwarmError if it is in use."""
-    context.output.note(f"removing {noun} {name}")
+    context.output.print_to_stderr(f"removing {noun} {name}")
     match noun:
         case "secret":
             await context.client.secrets.remove(name)
@@ -135,28 +145,30 @@ async def remove_payload(context: Context, noun: str, name: str) -> None:
             await context.client.networks.remove(name)
 
 
-async def with_failed_jobs(context: Context, plan: Plan) -> Plan:
+async def with_failed_jobs(context: Context, plan: DeploymentPlan) -> DeploymentPlan:
     """Return the plan with steps that rerun its failed jobs."""
     return replace(plan, steps=tuple([await _rerun_if_failed(context, step) for step in plan.steps]))
 
 
-async def _rerun_if_failed(context: Context, step: Step) -> Step:
+async def _rerun_if_failed(context: Context, step: ServiceStep) -> ServiceStep:
     """If the step leaves a failed job unchanged, return a step that reruns the job. Otherwise, return the step as it
     is.
 
     The job may succeed now, because a dependency that was missing, such as a database, may have become available.
     """
     spec = step.spec
-    if step.verb is not Verb.LEAVE or spec is None or step.service_id is None or not runs_once(spec):
+    if step.verb is not PlanAction.LEAVE or spec is None or step.service_id is None or not is_unscheduled_job(spec):
         return step
     async with aclosing(context.client.services.progress(step.service_id)) as found:
         if (await anext(found)).stage is not Stage.FAILED:
             return step
     again = replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
-    return replace(step, verb=Verb.UPDATE, spec=again)
+    return replace(step, verb=PlanAction.UPDATE, spec=again)
 
 
-async def apply_step(context: Context, step: Step, existing: Mapping[ServiceId, Service]) -> Service | None:
+async def apply_service_step(
+    context: Context, step: ServiceStep, existing: Mapping[ServiceId, Service]
+) -> Service | None:
     """Apply a step. Raises Conflict if the service changed after planning, or NotFound if it was removed."""
     services = context.client.services
     if step.spec is None:
@@ -168,9 +180,9 @@ async def apply_step(context: Context, step: Step, existing: Mapping[ServiceId, 
             return await services.create(step.spec)
         except AlreadyExists:
             raise concurrent_change_error(step.name, "created") from None
-    if step.verb is Verb.LEAVE:
+    if step.verb is PlanAction.LEAVE:
         return existing.get(step.service_id) or await services.get(step.service_id)
-    return await _update(context, step)
+    return await _update_service(context, step)
 
 
 def concurrent_change_error(name: str, done: str = "changed") -> Conflict:
@@ -180,7 +192,7 @@ def concurrent_change_error(name: str, done: str = "changed") -> Conflict:
     return conflict
 
 
-async def _update(context: Context, step: Step) -> Service:
+async def _update_service(context: Context, step: ServiceStep) -> Service:
     """Update a service to the planned spec.
 
     Since the plan was computed, only the service's task bookkeeping may have changed. Raises Conflict if the current
@@ -190,23 +202,23 @@ async def _update(context: Context, step: Step) -> Service:
     assert step.spec is not None, "an update step has a spec"
     wanted, based_on = step.spec, step.old
 
-    def change(now: ServiceSpec) -> ServiceSpec:
+    def replace_spec_if_unchanged(now: ServiceSpec) -> ServiceSpec:
         if now not in (based_on, wanted):
             raise concurrent_change_error(step.name)
         return wanted
 
-    return await context.client.services.update(step.service_id, change)
+    return await context.client.services.update(step.service_id, replace_spec_if_unchanged)
 
 
-async def services_of(context: Context, stack: str) -> tuple[Service, ...]:
+async def list_stack_services(context: Context, stack: str) -> tuple[Service, ...]:
     return await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
 
 
-async def manager_address(context: Context) -> str:
+async def get_manager_address(context: Context) -> str:
     """Return the address of a manager, at which published ports can be reached."""
     nodes = await context.client.nodes.list(stale=True)
     return next((node.status.addr for node in nodes if node.manager_status is not None and node.status.addr), "")
 
 
-async def networks_by_name(context: Context) -> dict[str, Network]:
+async def fetch_networks_by_name(context: Context) -> dict[str, Network]:
     return {each.name: each for each in await context.client.networks.list()}

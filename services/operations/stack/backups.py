@@ -8,125 +8,131 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretReference, SecretSpec, ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, engine_of, local_mounts
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_engine
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, KEY
 from swarmbus.operations.context import Context
-from swarmbus.operations.stack.plan import Verb, differences
+from swarmbus.operations.stack.plan import PlanAction, diff_specs
 from swarmbus.operations.volume_backups.jobs import (
     SERVICE,
     SLOT,
-    backup_of,
-    changed_job,
+    apply_backup_options,
+    build_default_backup_job,
+    build_secret_reference,
+    choose_backup_store_name,
+    create_or_update_backup_job,
     describe_job_changes,
-    find_store,
-    new_job,
-    port_of,
-    put_backup,
-    reference,
-    store_name,
+    find_backup_job,
+    find_backup_store,
+    get_backup_store_port,
 )
-from swarmbus.operations.volume_backups.settings import describe_unnamed, settings_of
+from swarmbus.operations.volume_backups.settings import describe_unspecified_settings, get_job_settings
 from swarmbus.spec.backup_destinations import NodeDestination
 from swarmbus.spec.backup_options import BackupOptions
 from swarmbus.spec.stack.backups import StackBackup
-from swarmbus.spec.stack.secrets_configs import PayloadStep
+from swarmbus.spec.stack.secrets_configs import ObjectDeployStep
 
 
-def keys_of(backup: StackBackup, services: Iterable[ServiceSpec]) -> Iterator[VolumeKey]:
+def list_backup_volume_keys(backup: StackBackup, services: Iterable[ServiceSpec]) -> Iterator[VolumeKey]:
     """Yield the volumes that a backup covers, one per slot if the volume name contains the slot template."""
     for spec in services:
-        if all(mount.source != backup.source for mount in local_mounts(spec.task)):
+        if all(mount.source != backup.source for mount in find_local_volume_mounts(spec.task)):
             continue
         name = SERVICE.sub(lambda _, own=spec.annotations.name: own, backup.source)  # type: ignore[misc]
         slots = spec.mode.replicas if isinstance(spec.mode, Replicated) and SLOT.search(name) else 1
         for slot in range(1, slots + 1):
-            yield VolumeKey(engine=engine_of(spec.task.driver), name=SLOT.sub(str(slot), name))
+            yield VolumeKey(engine=get_volume_engine(spec.task.driver), name=SLOT.sub(str(slot), name))
 
 
-async def put_backups(context: Context, backups: Iterable[StackBackup], services: Iterable[ServiceSpec]) -> None:
+async def apply_backup_jobs(context: Context, backups: Iterable[StackBackup], services: Iterable[ServiceSpec]) -> None:
     """Create or update the backup jobs for a stack's volumes."""
     specs = tuple(services)
     for backup in backups:
-        for key in dict.fromkeys(keys_of(backup, specs)):
-            job = await put_backup(context, key, backup.options)
-            settings = settings_of(job.spec)
+        for key in dict.fromkeys(list_backup_volume_keys(backup, specs)):
+            job = await create_or_update_backup_job(context, key, backup.options)
+            settings = get_job_settings(job.spec)
             assert settings.schedule is not None, "stack backups always have a schedule"
-            context.output.note(f"{key.name} is backed up by {job.name}, {settings.schedule.cron}")
-            for line in describe_unnamed(settings, backup.options):
-                context.output.note(f"  unchanged, because x-backup doesn't set it: {line}")
+            context.output.print_to_stderr(f"{key.name} is backed up by {job.name}, {settings.schedule.cron}")
+            for line in describe_unspecified_settings(settings, backup.options):
+                context.output.print_to_stderr(f"  unchanged, because x-backup doesn't set it: {line}")
 
 
 async def plan_backups(
     context: Context, backups: Iterable[StackBackup], services: Iterable[ServiceSpec], planned_secrets: Collection[str]
-) -> tuple[PayloadStep, ...]:
+) -> tuple[ObjectDeployStep, ...]:
     """Return a step for each backup job and its dependencies. ``planned_secrets`` lists secrets that the deployment creates."""
     wanted = tuple(
-        (key, backup.options) for backup in backups for key in dict.fromkeys(keys_of(backup, tuple(services)))
+        (key, backup.options)
+        for backup in backups
+        for key in dict.fromkeys(list_backup_volume_keys(backup, tuple(services)))
     )
     if not wanted:
         return ()
-    planner = _Planner(await context.client.services.list(), await context.client.secrets.list(), planned_secrets)
+    planner = _BackupPlanner(await context.client.services.list(), await context.client.secrets.list(), planned_secrets)
     for key, options in wanted:
-        await planner.add(context, key, options)
+        await planner.add_volume_backup(context, key, options)
     return tuple(planner.steps.values())
 
 
-class _Planner:
+class _BackupPlanner:
     def __init__(
         self, services: Iterable[Service], secrets: Iterable[Secret], planned_secrets: Collection[str]
     ) -> None:
         self._services = tuple(services)
         self._secrets = {secret.name: secret for secret in secrets if not secret.superseded_by}
         self._coming = planned_secrets
-        self.steps: dict[tuple[str, str], PayloadStep] = {}
+        self.steps: dict[tuple[str, str], ObjectDeployStep] = {}
 
-    async def add(self, context: Context, key: VolumeKey, options: BackupOptions) -> None:
+    async def add_volume_backup(self, context: Context, key: VolumeKey, options: BackupOptions) -> None:
         """Add the steps for the backup of one volume."""
-        given = [self._reference(name, file) for file, name in options.given.items()]
-        given.append(self._builtin_secret(KEY, "encrypts all backups"))
+        given = [self._build_secret_reference(name, file) for file, name in options.given.items()]
+        given.append(self._plan_builtin_secret(KEY, "encrypts all backups"))
         assert options.to is not None, "x-backup requires a destination"
         destination: tuple[str, ...] = (options.to,)
         if isinstance(options.destination, NodeDestination):
-            given.append(self._builtin_secret(BACKUP_SERVER_SECRET, "grants access to the backup directories on nodes"))
+            given.append(
+                self._plan_builtin_secret(BACKUP_SERVER_SECRET, "grants access to the backup directories on nodes")
+            )
             node = await context.client.nodes.get(options.destination.node)
-            store_service = find_store(self._services, node, options.destination)
+            store_service = find_backup_store(self._services, node, options.destination)
             if store_service is None:
-                self._step(
-                    Verb.CREATE,
+                self._add_step(
+                    PlanAction.CREATE,
                     "service",
-                    store_name(self._services, node, options.destination),
+                    choose_backup_store_name(self._services, node, options.destination),
                     f"stores backups in {options.to}",
                 )
-            destination = (options.to, str(0 if store_service is None else port_of(store_service)))
-        known = backup_of(self._services, key)
-        job = changed_job(new_job(self._services, key) if known is None else known.spec, options, destination, given)
-        settings = settings_of(job)
+            destination = (options.to, str(0 if store_service is None else get_backup_store_port(store_service)))
+        known = find_backup_job(self._services, key)
+        job = apply_backup_options(
+            build_default_backup_job(self._services, key) if known is None else known.spec, options, destination, given
+        )
+        settings = get_job_settings(job)
         assert settings.schedule is not None, "stack backups always have a schedule"
         why = f"backs up {key.name} to {options.to}, {settings.schedule.cron}"
         if known is None:
-            self._step(Verb.CREATE, "service", job.annotations.name, why)
+            self._add_step(PlanAction.CREATE, "service", job.annotations.name, why)
         elif job == known.spec:
-            self._step(Verb.LEAVE, "service", known.name, why)
+            self._add_step(PlanAction.LEAVE, "service", known.name, why)
         else:
-            fields = ", ".join(each.field for each in differences(known.spec, job))
+            fields = ", ".join(each.field for each in diff_specs(known.spec, job))
             changes = "".join(f"; {line}" for line in describe_job_changes(known.spec, job))
-            self._step(Verb.UPDATE, "service", known.name, f"{why}; changes {fields}{changes}")
+            self._add_step(PlanAction.UPDATE, "service", known.name, f"{why}; changes {fields}{changes}")
 
-    def _builtin_secret(self, name: str, why: str) -> SecretReference:
+    def _plan_builtin_secret(self, name: str, why: str) -> SecretReference:
         """Return a reference to a built-in secret, and plan to create the secret if it is missing."""
         if name not in self._secrets:
-            self._step(Verb.CREATE, "secret", name, why)
-        return self._reference(name, name, is_planned=True)
+            self._add_step(PlanAction.CREATE, "secret", name, why)
+        return self._build_secret_reference(name, name, is_planned=True)
 
-    def _reference(self, name: str, file: str, *, is_planned: bool = False) -> SecretReference:
+    def _build_secret_reference(self, name: str, file: str, *, is_planned: bool = False) -> SecretReference:
         known = self._secrets.get(name)
         if known is None and not is_planned and name not in self._coming:
             hint = f"`swarmctl secret create {name} FILE`"
             raise InvalidArgument.at("x-backup.secrets", "refers to a secret that does not exist", name, hint)
-        return reference(known or _placeholder_secret(name), file)
+        return build_secret_reference(known or _placeholder_secret(name), file)
 
-    def _step(self, verb: Verb, noun: str, name: str, why: str) -> None:
-        self.steps[noun, name] = PayloadStep(verb=verb.value, noun=noun, name=name, why=why)
+    def _add_step(self, verb: PlanAction, noun: str, name: str, why: str) -> None:
+        self.steps[noun, name] = ObjectDeployStep(verb=verb.value, noun=noun, name=name, why=why)
 
 
 def _placeholder_secret(name: str) -> Secret:

@@ -13,7 +13,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
-from swarmbus.addons.images.archive import layer_sizes
+from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.languages.image_names import split_image
@@ -21,17 +21,28 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.operations.context import Context, run_blocking
-from swarmbus.operations.images.app_image import PackedApplication, compiled_for, pack
-from swarmbus.operations.images.architectures import check_commands, choose_architectures
-from swarmbus.operations.images.docker_command import docker
-from swarmbus.operations.images.push import ENGINES, Source, cluster_reference, push, upload
-from swarmbus.operations.images.python_runtime import python_trees
+from swarmbus.operations.images.app_image import PackedApplication, detect_binary_platforms, pack_application
+from swarmbus.operations.images.architectures import check_command_executables, choose_architectures
+from swarmbus.operations.images.docker_command import run_docker
+from swarmbus.operations.images.push import (
+    ENGINES,
+    ImageUploadSource,
+    build_cluster_image_reference,
+    push_image,
+    upload_image,
+)
+from swarmbus.operations.images.python_runtime import build_python_runtimes
 from swarmbus.operations.images.requirements import has_requirements
-from swarmbus.operations.images.source_files import REPORTED_MAX, databases, program_files, secret_files
-from swarmbus.operations.stack.app_source import version_of
+from swarmbus.operations.images.source_files import (
+    REPORTED_MAX,
+    find_sqlite_databases,
+    list_application_files,
+    list_excluded_secret_files,
+)
+from swarmbus.operations.stack.app_source import compute_version_name
 from swarmbus.operations.stack.deploy_output import describe_upload
-from swarmbus.operations.stack.versions import tag_for
-from swarmbus.spec.stack.build import Build
+from swarmbus.operations.stack.versions import choose_image_tag
+from swarmbus.spec.stack.build import ImageBuildOptions
 
 PROGRESS_DELAY_S: Final = 2.0
 """If installing Python and the packages takes longer than this, a progress message is printed."""
@@ -56,29 +67,34 @@ Programs = Mapping[tuple[Path, tuple[str, ...]], PackagedApp]
 """Packaged applications by directory and ``x-include`` paths."""
 
 
-async def warn_about_files(context: Context, builds: Mapping[str, Build]) -> None:
+async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
     """Warn about secret files that aren't uploaded, and about uploaded SQLite databases, whose changes won't persist."""
     folders = dict.fromkeys((each.folder, each.include) for each in builds.values() if each.folder is not None)
     for folder, include in folders:
-        if names := await run_blocking(secret_files, folder, include):
+        if names := await run_blocking(list_excluded_secret_files, folder, include):
             listed = ", ".join(names[:REPORTED_MAX]) + (
                 f" and {len(names) - REPORTED_MAX} more" if len(names) > REPORTED_MAX else ""
             )
-            context.output.note(f"warning: files with keys or passwords are not uploaded: {listed}")
-            context.output.note(
+            context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
+            context.output.print_to_stderr(
                 "  hint: use `swarmctl secret create` to pass secrets to an application, or x-include to upload a key"
             )
-        if names := await run_blocking(databases, folder, include):
+        if names := await run_blocking(find_sqlite_databases, folder, include):
             listed = ", ".join(names[:REPORTED_MAX])
-            context.output.note(
+            context.output.print_to_stderr(
                 f"warning: each new version starts with the local copy of {listed}, and loses data written in the cluster"
             )
-            context.output.note("  hint: to persist a database, store it on a volume (volumes: [data:/data])")
+            context.output.print_to_stderr(
+                "  hint: to persist a database, store it on a volume (volumes: [data:/data])"
+            )
 
 
 @asynccontextmanager
 async def package_apps(
-    context: Context, builds: Mapping[str, Build], specs: Sequence[ServiceSpec], existing: Collection[ServiceSpec]
+    context: Context,
+    builds: Mapping[str, ImageBuildOptions],
+    specs: Sequence[ServiceSpec],
+    existing: Collection[ServiceSpec],
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs."""
     found: dict[tuple[Path, tuple[str, ...]], PackagedApp] = {}
@@ -91,12 +107,16 @@ async def package_apps(
         yield found
 
 
-def _has_same_source(other: Build | None, build: Build) -> bool:
+def _has_same_source(other: ImageBuildOptions | None, build: ImageBuildOptions) -> bool:
     return other is not None and (other.folder, other.include) == (build.folder, build.include)
 
 
 async def build_and_push(
-    context: Context, builds: Mapping[str, Build], specs: Sequence[ServiceSpec], programs: Programs, log: TextIO | None
+    context: Context,
+    builds: Mapping[str, ImageBuildOptions],
+    specs: Sequence[ServiceSpec],
+    programs: Programs,
+    log: TextIO | None,
 ) -> tuple[ServiceSpec, ...]:
     """Build and upload each image once, and return the specs with the resulting images.
 
@@ -114,36 +134,43 @@ async def build_and_push(
         images |= dict.fromkeys(services, await _upload_app(context, programs[key], builds[services[0]].image))
     for options, services in users.items():
         names = [builds[service].image for service in services]
-        context.output.note(f"building {', '.join(names)}")
-        await docker("build", *(arg for name in names for arg in ("--tag", name)), *options, output=log)
-        references, found = await push(context, *names)
+        context.output.print_to_stderr(f"building {', '.join(names)}")
+        await run_docker("build", *(arg for name in names for arg in ("--tag", name)), *options, output=log)
+        references, found = await push_image(context, *names)
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
 
-    def ready(spec: ServiceSpec) -> ServiceSpec:
+    def with_pushed_image(spec: ServiceSpec) -> ServiceSpec:
         if spec.annotations.name not in images:
             return spec
         name, found = images[spec.annotations.name]
         return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
-    return tuple(map(ready, specs))
+    return tuple(map(with_pushed_image, specs))
 
 
 async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple[str, RegistryImage]:
     """Upload an application's files to the nodes, and return its reference in the cluster."""
     program = packed.program
-    with program.opened() as archive:
-        sizes = layer_sizes(archive)
+    with program.open_archive() as archive:
+        sizes = read_layer_sizes(archive)
 
-    def notify(held: Container[str] | None) -> None:
+    def report_upload_size(held: Container[str] | None) -> None:
         if held is not None or not packed.is_deployed:
-            context.output.note(f"  {describe_upload(sizes, held)}")
+            context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
-    port, digest = await upload(context, Source(program.image_id, program.opened), notify=notify)
-    return cluster_reference(f"{name}:{packed.tag}", port), RegistryImage(digest=digest, platforms=program.platforms)
+    port, digest = await upload_image(
+        context, ImageUploadSource(program.image_id, program.open_archive), notify=report_upload_size
+    )
+    return build_cluster_image_reference(f"{name}:{packed.tag}", port), RegistryImage(
+        digest=digest, platforms=program.platforms
+    )
 
 
 def specs_for_plan(
-    builds: Mapping[str, Build], specs: Sequence[ServiceSpec], existing: Mapping[str, ServiceSpec], programs: Programs
+    builds: Mapping[str, ImageBuildOptions],
+    specs: Sequence[ServiceSpec],
+    existing: Mapping[str, ServiceSpec],
+    programs: Programs,
 ) -> tuple[ServiceSpec, ...]:
     """Return the service specs to plan with. Planning builds nothing, so services keep their current images.
 
@@ -151,7 +178,7 @@ def specs_for_plan(
     its spec gets the new image reference.
     """
 
-    def ready(spec: ServiceSpec) -> ServiceSpec:
+    def with_planned_image(spec: ServiceSpec) -> ServiceSpec:
         build = builds.get(spec.annotations.name)
         if build is None:
             return spec
@@ -159,17 +186,17 @@ def specs_for_plan(
         if build.folder is None:
             return as_before
         packed = programs[build.folder, build.include]
-        return as_before if _runs_version(as_before, packed) else _as_program(spec, build.image, packed)
+        return as_before if _runs_packaged_version(as_before, packed) else _with_app_image(spec, build.image, packed)
 
-    return tuple(map(ready, specs))
+    return tuple(map(with_planned_image, specs))
 
 
-def _runs_version(spec: ServiceSpec, packed: PackagedApp) -> bool:
+def _runs_packaged_version(spec: ServiceSpec, packed: PackagedApp) -> bool:
     return split_image(spec.task.container.image)[1] == packed.tag
 
 
-def _as_program(spec: ServiceSpec, image: str, packed: PackagedApp) -> ServiceSpec:
-    name = cluster_reference(f"{image}:{packed.tag}", ENGINES.published_port)
+def _with_app_image(spec: ServiceSpec, image: str, packed: PackagedApp) -> ServiceSpec:
+    name = build_cluster_image_reference(f"{image}:{packed.tag}", ENGINES.published_port)
     found = RegistryImage(digest=packed.program.image_id, platforms=packed.program.platforms)
     return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
@@ -183,18 +210,18 @@ async def _package_directory(
 ) -> PackagedApp:
     await lazy_event_loop.ensure_started()
     nodes = await context.client.nodes.list(stale=True)
-    files = await asyncio.to_thread(program_files, folder, include)
-    await asyncio.to_thread(check_commands, folder, frozenset(files), nodes, owners)
-    pythons = await _pythons_of(context, folder, files, nodes, owners)
-    version = await asyncio.to_thread(version_of, folder, context.clock)
-    program = await asyncio.to_thread(pack, folder, include, pythons)
-    tag = tag_for(version, program.tag, existing)
+    files = await asyncio.to_thread(list_application_files, folder, include)
+    await asyncio.to_thread(check_command_executables, folder, frozenset(files), nodes, owners)
+    pythons = await _prepare_python_runtimes(context, folder, files, nodes, owners)
+    version = await asyncio.to_thread(compute_version_name, folder, context.clock)
+    program = await asyncio.to_thread(pack_application, folder, include, pythons)
+    tag = choose_image_tag(version, program.tag, existing)
     return PackagedApp(
         program, tag, pythons, any(split_image(each.task.container.image)[1] == tag for each in existing)
     )
 
 
-async def _pythons_of(
+async def _prepare_python_runtimes(
     context: Context,
     folder: Path,
     files: Sequence[str],
@@ -207,13 +234,13 @@ async def _pythons_of(
     """
     if not await asyncio.to_thread(has_requirements, folder):
         return {}
-    compiled = await asyncio.to_thread(compiled_for, folder, files)
+    compiled = await asyncio.to_thread(detect_binary_platforms, folder, files)
     architectures = choose_architectures(nodes, owners, compiled)
     progress_timer = asyncio.get_running_loop().call_later(
-        PROGRESS_DELAY_S, context.output.note, "installing Python and the application's packages"
+        PROGRESS_DELAY_S, context.output.print_to_stderr, "installing Python and the application's packages"
     )
     try:
-        return await asyncio.to_thread(python_trees, folder, _cache() / "python", context.clock, architectures)
+        return await asyncio.to_thread(build_python_runtimes, folder, _cache() / "python", context.clock, architectures)
     finally:
         progress_timer.cancel()
 

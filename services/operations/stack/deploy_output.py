@@ -10,8 +10,8 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.status.health_summary import format_count
-from swarmbus.operations.stack.plan import IMAGE, SIGNS, Difference, Plan, Verb
-from swarmbus.operations.stack.versions import short_image
+from swarmbus.operations.stack.plan import IMAGE, SIGNS, DeploymentPlan, FieldDifference, PlanAction
+from swarmbus.operations.stack.versions import format_short_image
 
 _PORT: Final = re.compile(r"\$\{?PORT\b")
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "fish", "ksh", "zsh"})
@@ -38,30 +38,30 @@ def describe_upload(sizes: Mapping[str, int], held: Container[str] | None) -> st
     return f"uploading {amount}: {format_count(len(new), 'new layer')}"
 
 
-def change_lines(plan: Plan) -> list[str]:
+def format_plan_changes(plan: DeploymentPlan) -> list[str]:
     """Return one line per created or removed object, and one per change with all the services that it affects."""
-    payloads = (each for each in plan.payloads if each.verb != Verb.LEAVE)
+    payloads = (each for each in plan.payloads if each.verb != PlanAction.LEAVE)
     lines = [f"{SIGNS.get(each.verb, '~')} {each.verb} {each.noun} {each.name}" for each in payloads]
     updates: dict[str, list[str]] = {}
     for step in plan.steps:
-        if step.verb is Verb.UPDATE:
-            changes = ", ".join(_changes(step.differences)) if step.differences else "runs again"
+        if step.verb is PlanAction.UPDATE:
+            changes = ", ".join(_format_differences(step.differences)) if step.differences else "runs again"
             updates.setdefault(changes, []).append(step.name)
-        elif step.verb is not Verb.LEAVE:
+        elif step.verb is not PlanAction.LEAVE:
             lines.append(f"{SIGNS[step.verb]} {step.verb.value} service {step.name}")
     lines += [
-        f"{SIGNS[Verb.UPDATE]} update service {', '.join(names)}: {summary}"
+        f"{SIGNS[PlanAction.UPDATE]} update service {', '.join(names)}: {summary}"
         for summary, names in updates.items()
         if summary
     ]
     return [f"  {line}" for line in lines] or ["nothing has changed"]
 
 
-def _changes(differences: Iterable[Difference]) -> Iterator[str]:
+def _format_differences(differences: Iterable[FieldDifference]) -> Iterator[str]:
     others: dict[str, None] = {}
     for each in differences:
         if each.field == IMAGE:
-            yield f"{short_image(each.old)} → {short_image(each.new)}"
+            yield f"{format_short_image(each.old)} → {format_short_image(each.new)}"
         elif each.field == _REPLICAS:
             yield f"replicas {each.old or 0} → {each.new or 0}"
         elif not each.field.startswith(_INTERNAL_FIELDS):
@@ -69,7 +69,7 @@ def _changes(differences: Iterable[Difference]) -> Iterator[str]:
     yield from others
 
 
-def heading(name: str, file: str, programs: int, others: int, pythons: Iterable[str]) -> str:
+def format_app_summary(name: str, file: str, programs: int, others: int, pythons: Iterable[str]) -> str:
     """Return the summary line that lists the parts of an application."""
     parts = [format_count(programs, "native service")] if programs else []
     parts += [format_count(others, "service" if not programs else "other service")] if others or not programs else []
@@ -88,7 +88,7 @@ def unexpanded_port_warnings(specs: Iterable[ServiceSpec]) -> Iterator[str]:
             )
 
 
-def published_urls(service: Service, address: str) -> Iterator[str]:
+def list_published_urls(service: Service, address: str) -> Iterator[str]:
     """Yield the URLs of a service's published ports. ``address`` is the address of a node."""
     for port in service.endpoint.ports if service.endpoint is not None else ():
         if port.publish_mode is not PublishMode.INGRESS or not port.published_port:

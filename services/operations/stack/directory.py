@@ -18,60 +18,74 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.operations.context import Context, run_blocking
-from swarmbus.operations.images.requirements import unpinned
+from swarmbus.operations.images.requirements import find_unpinned_packages
 from swarmbus.operations.stack.app_detection import (
     AppDefinition,
     default_stack_name,
-    describe_python,
+    describe_python_runtime,
     read_app_definition,
 )
-from swarmbus.operations.stack.app_source import format_origin, is_different_app, origin_of, updated_label
+from swarmbus.operations.stack.app_source import detect_app_origin, format_origin, is_different_app, update_origin_label
 from swarmbus.operations.stack.apply import (
-    services_of,
+    list_stack_services,
 )
 from swarmbus.operations.stack.build import Programs
-from swarmbus.operations.stack.deploy_output import change_lines, heading, unexpanded_port_warnings
-from swarmbus.operations.stack.deployment import Application, Deployment
+from swarmbus.operations.stack.deploy_output import format_app_summary, format_plan_changes, unexpanded_port_warnings
+from swarmbus.operations.stack.deployment import Deployment, SourceDeploySettings
 from swarmbus.operations.stack.options import DeployOptions, load_stack
-from swarmbus.operations.stack.plan import Plan, Step, Verb, runs_once
-from swarmbus.operations.stack.versions import PROGRAM, VERSIONS, previous_image, rolled_back_spec, version_in
+from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, is_unscheduled_job
+from swarmbus.operations.stack.versions import (
+    PROGRAM,
+    VERSIONS,
+    find_rollback_image,
+    parse_image_version,
+    rolled_back_spec,
+)
 from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.procfile import RELEASE, remarks, stack_text
+from swarmbus.spec.stack.procfile import RELEASE, collect_command_warnings, render_stack_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
 _NAMED: Final = re.compile(r"""(?m)^name:\s*["']?([\w.-]+)["']?\s*(?:#.*)?$""")
 _LISTED_MAX: Final = 5
 
 
-def check_name(name: str) -> None:
+def check_app_name(name: str) -> None:
     """Raise InvalidArgument if a name is not valid for an application."""
     if not _NAME.fullmatch(name):
         hint = "use letters, digits, - and _, and start and end with a letter or digit"
         raise InvalidArgument.at("--name", "is not a valid name", name or "nothing", hint)
 
 
-async def find_stack(context: Context, directory: Path, name: str) -> AppDefinition:
+async def find_stack_file(context: Context, directory: Path, name: str) -> AppDefinition:
     """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file."""
     found = await run_blocking(read_app_definition, directory)
     if not found.programs:
         return found
-    name = name or _required_directory_name(directory)
-    return found._replace(text=stack_text(name, found.programs, _replicas(name, await services_of(context, name))))
+    name = name or _stack_name_from_directory(directory)
+    return found._replace(
+        text=render_stack_file(
+            name, found.programs, _get_current_replica_counts(name, await list_stack_services(context, name))
+        )
+    )
 
 
-async def load_directory(context: Context, directory: Path, options: DeployOptions) -> tuple[StackFile, Application]:
+async def load_app_directory(
+    context: Context, directory: Path, options: DeployOptions
+) -> tuple[StackFile, SourceDeploySettings]:
     """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name."""
-    found = await find_stack(context, directory, options.name)
+    found = await find_stack_file(context, directory, options.name)
     file = await load_stack(
         context, [(str(directory / found.file), found.text)], options, default_stack_name(directory)
     )
-    existing = await services_of(context, file.name)
+    existing = await list_stack_services(context, file.name)
     file = await run_blocking(_with_origin_labels, directory, file, existing, replaces=options.take_over)
-    for remark in (*remarks(found.programs, directory), *unexpanded_port_warnings(file.services)):
-        context.output.note(f"warning: {remark}")
+    for remark in (*collect_command_warnings(found.programs, directory), *unexpanded_port_warnings(file.services)):
+        context.output.print_to_stderr(f"warning: {remark}")
     release = f"{file.name}_{RELEASE}"
-    is_job = any(each.annotations.name == release and runs_once(each) for each in file.services)
-    return file, Application(partial(_summary, file, found.file, is_new=not existing), release if is_job else "")
+    is_job = any(each.annotations.name == release and is_unscheduled_job(each) for each in file.services)
+    return file, SourceDeploySettings(
+        partial(_format_deploy_summary, file, found.file, is_new=not existing), release if is_job else ""
+    )
 
 
 def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:
@@ -79,18 +93,18 @@ def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Ser
 
     Raises FailedPrecondition if the deployment would overwrite a different application that has the same name.
     """
-    origin, known = origin_of(directory), _origin_label(existing)
+    origin, known = detect_app_origin(directory), _find_origin_label(existing)
     if not replaces:
         if existing and {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing):
             others = ", ".join(sorted(each.name.removeprefix(f"{file.name}_") for each in existing)[:_LISTED_MAX])
-            raise _name_conflict(
+            raise _name_conflict_error(
                 file.name, f"stack {file.name} has the services {others}, and this directory defines none of them"
             )
         if known and is_different_app(known, origin):
-            raise _name_conflict(
+            raise _name_conflict_error(
                 file.name, f"{file.name} is a different application, deployed from {format_origin(known)}"
             )
-    label = origin.label if replaces else updated_label(known, origin)
+    label = origin.label if replaces else update_origin_label(known, origin)
 
     def with_label(spec: ServiceSpec) -> ServiceSpec:
         if spec.annotations.name not in file.builds:
@@ -101,12 +115,12 @@ def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Ser
     return replace(file, services=tuple(map(with_label, file.services)))
 
 
-def _origin_label(existing: Sequence[Service]) -> str:
+def _find_origin_label(existing: Sequence[Service]) -> str:
     """Return the origin label of the services, or an empty string if they have none."""
     return next(filter(None, (each.spec.annotations.labels.get(PROGRAM) for each in existing)), "")
 
 
-def _name_conflict(name: str, reason: str) -> FailedPrecondition:
+def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
     error = FailedPrecondition(reason)
     error.add_note(
         f"deploy under another name with --name, or remove the existing stack first: swarmctl stack rm {name}"
@@ -115,44 +129,52 @@ def _name_conflict(name: str, reason: str) -> FailedPrecondition:
     return error
 
 
-def _summary(file: StackFile, source: str, plan: Plan, programs: Programs, *, is_new: bool) -> list[str]:
+def _format_deploy_summary(
+    file: StackFile, source: str, plan: DeploymentPlan, programs: Programs, *, is_new: bool
+) -> list[str]:
     lines = []
     with_python = [(folder, each.pythons) for (folder, _), each in programs.items() if each.pythons]
     for folder, _ in with_python:
-        if loose := unpinned(folder):
+        if loose := find_unpinned_packages(folder):
             names = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
             lines += [
                 f"warning: requirements.txt does not pin {names}: the next deployment may get different versions",
                 "  hint: `mv requirements.txt requirements.in && uv pip compile requirements.in -o requirements.txt`"
                 " pins them",
             ]
-    pythons = [describe_python(folder, trees, is_new=is_new) for folder, trees in with_python]
+    pythons = [describe_python_runtime(folder, trees, is_new=is_new) for folder, trees in with_python]
     others = len(file.services) - len(file.builds)
-    return [*lines, heading(file.name, source, len(file.builds), others, pythons), *change_lines(plan)]
+    return [
+        *lines,
+        format_app_summary(file.name, source, len(file.builds), others, pythons),
+        *format_plan_changes(plan),
+    ]
 
 
-async def roll_back(deployment: Deployment, directory: Path, version: str = "") -> Plan:
+async def roll_back(deployment: Deployment, directory: Path, version: str = "") -> DeploymentPlan:
     """Run the previous or the given version of an application, and return the changes. Jobs are not rolled back."""
     context, options = deployment.context, deployment.options
     name = options.name or await run_blocking(_local_app_name, directory)
-    existing = await services_of(context, name)
+    existing = await list_stack_services(context, name)
     if not existing:
         raise NotFound(f"application {name!r} not found in the cluster")
-    known = "" if options.name else _origin_label(existing)
-    if known != "" and await run_blocking(lambda: is_different_app(known, origin_of(directory))):
+    known = "" if options.name else _find_origin_label(existing)
+    if known != "" and await run_blocking(lambda: is_different_app(known, detect_app_origin(directory))):
         other = FailedPrecondition(f"{name} is a different application, deployed from {format_origin(known)}")
         other.add_note(f"to roll back that application, use --name {name}")
         raise other
-    services = [each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not runs_once(each.spec)]
+    services = [
+        each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not is_unscheduled_job(each.spec)
+    ]
     if not services:
         raise NotFound(f"application {name} has no previous version")
-    wanted = {service.id: previous_image(service.spec, version) for service in services}
+    wanted = {service.id: find_rollback_image(service.spec, version) for service in services}
     for now, then in sorted({(each.spec.task.container.image, wanted[each.id]) for each in services}):
         if now == then:
-            context.output.note(f"{name}: {version_in(now)} is already running")
+            context.output.print_to_stderr(f"{name}: {parse_image_version(now)} is already running")
         else:
-            context.output.note(
-                f"{name}: rolling back from {version_in(now)} to {version_in(then)}. Secrets and databases are "
+            context.output.print_to_stderr(
+                f"{name}: rolling back from {parse_image_version(now)} to {parse_image_version(then)}. Secrets and databases are "
                 "unchanged"
             )
     context.output.on_interrupt = (
@@ -165,7 +187,9 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
     for service in changed if options.wait else ():
         await deployment.wait(service, options, is_app=True)
     moved = (each for each in services if each.spec.task.container.image != wanted[each.id])
-    return Plan(stack=name, steps=tuple(Step(verb=Verb.UPDATE, name=each.name) for each in moved))
+    return DeploymentPlan(
+        stack=name, steps=tuple(ServiceStep(verb=PlanAction.UPDATE, name=each.name) for each in moved)
+    )
 
 
 def _local_app_name(directory: Path) -> str:
@@ -173,12 +197,12 @@ def _local_app_name(directory: Path) -> str:
     try:
         found = read_app_definition(directory)
     except InvalidArgument:
-        return _required_directory_name(directory)
+        return _stack_name_from_directory(directory)
     named = None if found.programs else _NAMED.search(found.text)
-    return named[1] if named else _required_directory_name(directory)
+    return named[1] if named else _stack_name_from_directory(directory)
 
 
-def _required_directory_name(directory: Path) -> str:
+def _stack_name_from_directory(directory: Path) -> str:
     # There is no default name, because all such directories would then deploy to the same stack.
     if not (name := default_stack_name(directory)):
         reason = "is required because the directory name contains no letters from a to z"
@@ -186,7 +210,7 @@ def _required_directory_name(directory: Path) -> str:
     return name
 
 
-def _replicas(name: str, existing: Iterable[Service]) -> dict[str, int]:
+def _get_current_replica_counts(name: str, existing: Iterable[Service]) -> dict[str, int]:
     """Return the current replica counts, which are preserved because a Procfile can't specify them."""
     return {
         each.name.removeprefix(f"{name}_"): each.spec.mode.replicas

@@ -21,22 +21,22 @@ ItemT = TypeVar("ItemT")
 def keep_equivalent_lists(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
     before, after = old.task.container, wanted.task.container
     lists = {
-        name: _old_if_equivalent(getattr(before, name), getattr(after, name), normalize)
+        name: _keep_old_if_equivalent(getattr(before, name), getattr(after, name), normalize)
         for name, normalize in _CONTAINER_NORMALIZERS.items()
     }
     networks, ports = wanted.task.networks, wanted.endpoint.ports
     # Ignore the network order only if Docker deployed the service, because Docker sorts networks. Otherwise, the user's
     # order matters.
     if IMAGE_LABEL in old.annotations.labels:
-        networks = _old_if_equivalent(old.task.networks, networks, _network)
+        networks = _keep_old_if_equivalent(old.task.networks, networks, _normalize_network_attachment)
     return replace(
         wanted,
         task=replace(wanted.task, container=replace(after, **lists), networks=networks),
-        endpoint=replace(wanted.endpoint, ports=_old_if_equivalent(old.endpoint.ports, ports, _identity)),
+        endpoint=replace(wanted.endpoint, ports=_keep_old_if_equivalent(old.endpoint.ports, ports, _return_unchanged)),
     )
 
 
-def _old_if_equivalent(
+def _keep_old_if_equivalent(
     old: tuple[ItemT, ...], wanted: tuple[ItemT, ...], normalize: Callable[[ItemT], Any]
 ) -> tuple[ItemT, ...]:
     before = [meaning for meaning in map(normalize, old) if meaning is not None]
@@ -47,11 +47,11 @@ def _old_if_equivalent(
     return old if is_same else wanted
 
 
-def _identity(item: ItemT) -> ItemT:
+def _return_unchanged(item: ItemT) -> ItemT:
     return item
 
 
-def _variable(line: str) -> str | None:
+def _normalize_env_variable(line: str) -> str | None:
     """Normalize an environment variable. Return None if it has no value, because the task doesn't receive it."""
     return line if "=" in line else None
 
@@ -65,28 +65,28 @@ def _host(line: str) -> tuple[str, str]:
     return name, address
 
 
-def _config(use: ConfigReference) -> ConfigReference:
+def _normalize_config_reference(use: ConfigReference) -> ConfigReference:
     """Make a config's target path absolute. A relative path is resolved against the root directory."""
     target = use.target
     return use if target is None else replace(use, target=replace(target, name=f"/{target.name.lstrip('/')}"))
 
 
-def _mount(mount: Mount) -> Mount:
+def _normalize_mount(mount: Mount) -> Mount:
     labels = {name: value for name, value in mount.labels.items() if name != STACK_LABEL}
     return replace(mount, labels=labels, create_mountpoint=False)
 
 
-def _network(use: NetworkAttachmentConfig) -> NetworkAttachmentConfig:
+def _normalize_network_attachment(use: NetworkAttachmentConfig) -> NetworkAttachmentConfig:
     return replace(use, aliases=tuple(sorted(use.aliases)))
 
 
 _CONTAINER_NORMALIZERS: Mapping[str, Callable[[Any], Any]] = {
-    "env": _variable,
+    "env": _normalize_env_variable,
     "hosts": _host,
-    "mounts": _mount,
-    "configs": _config,
-    "secrets": _identity,
-    "ulimits": _identity,
-    "capability_add": _identity,
-    "capability_drop": _identity,
+    "mounts": _normalize_mount,
+    "configs": _normalize_config_reference,
+    "secrets": _return_unchanged,
+    "ulimits": _return_unchanged,
+    "capability_add": _return_unchanged,
+    "capability_drop": _return_unchanged,
 }

@@ -30,14 +30,14 @@ def with_fingerprint(spec: ServiceSpec, fingerprint: str) -> ServiceSpec:
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
-def stored_fingerprint(spec: ServiceSpec) -> str:
+def get_stored_fingerprint(spec: ServiceSpec) -> str:
     """Return the last deployment's fingerprint, or an empty string if swarmbus never deployed the service."""
     return spec.annotations.labels.get(DEPLOYED, "")
 
 
 def compute_fingerprint(spec: ServiceSpec) -> str:
     """Compute the fingerprint of a spec."""
-    serialized = json.dumps(_to_plain(file_settable_spec(spec)), sort_keys=True)
+    serialized = json.dumps(_to_builtins_without_defaults(file_settable_spec(spec)), sort_keys=True)
     return hashlib.sha256(serialized.encode()).hexdigest()[:_FINGERPRINT_LENGTH]
 
 
@@ -60,12 +60,12 @@ def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
     )
 
 
-def _to_plain(value: Any) -> Any:
+def _to_builtins_without_defaults(value: Any) -> Any:
     """Convert a value to plain data, omitting fields that have their default values."""
     match value:
         case msgspec.Struct():
             fields = {
-                field.name: _to_plain(getattr(value, field.name))
+                field.name: _to_builtins_without_defaults(getattr(value, field.name))
                 for field in msgspec.structs.fields(type(value))
                 if getattr(value, field.name) != field.default
             }
@@ -74,9 +74,9 @@ def _to_plain(value: Any) -> Any:
                 **{name: each for name, each in fields.items() if each not in ({}, [])},
             }
         case dict():
-            return {str(name): _to_plain(each) for name, each in value.items()}
+            return {str(name): _to_builtins_without_defaults(each) for name, each in value.items()}
         case tuple():
-            return [_to_plain(each) for each in value]
+            return [_to_builtins_without_defaults(each) for each in value]
         case bytes():
             return value.hex()
         case _:

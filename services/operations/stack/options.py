@@ -12,12 +12,12 @@ from swarmbus.kit.errors import (
     InvalidArgument,
 )
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.text_files import decoded
+from swarmbus.kit.runtime.text_files import decode_text
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.spec.error_collector import ErrorCollector
-from swarmbus.spec.stack.file import StackFile, read_stack
-from swarmbus.spec.stack.variables import read_variables
-from swarmbus.spec.text_files import unreadable
+from swarmbus.spec.stack.file import StackFile, parse_stack_files
+from swarmbus.spec.stack.variables import read_env_file
+from swarmbus.spec.text_files import make_unreadable_file_problem
 
 FILE_BYTES_MAX: Final = 4 << 20
 
@@ -43,37 +43,37 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     """Whether to omit the plan's notices, such as warnings about volume data."""
 
 
-def read_source(name: str, stream: IO[bytes] | None = None) -> tuple[str, str]:
+def read_stack_file(name: str, stream: IO[bytes] | None = None) -> tuple[str, str]:
     """Return the name and text of a stack file, which is read from ``stream`` if there is one."""
     try:
         with Path(name).open("rb") if stream is None else nullcontext(stream) as file:
             content = file.read(FILE_BYTES_MAX + 1)
         if len(content) > FILE_BYTES_MAX:
             raise InvalidArgument.at(name, f"is larger than {FILE_BYTES_MAX} bytes")
-        return name, decoded(content)
+        return name, decode_text(content)
     except (OSError, UnicodeDecodeError) as error:
-        raise InvalidArgument.of((unreadable(error, "", name),)) from None
+        raise InvalidArgument.of((make_unreadable_file_problem(error, "", name),)) from None
 
 
-def read_environment(options: DeployOptions) -> Mapping[str, str]:
+def read_stack_variables(options: DeployOptions) -> Mapping[str, str]:
     """Return the variables for stack files. As in Compose, the environment overrides the env files."""
     reading = ErrorCollector()
     found: dict[str, str] = {}
     for path in options.env_files:
-        found.update(read_variables(path, "--env-file", options.environment, reading))
-    reading.finish()
+        found.update(read_env_file(path, "--env-file", options.environment, reading))
+    reading.raise_if_errors()
     return {**found, **options.environment}
 
 
 async def load_stack(
     context: Context, sources: Iterable[tuple[str, str]], options: DeployOptions, default_name: str = ""
 ) -> StackFile:
-    """Parse and merge the results of ``read_source``, and report the warnings. Raises InvalidArgument."""
-    environment = await run_blocking(read_environment, options)
+    """Parse and merge the results of ``read_stack_file``, and report the warnings. Raises InvalidArgument."""
+    environment = await run_blocking(read_stack_variables, options)
     profiles = [*options.profiles, *filter(None, environment.get("COMPOSE_PROFILES", "").split(","))]
     file = await run_blocking(
-        read_stack, sources, options.name, environment, profiles=profiles, default_name=default_name
+        parse_stack_files, sources, options.name, environment, profiles=profiles, default_name=default_name
     )
     for warning in file.warnings:
-        context.output.note(f"warning: {warning}")
+        context.output.print_to_stderr(f"warning: {warning}")
     return file

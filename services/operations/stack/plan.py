@@ -17,32 +17,32 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.languages.flatten import leaves, plain
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.flatten import flatten_json, to_json_value
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import GlobalJob, HealthCheck, ReplicatedJob, ServiceSpec, UpdateConfig, format_mode
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.status.display_text import display_text
+from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
 from swarmbus.operations.stack.docker_equivalence import IMAGE_LABEL, keep_equivalent_lists
-from swarmbus.operations.stack.last_applied import compute_fingerprint, stored_fingerprint, with_fingerprint
-from swarmbus.operations.stack.versions import program_labels, short_image
+from swarmbus.operations.stack.last_applied import compute_fingerprint, get_stored_fingerprint, with_fingerprint
+from swarmbus.operations.stack.versions import build_version_labels, format_short_image
 from swarmbus.spec.stack.networks import DEFAULT, StackNetwork, with_network_ids
-from swarmbus.spec.stack.secrets_configs import PayloadStep, with_ids
+from swarmbus.spec.stack.secrets_configs import ObjectDeployStep, resolve_secret_and_config_ids
 
 
-class Verb(StrEnum):
+class PlanAction(StrEnum):
     CREATE = "create"
     UPDATE = "update"
     LEAVE = "leave"
     REMOVE = "remove"
 
 
-class Difference(Value, frozen=True, kw_only=True):
+class FieldDifference(Value, frozen=True, kw_only=True):
     """A changed field of a spec. None means that the field is unset."""
 
     field: str
@@ -50,17 +50,17 @@ class Difference(Value, frozen=True, kw_only=True):
     new: Any = None
 
 
-class Step(Value, frozen=True, kw_only=True):
+class ServiceStep(Value, frozen=True, kw_only=True):
     """The planned action for one service."""
 
-    verb: Verb
+    verb: PlanAction
     name: str
     spec: ServiceSpec | None = None
     """The desired spec, or None if the service is removed."""
     service_id: ServiceId | None = None
     old: ServiceSpec | None = None
     """The service's current spec, which the plan is based on."""
-    differences: tuple[Difference, ...] = ()
+    differences: tuple[FieldDifference, ...] = ()
     joins_later: bool = False
     """Whether joining the stack's default network is postponed.
 
@@ -72,7 +72,7 @@ class ManualChange(Value, frozen=True, kw_only=True):
     """A manual change to a service since its last deployment, and the effect of the deployment on that change."""
 
     service: str
-    change: Difference | None = None
+    change: FieldDifference | None = None
     """The changed field, or None if the change is older than the retained history."""
     by: str = ""
     at: float = 0.0
@@ -80,7 +80,7 @@ class ManualChange(Value, frozen=True, kw_only=True):
     becomes: str = ""
 
 
-class Effect(Value, frozen=True, kw_only=True):
+class TaskImpact(Value, frozen=True, kw_only=True):
     """The effect of a deployment on a service's tasks."""
 
     started: int = 0
@@ -99,24 +99,24 @@ class Effect(Value, frozen=True, kw_only=True):
         """Whether any of the service's tasks are affected."""
         return bool(self.started or self.stopped or self.replaced)
 
-    def is_like(self, other: Effect | None) -> bool:
+    def equals_ignoring_placement(self, other: TaskImpact | None) -> bool:
         """Return whether two effects are equal apart from task placement."""
         return other is not None and replace(self, places=other.places) == other
 
 
-class Plan(Value, frozen=True, kw_only=True):
+class DeploymentPlan(Value, frozen=True, kw_only=True):
     """The steps of a deployment, in execution order."""
 
     stack: str
-    steps: tuple[Step, ...] = ()
-    payloads: tuple[PayloadStep, ...] = ()
+    steps: tuple[ServiceStep, ...] = ()
+    payloads: tuple[ObjectDeployStep, ...] = ()
     """The steps for secrets, configs, and networks.
 
     These objects are created or rotated before the service steps, and removed after them.
     """
-    backups: tuple[PayloadStep, ...] = ()
+    backups: tuple[ObjectDeployStep, ...] = ()
     """Volume backup jobs and their dependencies. They are applied last and don't belong to the stack."""
-    effects: dict[str, Effect] | None = {}
+    effects: dict[str, TaskImpact] | None = {}
     """The effect on each affected service, by name, including services of other stacks.
 
     None if the effects can't be predicted.
@@ -132,7 +132,7 @@ class Plan(Value, frozen=True, kw_only=True):
     """The version numbers of existing secrets and configs, by ID."""
 
     @property
-    def joining_later(self) -> str:
+    def default_network_warning(self) -> str:
         """A warning about the services that aren't on the stack's default network yet, or an empty string."""
         names = ", ".join(step.name for step in self.steps if step.joins_later)
         how = (
@@ -152,26 +152,28 @@ class Plan(Value, frozen=True, kw_only=True):
     def warnings(self) -> tuple[str, ...]:
         """The warnings to show before the plan is applied."""
         return tuple(
-            filter(None, (*self.remarks, *self.notices, *self.apart, self.joining_later, self.redaction_warning))
+            filter(
+                None, (*self.remarks, *self.notices, *self.apart, self.default_network_warning, self.redaction_warning)
+            )
         )
 
     @property
-    def empty(self) -> bool:
+    def has_no_changes(self) -> bool:
         """Whether the cluster already matches the file."""
         verbs = [*(step.verb.value for step in self.steps), *(each.verb for each in (*self.payloads, *self.backups))]
-        return all(verb == Verb.LEAVE.value for verb in verbs)
+        return all(verb == PlanAction.LEAVE.value for verb in verbs)
 
 
-def resolved(
+def resolve_service_references(
     specs: Iterable[ServiceSpec], ids: Mapping[tuple[str, str], str], networks: Mapping[str, Network]
 ) -> tuple[ServiceSpec, ...]:
     """Return a file's services with the IDs of the secrets, configs, and networks that they refer to."""
-    return tuple(with_network_ids(with_ids(spec, ids), networks) for spec in specs)
+    return tuple(with_network_ids(resolve_secret_and_config_ids(spec, ids), networks) for spec in specs)
 
 
 def plan_services(
     specs: Iterable[ServiceSpec], existing: Iterable[Service], *, prune: bool, by_default: Container[str] = ()
-) -> tuple[Step, ...]:
+) -> tuple[ServiceStep, ...]:
     """Return the steps that make a stack's services match its file. With ``prune``, other services are removed last.
 
     Services in ``by_default`` use only the implicit default network, and their tasks aren't replaced just to join it.
@@ -179,18 +181,19 @@ def plan_services(
     """
     left = {service.name: service for service in existing}
     steps = [
-        _step(spec, left.pop(spec.annotations.name, None), by_default=spec.annotations.name in by_default)
+        _plan_service_step(spec, left.pop(spec.annotations.name, None), by_default=spec.annotations.name in by_default)
         for spec in specs
     ]
     if prune:
         steps += [
-            Step(verb=Verb.REMOVE, name=name, service_id=left[name].id, old=left[name].spec) for name in sorted(left)
+            ServiceStep(verb=PlanAction.REMOVE, name=name, service_id=left[name].id, old=left[name].spec)
+            for name in sorted(left)
         ]
     return tuple(steps)
 
 
-def required_networks(
-    networks: Iterable[StackNetwork], steps: Iterable[Step], existing: Mapping[str, Network]
+def select_networks_to_create(
+    networks: Iterable[StackNetwork], steps: Iterable[ServiceStep], existing: Mapping[str, Network]
 ) -> tuple[StackNetwork, ...]:
     """Return the networks to create, omitting a default network that no service joins yet.
 
@@ -201,11 +204,11 @@ def required_networks(
     return tuple(each for each in networks if not each.implied or each.name in names)
 
 
-def _step(wanted: ServiceSpec, old: Service | None, *, by_default: bool) -> Step:
+def _plan_service_step(wanted: ServiceSpec, old: Service | None, *, by_default: bool) -> ServiceStep:
     name = wanted.annotations.name
     if old is None:
         spec = with_default_isolation(wanted, None)
-        return Step(verb=Verb.CREATE, name=name, spec=with_fingerprint(spec, compute_fingerprint(spec)))
+        return ServiceStep(verb=PlanAction.CREATE, name=name, spec=with_fingerprint(spec, compute_fingerprint(spec)))
     if type(old.spec.mode) is not type(wanted.mode):
         modes = f"{format_mode(old.spec.mode)} in the cluster but {format_mode(wanted.mode)} in the file"
         raise FailedPrecondition(
@@ -216,13 +219,13 @@ def _step(wanted: ServiceSpec, old: Service | None, *, by_default: bool) -> Step
     joins_later = by_default and is_same_work(old.spec, off)
     spec = off if joins_later else spec
     stays = spec == old.spec
-    return Step(
-        verb=Verb.LEAVE if stays else Verb.UPDATE,
+    return ServiceStep(
+        verb=PlanAction.LEAVE if stays else PlanAction.UPDATE,
         name=name,
         spec=spec if stays else with_fingerprint(spec, compute_fingerprint(spec)),
         service_id=old.id,
         old=old.spec,
-        differences=differences(old.spec, spec),
+        differences=diff_specs(old.spec, spec),
         joins_later=joins_later,
     )
 
@@ -240,14 +243,14 @@ def _merge_with_current(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
         health_check=_merge_health_check(before.health_check, container.health_check),
     )
     labels = _with_docker_labels(wanted.annotations.labels, old.annotations.labels, container.image)
-    labels = {**program_labels(old, container.image), **labels}
+    labels = {**build_version_labels(old, container.image), **labels}
     spec = replace(
         wanted,
         annotations=replace(wanted.annotations, labels=labels),
         task=replace(wanted.task, container=merged, force_update=old.task.force_update),
         spelled_out=old.spelled_out,
     )
-    return with_fingerprint(with_default_isolation(keep_equivalent_lists(old, spec), old), stored_fingerprint(old))
+    return with_fingerprint(with_default_isolation(keep_equivalent_lists(old, spec), old), get_stored_fingerprint(old))
 
 
 def _merge_health_check(old: HealthCheck | None, wanted: HealthCheck | None) -> HealthCheck | None:
@@ -265,16 +268,16 @@ def _with_docker_labels(wanted: dict[str, str], old: dict[str, str], image: str)
     return {**own, **wanted}
 
 
-def differences(old: ServiceSpec, new: ServiceSpec) -> tuple[Difference, ...]:
-    before, after = dict(leaves(plain(old))), dict(leaves(plain(new)))
+def diff_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldDifference, ...]:
+    before, after = dict(flatten_json(to_json_value(old))), dict(flatten_json(to_json_value(new)))
     return tuple(
-        Difference(field=field, old=before.get(field), new=after.get(field))
+        FieldDifference(field=field, old=before.get(field), new=after.get(field))
         for field in sorted({*before, *after})
         if (before.get(field) or None) != (after.get(field) or None)
     )
 
 
-def runs_once(spec: ServiceSpec) -> bool:
+def is_unscheduled_job(spec: ServiceSpec) -> bool:
     """Return whether a service is a job without a schedule.
 
     Such a job reruns on every change, so it must not be rolled back.
@@ -282,22 +285,24 @@ def runs_once(spec: ServiceSpec) -> bool:
     return isinstance(spec.mode, ReplicatedJob | GlobalJob) and spec.mode.schedule is None
 
 
-def _tasks(count: int) -> str:
+def _format_task_count(count: int) -> str:
     return f"{count} task" if count == 1 else f"{count} tasks"
 
 
 IMAGE = "task.container.image"
 _INTERNAL_LABEL_PREFIX = "annotations.labels.swarmbus."
 """The prefix of the labels that deployments set for their own bookkeeping."""
-SIGNS: dict[str, str] = {Verb.CREATE: "+", Verb.UPDATE: "~", Verb.LEAVE: "=", Verb.REMOVE: "-"}
+SIGNS: dict[str, str] = {PlanAction.CREATE: "+", PlanAction.UPDATE: "~", PlanAction.LEAVE: "=", PlanAction.REMOVE: "-"}
 
 
-def plan_lines(plan: Plan, format_difference: Callable[[Difference, Plan], str] | None = None) -> list[str]:
+def format_plan(
+    plan: DeploymentPlan, format_difference: Callable[[FieldDifference, DeploymentPlan], str] | None = None
+) -> list[str]:
     """Format a plan for display. ``format_difference`` formats one changed field."""
-    lines = _payload_lines(plan.payloads)
+    lines = _format_resource_steps(plan.payloads)
     for step in plan.steps:
         lines.append(f"{SIGNS[step.verb]} {step.verb.value} service {step.name}")
-        if step.verb is Verb.UPDATE:
+        if step.verb is PlanAction.UPDATE:
             formatter = format_difference or _format_difference
             lines += [
                 f"    {formatter(each, plan)}"
@@ -305,21 +310,23 @@ def plan_lines(plan: Plan, format_difference: Callable[[Difference, Plan], str] 
                 if not each.field.startswith(_INTERNAL_LABEL_PREFIX)
             ]
             lines += [] if step.differences else ["    runs again because it failed"]
-        if plan.effects is not None and (step.name in plan.effects or step.verb is not Verb.LEAVE):
-            lines += _effect_lines(plan.effects.get(step.name, Effect()), step.spec)
+        if plan.effects is not None and (step.name in plan.effects or step.verb is not PlanAction.LEAVE):
+            lines += _format_task_impact(plan.effects.get(step.name, TaskImpact()), step.spec)
     own, effects = {step.name for step in plan.steps}, plan.effects or {}
     for name in sorted(effects.keys() - own):
-        lines += [f"! service {name} is outside this stack but is affected", *_effect_lines(effects[name], None)]
-    lines += _payload_lines(plan.backups)
+        lines += [f"! service {name} is outside this stack but is affected", *_format_task_impact(effects[name], None)]
+    lines += _format_resource_steps(plan.backups)
     lines += [*manual_change_lines(plan, format_difference), *(f"! {each}" for each in plan.warnings)]
     verbs = Counter("update" if each.verb == "rotate" else each.verb for each in (*plan.payloads, *plan.backups))
     verbs.update(step.verb.value for step in plan.steps)
-    counts = ", ".join(f"{verbs[verb]} to {verb.value}" for verb in (Verb.CREATE, Verb.UPDATE, Verb.REMOVE))
-    return [*lines, "nothing to do: the stack matches the file" if plan.empty else counts]
+    counts = ", ".join(
+        f"{verbs[verb]} to {verb.value}" for verb in (PlanAction.CREATE, PlanAction.UPDATE, PlanAction.REMOVE)
+    )
+    return [*lines, "nothing to do: the stack matches the file" if plan.has_no_changes else counts]
 
 
 def manual_change_lines(
-    plan: Plan, format_difference: Callable[[Difference, Plan], str] | None = None
+    plan: DeploymentPlan, format_difference: Callable[[FieldDifference, DeploymentPlan], str] | None = None
 ) -> Iterator[str]:
     """Yield a line for each manual change since the last deployment."""
     for each in plan.by_hand:
@@ -327,59 +334,62 @@ def manual_change_lines(
             yield f"! {each.service} was changed since its last deployment, but the history does not show who changed it"
             continue
         text = (format_difference or _format_difference)(each.change, plan)
-        yield f"! {each.service} was changed by {each.by or 'an unknown user'}, {timestamp(each.at)}: {text}; this {display_text(each.becomes)}"
+        yield f"! {each.service} was changed by {each.by or 'an unknown user'}, {format_timestamp(each.at)}: {text}; this {format_status_message(each.becomes)}"
 
 
-def _format_difference(difference: Difference, plan: Plan) -> str:
-    return field_line(difference, plan.versions)
+def _format_difference(difference: FieldDifference, plan: DeploymentPlan) -> str:
+    return format_field_difference(difference, plan.versions)
 
 
-def _payload_lines(steps: Iterable[PayloadStep]) -> list[str]:
+def _format_resource_steps(steps: Iterable[ObjectDeployStep]) -> list[str]:
     return [
         f"{SIGNS.get(each.verb, '~')} {each.verb} {each.noun} {each.name}" + (f": {each.why}" if each.why else "")
         for each in steps
     ]
 
 
-def describe_effect(effect: Effect, spec: ServiceSpec | None) -> str:
+def describe_task_impact(effect: TaskImpact, spec: ServiceSpec | None) -> str:
     """Describe the effect on a service's tasks, including the update pace if the spec is known."""
     parts = []
     if effect.replaced:
-        parts.append(f"replaces {_tasks(effect.replaced)}" + ("" if spec is None else _pace(spec.update)))
+        parts.append(
+            f"replaces {_format_task_count(effect.replaced)}"
+            + ("" if spec is None else _format_update_strategy(spec.update))
+        )
     if effect.stopped:
-        parts.append(f"stops {_tasks(effect.stopped)}")
+        parts.append(f"stops {_format_task_count(effect.stopped)}")
     if effect.started:
-        parts.append(f"starts {_tasks(effect.started)}")
+        parts.append(f"starts {_format_task_count(effect.started)}")
     return "; ".join(parts) or "no tasks affected"
 
 
-def _effect_lines(effect: Effect, spec: ServiceSpec | None) -> list[str]:
-    lines = [f"    {describe_effect(effect, spec)}"]
+def _format_task_impact(effect: TaskImpact, spec: ServiceSpec | None) -> list[str]:
+    lines = [f"    {describe_task_impact(effect, spec)}"]
     if effect.places:
         lines.append("    runs on " + ", ".join(f"{node} ({number})" for node, number in effect.places.items()))
     return [*lines, *(f"    waits: {why}" for why in effect.waiting)]
 
 
-def _pace(update: UpdateConfig) -> str:
+def _format_update_strategy(update: UpdateConfig) -> str:
     pace = f"{update.parallelism} at a time" if update.parallelism else "all at once"
     first = "start-first" if update.order is UpdateOrder.START_FIRST else "stop-first"
     return f", {pace}, {first}"
 
 
-def field_line(difference: Difference, versions: Mapping[str, int]) -> str:
+def format_field_difference(difference: FieldDifference, versions: Mapping[str, int]) -> str:
     return f"{difference.field}: {_format_change(difference, versions)}"
 
 
-def _format_change(difference: Difference, versions: Mapping[str, int]) -> str:
+def _format_change(difference: FieldDifference, versions: Mapping[str, int]) -> str:
     """Format the change of a field. For a list, show only the removed and added items."""
     old, new = difference.old, difference.new
-    if difference.field == IMAGE and short_image(old) != short_image(new):
-        old, new = short_image(old), short_image(new)
+    if difference.field == IMAGE and format_short_image(old) != format_short_image(new):
+        old, new = format_short_image(old), format_short_image(new)
     if isinstance(old or new, list):
         removed, added = (
-            [_item(each, versions) for each in found]
+            [_format_list_item(each, versions) for each in found]
             for found in _changed_fields_only(
-                [each for each in one if each not in two] for one, two in _both_directions(old, new)
+                [each for each in one if each not in two] for one, two in _pair_lists_both_ways(old, new)
             )
         )
         if removed != added:
@@ -395,7 +405,7 @@ def _changed_fields_only(directions: Iterable[list[object]]) -> tuple[list[objec
     removed, added = directions
     match removed, added:
         case [dict() as old], [dict() as new] if not {"secret_name", "config_name"} & old.keys():
-            before, after = dict(leaves(old)), dict(leaves(new))
+            before, after = dict(flatten_json(old)), dict(flatten_json(new))
             return tuple(
                 [{name: each for name, each in one.items() if other.get(name) != each}]
                 for one, other in ((before, after), (after, before))
@@ -403,13 +413,13 @@ def _changed_fields_only(directions: Iterable[list[object]]) -> tuple[list[objec
     return removed, added
 
 
-def _both_directions(
+def _pair_lists_both_ways(
     old: list[object] | None, new: list[object] | None
 ) -> tuple[tuple[list[object], list[object]], ...]:
     return (old or [], new or []), (new or [], old or [])
 
 
-def _item(value: object, versions: Mapping[str, int]) -> str:
+def _format_list_item(value: object, versions: Mapping[str, int]) -> str:
     """Format a list item briefly: a secret or config by its version, and other items by their fields."""
     if not isinstance(value, dict):
         return str(value)
@@ -417,7 +427,7 @@ def _item(value: object, versions: Mapping[str, int]) -> str:
         if f"{noun}_name" in value:
             number = versions.get(value[f"{noun}_id"])
             return f"{value[f'{noun}_name']} " + (f"version {number}" if number else "(new)")
-    return " ".join(f"{name}={each}" for name, each in leaves(value) if each or name == "type")
+    return " ".join(f"{name}={each}" for name, each in flatten_json(value) if each or name == "type")
 
 
 def _format_value(value: object) -> str:

@@ -1,7 +1,7 @@
 """Builds the plan of a deployment from one snapshot of the cluster.
 
-The digests of built images and the IDs of new objects aren't known at planning time. ``Planner.update`` and
-``apply.apply_payloads`` fill them in later. A plan is rebuilt only if it is out of date.
+The digests of built images and the IDs of new objects aren't known at planning time. ``Planner.refresh_plan`` and
+``apply.apply_stack_resources`` fill them in later. A plan is rebuilt only if it is out of date.
 """
 
 from __future__ import annotations
@@ -27,29 +27,36 @@ from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.context import Context, run_blocking
-from swarmbus.operations.images.resolution import with_images
+from swarmbus.operations.images.resolution import resolve_image_digests
 from swarmbus.operations.stack.apply import (
-    all_payloads,
     concurrent_change_error,
-    current,
-    networks_by_name,
-    of_stack,
-    services_of,
+    fetch_networks_by_name,
+    filter_keys_by_stack,
+    list_secrets_and_configs,
+    list_stack_services,
+    select_current_versions,
 )
 from swarmbus.operations.stack.backups import plan_backups
 from swarmbus.operations.stack.build import package_apps, specs_for_plan
 from swarmbus.operations.stack.drift import find_manual_changes
 from swarmbus.operations.stack.options import DeployOptions
-from swarmbus.operations.stack.plan import Plan, Step, Verb, plan_services, required_networks, resolved
+from swarmbus.operations.stack.plan import (
+    DeploymentPlan,
+    PlanAction,
+    ServiceStep,
+    plan_services,
+    resolve_service_references,
+    select_networks_to_create,
+)
 from swarmbus.operations.stack.ttl import with_expiry
-from swarmbus.spec.registry import with_credentials
+from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
-from swarmbus.spec.stack.networks import plan_networks, remarks, with_drivers
-from swarmbus.spec.stack.secrets_configs import plan_payloads
+from swarmbus.spec.stack.networks import describe_driver_choices, plan_network_changes, select_network_drivers
+from swarmbus.spec.stack.secrets_configs import plan_secret_or_config_changes
 
 
-class Snapshot(NamedTuple):
+class ClusterSnapshot(NamedTuple):
     """The services, secrets, configs, and networks that a plan is based on."""
 
     services: tuple[Service, ...]
@@ -61,7 +68,7 @@ class Snapshot(NamedTuple):
     def service_specs(self) -> dict[str, ServiceSpec]:
         return {each.name: each.spec for each in self.services}
 
-    def planning_inputs(self, stack: str) -> dict[str, object]:
+    def get_specs_by_id(self, stack: str) -> dict[str, object]:
         """Return the specs of all objects by ID.
 
         The stack's expiry record is omitted, because the deployment itself writes it.
@@ -74,47 +81,55 @@ class Snapshot(NamedTuple):
         return {each.id: each.spec for each in objects if each.name != expiry_record_name(stack)}
 
 
-async def read_snapshot(context: Context, file: StackFile) -> Snapshot:
+async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
     compared = (each.name for each in file.payloads if each.noun == "config" and each.data is not None)
-    services = await services_of(context, file.name)
-    return Snapshot(services, await all_payloads(context.client, compared), await networks_by_name(context))
+    services = await list_stack_services(context, file.name)
+    return ClusterSnapshot(
+        services, await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
+    )
 
 
-class Planner:
+class DeploymentPlanner:
     """Plans one deployment."""
 
-    def __init__(self, context: Context, options: DeployOptions, nodes: tuple[Node, ...], snapshot: Snapshot) -> None:
+    def __init__(
+        self, context: Context, options: DeployOptions, nodes: tuple[Node, ...], snapshot: ClusterSnapshot
+    ) -> None:
         self._context = context
         self._options = options
         self._nodes = nodes
         self.snapshot = snapshot
 
-    async def build(self, file: StackFile) -> Plan:
+    async def build_plan(self, file: StackFile) -> DeploymentPlan:
         """Return the plan, or raise the error that rejects the deployment. Changes nothing."""
-        prune, payloads, networks = self._options.prune, current(self.snapshot.payloads), self.snapshot.networks
+        prune, payloads, networks = (
+            self._options.prune,
+            select_current_versions(self.snapshot.payloads),
+            self.snapshot.networks,
+        )
         missing = [each for each in file.payloads if each.data is None and (each.noun, each.name) not in payloads]
         if missing:
             raise NotFound(f"external {missing[0].noun} {missing[0].name!r} from the stack file does not exist")
         wanted = {(each.noun, each.name) for each in file.payloads} | {("config", expiry_record_name(file.name))}
-        gone = of_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
+        gone = filter_keys_by_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
         steps = await run_blocking(self._plan_services, file, file.services, prune=prune)
-        new = tuple(step.name for step in steps if step.verb is Verb.CREATE)
+        new = tuple(step.name for step in steps if step.verb is PlanAction.CREATE)
         if taken := await self._context.client.services.list(Filters(names=new)) if new else ():
             if taken[0].spec.annotations.labels.get(STACK_LABEL) == file.name:
                 raise concurrent_change_error(taken[0].name, "created")
             raise AlreadyExists(f"service {taken[0].name!r} already exists and does not belong to this stack")
-        joined = required_networks(file.networks, steps, networks)
-        before = plan_networks(joined, networks, STACK_LABEL, file.name, prune=prune)
-        plan = Plan(
+        joined = select_networks_to_create(file.networks, steps, networks)
+        before = plan_network_changes(joined, networks, STACK_LABEL, file.name, prune=prune)
+        plan = DeploymentPlan(
             stack=file.name,
             steps=steps,
-            payloads=(*before, *await run_blocking(plan_payloads, file.payloads, payloads, gone)),
-            remarks=tuple(remarks(joined, networks, self._nodes)),
+            payloads=(*before, *await run_blocking(plan_secret_or_config_changes, file.payloads, payloads, gone)),
+            remarks=tuple(describe_driver_choices(joined, networks, self._nodes)),
             versions={each.id: each.number for each in self.snapshot.payloads},
         )
-        return await self._check(plan, file)
+        return await self._check_volumes_and_quotas(plan, file)
 
-    async def update(self, plan: Plan, file: StackFile, *, exclusive: bool = False) -> Plan:
+    async def refresh_plan(self, plan: DeploymentPlan, file: StackFile, *, exclusive: bool = False) -> DeploymentPlan:
         """Return the plan with the uploaded images of ``file``, or a new plan if the cluster has changed.
 
         With ``exclusive``, raise Conflict instead if a service has changed, because the user has already seen the plan.
@@ -131,74 +146,74 @@ class Planner:
         updated = replace(plan, steps=tuple(uploaded.get(step.name, step) for step in plan.steps))
         # A new image replaces a service's tasks, which lets the service join the default network. Plan again in that
         # case, because the existing plan may not create that network.
-        joins_network = updated.joining_later != plan.joining_later
-        if joins_network or before.planning_inputs(file.name) != self.snapshot.planning_inputs(file.name):
-            return await self.build(file)
-        return plan if updated == plan else await self._check(updated, file)
+        joins_network = updated.default_network_warning != plan.default_network_warning
+        if joins_network or before.get_specs_by_id(file.name) != self.snapshot.get_specs_by_id(file.name):
+            return await self.build_plan(file)
+        return plan if updated == plan else await self._check_volumes_and_quotas(updated, file)
 
-    def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[Step, ...]:
-        ids = {key: each.id for key, each in current(self.snapshot.payloads).items()}
-        wanted = resolved(specs, ids, self.snapshot.networks)
+    def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
+        ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
+        wanted = resolve_service_references(specs, ids, self.snapshot.networks)
         return plan_services(wanted, self.snapshot.services, prune=prune, by_default=file.by_default)
 
-    async def _check(self, plan: Plan, file: StackFile) -> Plan:
+    async def _check_volumes_and_quotas(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
         """Add the volume warnings for the changed services to the plan, and order its steps so that no quota is
         exceeded.
         """
-        changed = (step.spec for step in plan.steps if step.verb is not Verb.LEAVE and step.spec is not None)
+        changed = (step.spec for step in plan.steps if step.verb is not PlanAction.LEAVE and step.spec is not None)
         notices = await self._context.client.volumes.notices(*changed)
         plan = replace(
             plan, notices=(*file.remarks, *(each.replace(NO_PIN_OPTION, "x-pin: false") for each in notices))
         )
-        has_expiry = ("config", expiry_record_name(file.name)) in current(self.snapshot.payloads)
+        has_expiry = ("config", expiry_record_name(file.name)) in select_current_versions(self.snapshot.payloads)
         return await _fit_to_quotas(
             self._context.client, plan, creates_expiry=self._options.ttl is not None and not has_expiry
         )
 
 
-async def prepare(
+async def prepare_deployment(
     context: Context, file: StackFile, options: DeployOptions
-) -> tuple[StackFile, StackEnd | None, Planner]:
+) -> tuple[StackFile, StackEnd | None, DeploymentPlanner]:
     """Return the file with its image digests and network drivers, the stack's expiry, and a planner."""
     file, end = await with_expiry(context, file, options.ttl)
     specs = file.services
     if options.with_registry_auth:
-        specs = await run_blocking(lambda: tuple(map(with_credentials, file.services)))
-    existing = {service.name: service.spec for service in await services_of(context, file.name)}
+        specs = await run_blocking(lambda: tuple(map(add_registry_auth, file.services)))
+    existing = {service.name: service.spec for service in await list_stack_services(context, file.name)}
     pulled = [each for each in specs if each.annotations.name not in file.builds]
     by_name = {
         each.annotations.name: each
-        for each in (*specs, *await with_images(context, pulled, existing, options.resolve_image))
+        for each in (*specs, *await resolve_image_digests(context, pulled, existing, options.resolve_image))
     }
     nodes = await context.client.nodes.list()
-    file = replace(file, services=tuple(by_name.values()), networks=with_drivers(file.networks, nodes))
-    return file, end, Planner(context, options, nodes, await read_snapshot(context, file))
+    file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
+    return file, end, DeploymentPlanner(context, options, nodes, await read_snapshot(context, file))
 
 
-async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, Plan]:
+async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, DeploymentPlan]:
     """Return the file with the images that it would run, and the plan. Changes nothing."""
-    file, _, planner = await prepare(context, file, options)
+    file, _, planner = await prepare_deployment(context, file, options)
     existing = planner.snapshot.service_specs
     async with package_apps(context, file.builds, file.services, existing.values()) as programs:
         file = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
-    plan = await planner.build(file)
+    plan = await planner.build_plan(file)
     coming = {each.name for each in file.payloads if each.noun == "secret" and each.data is not None}
     backups = await plan_backups(context, file.backups, file.services, coming)
     plan = replace(plan, backups=backups, by_hand=await find_manual_changes(context, plan))
-    stacks = await context.own_stacks()
+    stacks = await context.get_permitted_stacks()
     if stacks and not matches_any_stack(file.name, stacks):
         raise PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {file.name}")
     return file, replace(plan, effects=None) if stacks else plan
 
 
-async def _fit_to_quotas(client: Client, plan: Plan, *, creates_expiry: bool) -> Plan:
+async def _fit_to_quotas(client: Client, plan: DeploymentPlan, *, creates_expiry: bool) -> DeploymentPlan:
     """Order the plan's steps so that no quota is exceeded. If that is impossible, raise FailedPrecondition with the
     numbers.
 
     ``creates_expiry`` is whether the deployment also creates the config that records when the stack expires.
     """
     created = Counter(step.noun for step in plan.payloads if step.verb == "create")
-    changed = (step for step in plan.steps if step.verb is not Verb.LEAVE)
+    changed = (step for step in plan.steps if step.verb is not PlanAction.LEAVE)
     deployment = CheckQuotasRequest(
         stack=plan.stack,
         services=tuple(PlannedService(name=step.name, spec=step.spec) for step in changed),

@@ -15,13 +15,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import Problem, reject
-from swarmbus.kit.model.data_mounts import data_mounts
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.ingress import ANY, effective_port, is_shareable, names_of, sharing_conflict
+from swarmbus.kit.model.networking.ingress import (
+    ANY,
+    effective_port,
+    find_port_sharing_conflict,
+    get_routed_hostnames,
+    is_port_shareable,
+)
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_names
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.stack_expiry import (
     ANY_SLOT,
     EXPIRY_LABEL,
@@ -36,7 +42,7 @@ _SLOT: Final = NodeId("\0")
 _PROXY_RULES: Final = "traefik."
 
 
-def as_preview(
+def convert_to_preview(
     file: StackFile, others: Iterable[Service], existing_volumes: Iterable[VolumeKey], end: StackEnd
 ) -> StackFile:
     """Return the stack file as a preview. Raises InvalidArgument listing every conflict with the original.
@@ -46,18 +52,18 @@ def as_preview(
     other_services = tuple(others)
     reject(
         (
-            *_name_problems(file),
-            *(each for spec in file.services for each in _hostname_problems(file.name, spec, other_services)),
+            *_find_shared_name_problems(file),
+            *(each for spec in file.services for each in _find_hostname_conflicts(file.name, spec, other_services)),
         )
     )
     label = {EXPIRY_LABEL: expiry_label_value(file.name)}
 
-    def labeled(labels: Mapping[str, str]) -> dict[str, str]:
+    def with_preview_label(labels: Mapping[str, str]) -> dict[str, str]:
         return {**labels, **label}
 
-    def for_preview(spec: ServiceSpec) -> ServiceSpec:
+    def to_preview_spec(spec: ServiceSpec) -> ServiceSpec:
         ports = tuple(_with_dynamic_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
-        annotations = replace(spec.annotations, labels=labeled(spec.annotations.labels))
+        annotations = replace(spec.annotations, labels=with_preview_label(spec.annotations.labels))
         return replace(spec, annotations=annotations, endpoint=replace(spec.endpoint, ports=ports))
 
     networks = tuple(
@@ -66,83 +72,87 @@ def as_preview(
         else replace(
             each,
             spec=replace(
-                each.spec, annotations=replace(each.spec.annotations, labels=labeled(each.spec.annotations.labels))
+                each.spec,
+                annotations=replace(each.spec.annotations, labels=with_preview_label(each.spec.annotations.labels)),
             ),
         )
         for each in file.networks
     )
     return replace(
         file,
-        services=tuple(map(for_preview, file.services)),
+        services=tuple(map(to_preview_spec, file.services)),
         payloads=tuple(
-            each if each.data is None else replace(each, labels=labeled(each.labels)) for each in file.payloads
+            each if each.data is None else replace(each, labels=with_preview_label(each.labels))
+            for each in file.payloads
         ),
         networks=networks,
         backups=(),
-        remarks=(*file.remarks, *_remarks(file, other_services, frozenset(existing_volumes), end)),
+        remarks=(*file.remarks, *_list_preview_notices(file, other_services, frozenset(existing_volumes), end)),
     )
 
 
-def own_volumes(file: StackFile, existing_volumes: Iterable[VolumeKey], known: StackEnd | None) -> tuple[str, ...]:
+def find_preview_volumes(
+    file: StackFile, existing_volumes: Iterable[VolumeKey], known: StackEnd | None
+) -> tuple[str, ...]:
     """Return the local volumes that expire with a preview: those that it already owns, and those that don't exist yet."""
     keys, before = frozenset(existing_volumes), () if known is None else known.volumes
-    new = (each for each in _volumes(file) if not _matching(file.name, each, keys))
+    new = (each for each in _list_volume_names(file) if not _find_matching_volume_keys(file.name, each, keys))
     return tuple(dict.fromkeys((*before, *new)))
 
 
-def _volumes(file: StackFile) -> Iterator[str]:
+def _list_volume_names(file: StackFile) -> Iterator[str]:
     """Yield the volume names of a file's services, in the format of the expiry record."""
     external = {each.name for each in file.volumes if each.external}
     for spec in file.services:
-        for mounted in data_mounts(spec, "", _SLOT):
-            name = key_names(mounted.key)[1]
+        for mounted in list_slot_volume_mounts(spec, "", _SLOT):
+            name = get_volume_reference_names(mounted.key)[1]
             if mounted.key.name not in external and ANY_SLOT not in name and " " not in name:
                 yield name.replace(_SLOT, ANY_SLOT)
 
 
-def _matching(stack: str, name: str, keys: Iterable[VolumeKey]) -> list[VolumeKey]:
+def _find_matching_volume_keys(stack: str, name: str, keys: Iterable[VolumeKey]) -> list[VolumeKey]:
     end = StackEnd(stack=stack, at=0.0, volumes=(name,))
-    return [key for key in keys if end.takes(key)]
+    return [key for key in keys if end.includes_volume(key)]
 
 
-def _name_problems(file: StackFile) -> Iterator[Problem]:
+def _find_shared_name_problems(file: StackFile) -> Iterator[Problem]:
     """Yield a problem for each explicit object name that every preview would share with the original."""
     given = [("volume", each.name) for each in file.volumes if not each.external]
     given += [("network", each.name) for each in file.networks if each.spec is not None]
     given += [(each.noun, each.name) for each in file.payloads if each.data is not None]
     for noun, name in given:
         if not has_stack_prefix(name, file.name):
-            hint = f'set name: "${{{_variable(noun, name)}:-{name}}}" in the file, and deploy the preview with {_variable(noun, name)}={file.name}_{name}'
+            hint = f'set name: "${{{_suggest_env_variable_name(noun, name)}:-{name}}}" in the file, and deploy the preview with {_suggest_env_variable_name(noun, name)}={file.name}_{name}'
             reason = f"would be the same {noun} for the original and for {file.name}"
             yield Problem(path=f"{noun}s: name", reason=reason, value=name, hint=hint)
 
 
-def _variable(noun: str, name: str) -> str:
+def _suggest_env_variable_name(noun: str, name: str) -> str:
     letters = "".join(each if each.isascii() and each.isalnum() else "_" for each in name)
     return f"{letters}_{noun}".upper().lstrip("_0123456789")
 
 
-def _hostname_problems(stack: str, spec: ServiceSpec, others: Iterable[Service]) -> Iterator[Problem]:
+def _find_hostname_conflicts(stack: str, spec: ServiceSpec, others: Iterable[Service]) -> Iterator[Problem]:
     """Yield a problem for each hostname that another service already serves."""
     labels = spec.annotations.labels
     for port in spec.endpoint.ports:
         mine = effective_port(port, labels)
-        for other in others if _has_hostnames(mine) else ():
+        for other in others if _routes_by_hostname(mine) else ():
             for held in other.spec.endpoint.ports:
                 theirs = effective_port(held, other.spec.annotations.labels)
-                if theirs.published_port != mine.published_port or not is_shareable(theirs):
+                if theirs.published_port != mine.published_port or not is_port_shareable(theirs):
                     continue
-                same = names_of(mine.ingress) & names_of(theirs.ingress)
-                if same and sharing_conflict(mine, theirs):
-                    yield _hostname_conflict(stack, f"{spec.annotations.name}: ports", min(same), other.name)
+                same = get_routed_hostnames(mine.ingress) & get_routed_hostnames(theirs.ingress)
+                if same and find_port_sharing_conflict(mine, theirs):
+                    yield _build_hostname_problem(stack, f"{spec.annotations.name}: ports", min(same), other.name)
     rules = {name: value for name, value in labels.items() if name.startswith(_PROXY_RULES) and "Host(" in value}
     for name, value in rules.items():
         for other in others:
             if value in other.spec.annotations.labels.values():
-                yield _hostname_conflict(stack, f"{spec.annotations.name}: labels: {name}", value, other.name)
+                yield _build_hostname_problem(stack, f"{spec.annotations.name}: labels: {name}", value, other.name)
 
 
-def _hostname_conflict(stack: str, path: str, name: str, other: str) -> Problem:
+def _build_hostname_problem(stack: str, path: str, name: str, other: str) -> Problem:
     hint = (
         f'set the hostname in the file to "${{SITE:-{name}}}", and deploy the preview with its own hostname:'
         f" SITE={stack}.{name.removeprefix('*.')}"
@@ -152,16 +162,16 @@ def _hostname_conflict(stack: str, path: str, name: str, other: str) -> Problem:
     return Problem(path=path, reason=f"is a hostname that {other} already serves", value=name, hint=hint)
 
 
-def _has_hostnames(port: PortConfig) -> bool:
-    return is_shareable(port) and ANY not in names_of(port.ingress)
+def _routes_by_hostname(port: PortConfig) -> bool:
+    return is_port_shareable(port) and ANY not in get_routed_hostnames(port.ingress)
 
 
 def _with_dynamic_port(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
     """Return the port with an automatically assigned number, unless it is routed by hostname."""
-    return port if _has_hostnames(effective_port(port, labels)) else replace(port, published_port=0)
+    return port if _routes_by_hostname(effective_port(port, labels)) else replace(port, published_port=0)
 
 
-def _remarks(
+def _list_preview_notices(
     file: StackFile, others: Iterable[Service], existing_volumes: frozenset[VolumeKey], end: StackEnd
 ) -> Iterator[str]:
     """Yield the notices about a preview."""
@@ -174,9 +184,9 @@ def _remarks(
     old = sorted(
         {
             key.name
-            for name in _volumes(file)
+            for name in _list_volume_names(file)
             if name not in end.volumes
-            for key in _matching(file.name, name, existing_volumes)
+            for key in _find_matching_volume_keys(file.name, name, existing_volumes)
         }
     )
     if old:
@@ -185,7 +195,7 @@ def _remarks(
         f"{port.published_port} of {spec.annotations.name}"
         for spec in file.services
         for port in spec.endpoint.ports
-        if port.published_port and not _has_hostnames(effective_port(port, spec.annotations.labels))
+        if port.published_port and not _routes_by_hostname(effective_port(port, spec.annotations.labels))
     ]
     if freed:
         yield f"the original keeps its published ports, so {file.name} gets free ports instead of {', '.join(freed)}"

@@ -20,7 +20,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.app_detection import PORT_HINT
-from swarmbus.operations.stack.versions import short_image
+from swarmbus.operations.stack.versions import format_short_image
 
 LINES: Final = 12
 """The number of log lines shown for a failed task. This is enough for an error report in most programming languages."""
@@ -39,7 +39,7 @@ class StartupFailed(FailedPrecondition):
     """A task failed to start. The notes are formatted lines with its output and with hints."""
 
 
-class StartupWatch:
+class ServiceStartupMonitor:
     """Shows the startup progress of one service, and detects tasks that keep failing."""
 
     def __init__(self, context: Context, service: Service, show: Callable[[Progress], None]) -> None:
@@ -65,7 +65,7 @@ class StartupWatch:
             return
         self._show(progress if progress.ended else replace(progress, message=""))
         if self._is_watched and not progress.job:
-            self._check_failures(progress)
+            self._check_repeated_failures(progress)
         if self._needs_port and any(slot.state is TaskState.STARTING for slot in progress.slots):
             self._unresponsive_timer = asyncio.get_running_loop().call_later(
                 UNRESPONSIVE_S, self._report_unresponsive, progress
@@ -76,7 +76,7 @@ class StartupWatch:
         if self._unresponsive_timer is not None:
             self._unresponsive_timer.cancel()
 
-    def _check_failures(self, progress: Progress) -> None:
+    def _check_repeated_failures(self, progress: Progress) -> None:
         for slot in progress.slots:
             slot_key = (slot.slot, "" if slot.slot else slot.node_id or "")
             before = self._tasks.get(slot_key, slot.task_id)
@@ -109,7 +109,7 @@ class StartupWatch:
         except NotFound:  # The task was removed in the meantime.
             reason = self.last.message
         else:
-            nodes = await self._context.node_names()
+            nodes = await self._context.fetch_node_names()
             node_name = nodes.get(task.node_id, task.node_id) if task.node_id else "no node"
             reason = f"task {name}.{task.slot or node_name} on {node_name} {_describe_exit(task)}"
         log_lines = await self._context.client.last_log_lines(task_id, LINES)
@@ -120,7 +120,7 @@ class StartupWatch:
             error.add_note(f"  hint: {PORT_HINT}")
         error.add_note(f"  hint: run `swarmctl logs {task_id}` for the full output")
         if is_rolled_back:
-            image = short_image(service.spec.task.container.image) or name
+            image = format_short_image(service.spec.task.container.image) or name
             error.add_note(f"{image} is still running, {self.last.done} of {self.last.desired} tasks")
         elif self._is_watched and not self.last.job:
             error.add_note(f"the cluster keeps retrying; run `swarmctl why {name}` for the current status")

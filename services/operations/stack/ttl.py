@@ -11,31 +11,31 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.storage.local_volumes import key_of
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
     StackEnd,
     expires_with_stack,
     expiry_record_name,
-    stack_expiry,
+    find_stack_expiry,
 )
 from swarmbus.operations.context import Context
-from swarmbus.operations.stack.previews import as_preview, own_volumes
+from swarmbus.operations.stack.previews import convert_to_preview, find_preview_volumes
 from swarmbus.spec.stack.file import StackFile
 
 _EXPIRY_CONFIG_DATA = b"The stack goes by itself at the time that the label swarmbus.ends names.\n"
 
 
-async def cluster_time(context: Context) -> float:
+async def fetch_cluster_time(context: Context) -> float:
     """Return the cluster's current time, because the local clock may be wrong."""
     return (await context.client.version()).at or context.clock.wall()
 
 
-async def stack_expiries(context: Context) -> dict[str, StackEnd]:
+async def list_stack_expiries(context: Context) -> dict[str, StackEnd]:
     """Return the expiry of each stack that has one, by stack name."""
     records = await context.client.configs.list(Filters(labels={EXPIRY_LABEL: ""}), bare=True)
     stacks = {each.spec.annotations.labels.get(STACK_LABEL, "") for each in records}
-    return {stack: expiry for stack in stacks if (expiry := stack_expiry(stack, records)) is not None}
+    return {stack: expiry for stack in stacks if (expiry := find_stack_expiry(stack, records)) is not None}
 
 
 async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tuple[StackFile, StackEnd | None]:
@@ -43,7 +43,7 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
 
     Raises FailedPrecondition if a permanent stack is given a TTL.
     """
-    known = (await stack_expiries(context)).get(file.name)
+    known = (await list_stack_expiries(context)).get(file.name)
     if ttl is None:
         if known is None:
             return file, None
@@ -53,22 +53,22 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
     if ttl_s <= 0:
         raise InvalidArgument.at("--ttl", "must be greater than 0", ttl, "use a duration such as 3d")
     services = await context.client.services.list()
-    own = [each for each in services if _is_in(each, file.name)]
+    own = [each for each in services if _is_in_stack(each, file.name)]
     if own and (known is None or not all(expires_with_stack(each.spec.annotations.labels, file.name) for each in own)):
         error = FailedPrecondition(f"stack {file.name} is permanent, and --ttl would make it expire")
         error.add_note(f"give the preview its own name: --name {file.name}-copy --ttl {ttl}")
         raise error
-    existing_volumes = [key_of(each.held) for each in await local_volumes(context.client)]
+    existing_volumes = [get_volume_key(each.held) for each in await list_local_volumes(context.client)]
     # Use the later of the cluster's time and the local time, so that one wrong clock can't shorten the TTL.
-    now = max(await cluster_time(context), context.clock.wall())
-    expiry = StackEnd(stack=file.name, at=now + ttl_s, volumes=own_volumes(file, existing_volumes, known))
-    others = [each for each in services if not _is_in(each, file.name)]
-    return as_preview(file, others, existing_volumes, expiry), expiry
+    now = max(await fetch_cluster_time(context), context.clock.wall())
+    expiry = StackEnd(stack=file.name, at=now + ttl_s, volumes=find_preview_volumes(file, existing_volumes, known))
+    others = [each for each in services if not _is_in_stack(each, file.name)]
+    return convert_to_preview(file, others, existing_volumes, expiry), expiry
 
 
 async def record_expiry(context: Context, stack: str, expiry: StackEnd | None) -> bool:
     """Record a stack's expiry in the cluster, or remove the record if ``expiry`` is None. Return whether it changed."""
-    known = (await stack_expiries(context)).get(stack)
+    known = (await list_stack_expiries(context)).get(stack)
     if known == expiry:
         return False
     if expiry is None:
@@ -85,7 +85,7 @@ async def record_expiry(context: Context, stack: str, expiry: StackEnd | None) -
     return True
 
 
-async def local_volumes(client: Client) -> tuple[LocalVolume, ...]:
+async def list_local_volumes(client: Client) -> tuple[LocalVolume, ...]:
     """Return the cluster's local volumes, or none if the manager's release is too old to list them."""
     try:
         return tuple(each.volume for each in await client.volumes.list_local())
@@ -93,5 +93,5 @@ async def local_volumes(client: Client) -> tuple[LocalVolume, ...]:
         return ()
 
 
-def _is_in(service: Service, stack: str) -> bool:
+def _is_in_stack(service: Service, stack: str) -> bool:
     return service.spec.annotations.labels.get(STACK_LABEL) == stack

@@ -29,34 +29,34 @@ _CONTENT_SEPARATOR: Final = "."
 """Separates the version name from the content hash in a tag."""
 
 
-def program_labels(old: ServiceSpec, image: str) -> dict[str, str]:
+def build_version_labels(old: ServiceSpec, image: str) -> dict[str, str]:
     """Return the application labels for a service that is about to run ``image``, which may be its current image."""
     before, labels = old.task.container.image, old.annotations.labels
     retained: dict[str, str] = {name: labels[name] for name in (PROGRAM, VERSIONS, PLATFORMS) if name in labels}
     if old.task.driver != "process" or image == before or not is_in_builtin_registry(before):
         return retained
     found = list(dict.fromkeys((image, before, *_version_history(old))))[:VERSIONS_MAX]
-    return {**retained, VERSIONS: " ".join(found), PLATFORMS: _platforms_label(old, found)}
+    return {**retained, VERSIONS: " ".join(found), PLATFORMS: _build_platforms_label(old, found)}
 
 
 def rolled_back_spec(spec: ServiceSpec, image: str) -> ServiceSpec:
     """Return the spec with a previous version of its application, restricted to that version's platforms."""
-    platforms = _platforms(spec).get(split_image(image)[1])
-    labels = {**spec.annotations.labels, PLATFORMS: _platforms_label(spec, _version_history(spec))}
+    platforms = _get_platforms_by_tag(spec).get(split_image(image)[1])
+    labels = {**spec.annotations.labels, PLATFORMS: _build_platforms_label(spec, _version_history(spec))}
     spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
     chosen = spec.task.placement.platforms if platforms is None else _parse_platforms(platforms)
     return with_image(spec, image, chosen)
 
 
-def _platforms_label(spec: ServiceSpec, images: Iterable[str]) -> str:
+def _build_platforms_label(spec: ServiceSpec, images: Iterable[str]) -> str:
     """Return the platforms label for these images, including the platforms of the service's current version."""
     own = ",".join(f"{each.os}/{each.architecture}" for each in spec.task.placement.platforms)
-    known = {**_platforms(spec), split_image(spec.task.container.image)[1]: own}
+    known = {**_get_platforms_by_tag(spec), split_image(spec.task.container.image)[1]: own}
     tags = (split_image(image)[1] for image in images)
     return " ".join(f"{tag}={known[tag]}" for tag in tags if tag in known)
 
 
-def _platforms(spec: ServiceSpec) -> dict[str, str]:
+def _get_platforms_by_tag(spec: ServiceSpec) -> dict[str, str]:
     """Return the platforms that the service's label records for each image tag."""
     entries = (each.partition("=") for each in spec.annotations.labels.get(PLATFORMS, "").split())
     return {tag: platforms for tag, _, platforms in entries}
@@ -67,31 +67,31 @@ def _parse_platforms(platforms: str) -> tuple[Platform, ...]:
     return tuple(Platform(os=system, architecture=architecture) for system, _, architecture in pairs)
 
 
-def previous_image(spec: ServiceSpec, tag: str = "") -> str:
+def find_rollback_image(spec: ServiceSpec, tag: str = "") -> str:
     """Return the image of the previous version, or of the version with this tag. Raises NotFound."""
     name, now = spec.annotations.name, spec.task.container.image
     known = _version_history(spec)
     older = known[known.index(now) + 1 :] if now in known else known
-    found = [each for each in known if tag in (version_in(each), split_image(each)[1])] if tag else older[:1]
+    found = [each for each in known if tag in (parse_image_version(each), split_image(each)[1])] if tag else older[:1]
     if not found:
-        available = ", ".join(map(version_in, known)) or "none"
+        available = ", ".join(map(parse_image_version, known)) or "none"
         raise NotFound(f"{name} has no version {tag or 'before this one'}; available versions: {available}")
     return found[0]
 
 
-def version_in(image: str) -> str:
+def parse_image_version(image: str) -> str:
     """Return the version name in an image reference."""
     return split_image(image)[1].rpartition(_CONTENT_SEPARATOR)[0] or split_image(image)[1]
 
 
-def short_image(image: str | None) -> str:
+def format_short_image(image: str | None) -> str:
     """Format an uploaded application as NAME:VERSION. Other images are returned unchanged."""
     if not image or not is_in_builtin_registry(image):
         return image or "nothing"
-    return f"{split_image(image)[0].rpartition('/')[2]}:{version_in(image)}"
+    return f"{split_image(image)[0].rpartition('/')[2]}:{parse_image_version(image)}"
 
 
-def tag_for(version: str, content: str, existing: Iterable[ServiceSpec]) -> str:
+def choose_image_tag(version: str, content: str, existing: Iterable[ServiceSpec]) -> str:
     """Return the image tag for a content hash.
 
     If one of the ``existing`` services uses or has used a tag with that hash, return that tag. Otherwise, build a new

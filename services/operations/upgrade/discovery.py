@@ -10,7 +10,7 @@ it accepts a candidate only if all of the following are true:
 - The parent runs as the same user and listens on the supervisor socket in that directory (``SO_PEERCRED``).
 
 A local user can still pass these checks with a fake state directory that contains a copy of a node's certificate, which
-is public. For a node that runs as another user, ``key_proof`` therefore collects evidence that the directory contains
+is public. For a node that runs as another user, ``compute_key_possession_proof`` therefore collects evidence that the directory contains
 the node's private key.
 """
 
@@ -40,34 +40,36 @@ class LocalNode(NamedTuple):
     certificate: str
 
 
-def local_nodes() -> Iterator[LocalNode]:
+def discover_local_nodes() -> Iterator[LocalNode]:
     """Yield the nodes on this host that we have permission to inspect."""
     for process in Path("/proc").glob("[0-9]*"):
-        arguments = arguments_of(process)
+        arguments = read_process_cmdline(process)
         if arguments[1:] not in (AGENT_ARGUMENTS, ["-P", *AGENT_ARGUMENTS]):
             continue
         try:
-            node = _verified_node(process, arguments[0])
+            node = _verify_node_process(process, arguments[0])
         except OSError:  # Skip a process that has exited, belongs to another user, or has no state directory.
             continue
         if node is not None:
             yield node
 
 
-def _verified_node(agent: Path, python: str) -> LocalNode | None:
+def _verify_node_process(agent: Path, python: str) -> LocalNode | None:
     if not os.path.isabs(python) or not _is_on_host(agent):
         return None
-    owner = owner_of(agent)
+    owner = get_process_owner(agent)
     run_dir = Path(os.readlink(str(agent / "cwd")))
     state_dir = run_dir.parent
     # Reject paths with unprintable characters, which can't be encoded or displayed safely.
     if not (python + str(run_dir)).isprintable():
         return None
-    if not run_dir.samefile(agent / "cwd") or not all(_is_private(path, owner[0]) for path in (state_dir, run_dir)):
+    if not run_dir.samefile(agent / "cwd") or not all(
+        _is_owner_only_writable(path, owner[0]) for path in (state_dir, run_dir)
+    ):
         return None
-    pid, uid = _socket_peer(run_dir, "supervisor.sock")
+    pid, uid = _get_socket_peer_credentials(run_dir, "supervisor.sock")
     supervisor = Path("/proc", str(pid))
-    if uid != owner[0] or int(_status(agent)["PPid"]) != pid or not _is_on_host(supervisor):
+    if uid != owner[0] or int(_read_proc_status(agent)["PPid"]) != pid or not _is_on_host(supervisor):
         return None
     certificate = _read_small_file(state_dir / "certificates" / "swarm-node.crt", owner[0])
     return LocalNode(python, state_dir, pid, owner, certificate.decode(errors="replace"))
@@ -81,12 +83,12 @@ def _is_on_host(process: Path) -> bool:
     return all((process / name).samefile(Path("/proc/self", name)) for name in ("ns/pid", "ns/user", "root"))
 
 
-def _is_private(directory: Path, uid: int) -> bool:
+def _is_owner_only_writable(directory: Path, uid: int) -> bool:
     found = directory.lstat()
     return stat.S_ISDIR(found.st_mode) and found.st_uid == uid and not found.st_mode & 0o022
 
 
-def _socket_peer(directory: Path, name: str) -> tuple[int, int]:
+def _get_socket_peer_credentials(directory: Path, name: str) -> tuple[int, int]:
     """Return the PID and UID of the process that listens on a Unix socket."""
     if not stat.S_ISSOCK((directory / name).lstat().st_mode):
         raise ConnectionRefusedError
@@ -116,18 +118,18 @@ def _read_small_file(path: Path, uid: int) -> bytes:
         return file.read(FILE_BYTES_MAX)
 
 
-def _status(process: Path) -> dict[str, str]:
+def _read_proc_status(process: Path) -> dict[str, str]:
     lines = (process / "status").read_text(errors="replace").split("\n")
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
-def owner_of(process: Path) -> list[int]:
+def get_process_owner(process: Path) -> list[int]:
     """Return the real UID and GID of a process. The owner of ``/proc/PID`` can differ from them."""
-    status = _status(process)
+    status = _read_proc_status(process)
     return [int(status[kind].split()[0]) for kind in ("Uid", "Gid")]
 
 
-def arguments_of(process: Path) -> list[str]:
+def read_process_cmdline(process: Path) -> list[str]:
     """Return the command line of a process, or an empty list if it has exited."""
     try:
         line = (process / "cmdline").read_bytes().rstrip(b"\0 ").decode(errors="replace")
@@ -136,12 +138,12 @@ def arguments_of(process: Path) -> list[str]:
     return line.split("\0") if "\0" in line else line.split()
 
 
-def names_node(certificate: str, node_id: str) -> bool:
+def certificate_has_node_id(certificate: str, node_id: str) -> bool:
     """Return whether the first certificate in a PEM file contains a node ID."""
-    return node_id.encode() in _pem_body(certificate)
+    return node_id.encode() in _decode_pem_body(certificate)
 
 
-def _pem_body(text: str) -> bytes:
+def _decode_pem_body(text: str) -> bytes:
     body = text.partition("-----BEGIN ")[2].partition("-----")[2].partition("-----END")[0]
     try:
         return base64.b64decode("".join(body.split()))
@@ -149,7 +151,7 @@ def _pem_body(text: str) -> bytes:
         return b""
 
 
-def key_proof(node: LocalNode) -> str | None:
+def compute_key_possession_proof(node: LocalNode) -> str | None:
     """Return, in hex, evidence that a node has its private key, or None if it runs as root or as the login user.
 
     The evidence is the public key derived from the key file, or the file itself if it is encrypted with the unlock key.
@@ -159,7 +161,7 @@ def key_proof(node: LocalNode) -> str | None:
     content = _read_small_file(node.state_dir / "certificates" / "swarm-node.key", node.owner[0])
     if content.startswith(SEALED_KEY_PREFIX):
         return content.hex()
-    return x25519_public_key(_pem_body(content.decode(errors="replace"))[-32:]).hex()
+    return x25519_public_key(_decode_pem_body(content.decode(errors="replace"))[-32:]).hex()
 
 
 def x25519_public_key(secret: bytes) -> bytes:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from swarmbus.kit.bus.node_key import KEY_FILE, key_of, unseal_key
+from swarmbus.kit.bus.node_key import KEY_FILE, decrypt_key, derive_key_pair
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
@@ -21,17 +21,22 @@ from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install as basics
 from swarmbus.operations.provision.add import RESUMABLE, wait_for_node
-from swarmbus.operations.provision.install_archive import SOURCE, build_archive, third_party_entries, this_system
+from swarmbus.operations.provision.install_archive import (
+    SOURCE,
+    build_archive,
+    detect_local_platform,
+    third_party_entries,
+)
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.upgrade import discovery, remote_upgrade
 from swarmbus.operations.upgrade.plan import (
-    Release,
     RunningNode,
+    TargetRelease,
+    find_restart_blocker,
+    find_upgrade_blocker,
+    get_node_name,
     has_rejoined,
-    name_of,
-    restart_blocker,
-    upgrade_blocker,
-    upgrade_order,
+    upgrade_sort_key,
 )
 
 DISCOVERY_PARALLELISM = 16
@@ -39,7 +44,7 @@ REJOIN_TIMEOUT_S = 120.0
 _PACKAGE_BYTES_MAX = 512 << 20
 
 
-async def find_fleet(context: Context, refs: Sequence[str], *, user: str, package: str) -> Fleet:
+async def discover_node_hosts(context: Context, refs: Sequence[str], *, user: str, package: str) -> NodeUpgrader:
     """Find the hosts of the named nodes, or of all nodes.
 
     Changes nothing. Raises a SwarmError that lists all problems.
@@ -48,39 +53,41 @@ async def find_fleet(context: Context, refs: Sequence[str], *, user: str, packag
     nodes = named or [node for node in await context.client.nodes.list() if not node.status.archived]
     has_managers = any(node.role is Role.MANAGER for node in nodes)
     unlock_key = await context.client.clusters.unlock_key() if has_managers else ""
-    fleet = Fleet(user=user, package=package, report=context.output.note, unlock_key=unlock_key)
-    await asyncio.to_thread(fleet.find, list({node.id: node for node in nodes}.values()))
+    fleet = NodeUpgrader(user=user, package=package, report=context.output.print_to_stderr, unlock_key=unlock_key)
+    await asyncio.to_thread(fleet.locate_hosts, list({node.id: node for node in nodes}.values()))
     return fleet
 
 
-async def upgrade_fleet(context: Context, fleet: Fleet) -> None:
+async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
     """Upgrade the nodes one at a time, and wait for each to rejoin. Stops with a SwarmError at the first failure."""
     if fleet.unlock_key:
-        context.output.note("autolock is enabled: each manager is unlocked automatically after it restarts")
+        context.output.print_to_stderr("autolock is enabled: each manager is unlocked automatically after it restarts")
     context.output.on_interrupt = RESUMABLE
     left = list(fleet.nodes)
     while left:
         known = {node.id: node for node in await context.client.nodes.list()}
         # Refresh the remaining nodes, because the leader may have changed.
         left = [known.get(node.id, node) for node in left]
-        left.remove(node := min(left, key=upgrade_order))
-        if fleet.is_done(node):
+        left.remove(node := min(left, key=upgrade_sort_key))
+        if fleet.is_node_upgraded(node):
             continue
-        if why := restart_blocker(node, (each for each in known.values() if each.id != node.id)):
+        if why := find_restart_blocker(node, (each for each in known.values() if each.id != node.id)):
             raise FailedPrecondition(why)
         key = await context.client.clusters.unlock_key() if node.role is Role.MANAGER else ""
-        await asyncio.to_thread(fleet.upgrade, node, key)
-        timeout_message = f"{name_of(node)} is running the new release but has not rejoined the cluster: check its log"
+        await asyncio.to_thread(fleet.upgrade_node, node, key)
+        timeout_message = (
+            f"{get_node_name(node)} is running the new release but has not rejoined the cluster: check its log"
+        )
         await wait_for_node(context, node.id, has_rejoined, REJOIN_TIMEOUT_S, timeout_message)
     context.output.on_interrupt = ""
 
 
-def upgrade_host(target: str) -> RemoteHost:
+def create_upgrade_host(target: str) -> RemoteHost:
     """Return the host at an ssh target, or this host for an empty target, ready to run the steps of an upgrade."""
     return RemoteHost(target, basics, discovery, remote_upgrade)
 
 
-def is_authentic(running: RunningNode, node: Node, unlock_key: str) -> bool:
+def is_authentic_node_process(running: RunningNode, node: Node, unlock_key: str) -> bool:
     """Return whether a discovered process is the node, and not another user's process with a copy of its certificate."""
     if running.key_proof is None:
         return True
@@ -88,13 +95,13 @@ def is_authentic(running: RunningNode, node: Node, unlock_key: str) -> bool:
     if len(proof) != KEY_BYTES:
         try:
             unlock_keys = (parse_unlock_key(unlock_key),) if unlock_key else ()
-            proof = key_of(unseal_key(proof, unlock_keys, Path(KEY_FILE))).public
+            proof = derive_key_pair(decrypt_key(proof, unlock_keys, Path(KEY_FILE))).public
         except (DataLoss, FailedPrecondition):
             return False
     return proof == node.certificate.public_key
 
 
-class Fleet:
+class NodeUpgrader:
     def __init__(self, *, user: str, package: str, report: Callable[[str], None], unlock_key: str = "") -> None:
         """``user`` is the ssh user, and ``package`` is the path of a .deb of this release.
 
@@ -106,81 +113,90 @@ class Fleet:
         self.unlock_key = unlock_key
         self.nodes: Sequence[Node] = ()
         self._hosts: dict[NodeId, tuple[RemoteHost, RunningNode]] = {}
-        self._release = Release(digest=remote_upgrade.release_of(SOURCE), has_package=bool(package))
+        self._release = TargetRelease(digest=remote_upgrade.compute_package_digest(SOURCE), has_package=bool(package))
 
-    def find(self, nodes: Sequence[Node]) -> None:
+    def locate_hosts(self, nodes: Sequence[Node]) -> None:
         """Find the nodes' hosts without changing anything. Raises FailedPrecondition listing every problem."""
-        self.nodes, local_host = nodes, upgrade_host("")
-        self._hosts = {node_id: (local_host, running) for node_id, running in self._discover(local_host, nodes).items()}
+        self.nodes, local_host = nodes, create_upgrade_host("")
+        self._hosts = {
+            node_id: (local_host, running)
+            for node_id, running in self._discover_nodes_on_host(local_host, nodes).items()
+        }
         remote_nodes = [node for node in nodes if node.id not in self._hosts]
         with ThreadPoolExecutor(DISCOVERY_PARALLELISM) as pool:
             problems = [problem for problem in pool.map(self._find, remote_nodes) if problem]
         found = [(node, self._hosts[node.id][1]) for node in nodes if node.id in self._hosts]
         problems += [
-            f"{name_of(node)}: {why}" for node, running in found if (why := upgrade_blocker(running, self._release))
+            f"{get_node_name(node)}: {why}"
+            for node, running in found
+            if (why := find_upgrade_blocker(running, self._release))
         ]
         if problems:
             raise FailedPrecondition("; ".join(problems))
 
-    def is_done(self, node: Node) -> bool:
+    def is_node_upgraded(self, node: Node) -> bool:
         _, running = self._hosts[node.id]
-        return running.runs == self._release.digest and self._is_installed(running)
+        return running.runs == self._release.digest and self._is_release_installed(running)
 
-    def _is_installed(self, running: RunningNode) -> bool:
+    def _is_release_installed(self, running: RunningNode) -> bool:
         """Return whether a host already has this release and the same dependencies as the local host.
 
         Dependencies are compared because one of them may have been patched locally. Those of a .deb or a checkout are
         managed separately and aren't compared.
         """
-        code = {name for name in self._packages if not name.endswith(".dist-info")}
+        code = {name for name in self._dependency_digests if not name.endswith(".dist-info")}
         # Compare dependencies only on the same platform, because compiled packages differ between platforms.
-        is_alike = running.kind == "environment" and running.system == this_system()
+        is_alike = running.kind == "environment" and running.system == detect_local_platform()
         return running.release == self._release.digest and (not is_alike or code <= running.held)
 
     def describe_plan(self, node: Node) -> str:
         host, running = self._hosts[node.id]
-        if self.is_done(node):
-            return f"{name_of(node)} already runs this release"
+        if self.is_node_upgraded(node):
+            return f"{get_node_name(node)} already runs this release"
         action = (
-            "restart it" if self._is_installed(running) else f"install the release in {running.home}, restart the node"
+            "restart it"
+            if self._is_release_installed(running)
+            else f"install the release in {running.home}, restart the node"
         )
-        return f"{name_of(node)} on {host}: {action}"
+        return f"{get_node_name(node)} on {host}: {action}"
 
-    def upgrade(self, node: Node, unlock_key: str) -> None:
+    def upgrade_node(self, node: Node, unlock_key: str) -> None:
         """Upgrade a node and wait until it is ready. Raises FailedPrecondition if the upgrade was rolled back.
 
         ``unlock_key`` must be given only for a manager, which needs it if it is locked.
         """
         host, _ = self._hosts[node.id]
         # Query the host again, because upgrading another node on it may have installed the release.
-        found = self._discover(host, [node])
+        found = self._discover_nodes_on_host(host, [node])
         # Don't reuse the earlier discovery result, because that PID may belong to another process by now.
         if node.id not in found:
-            raise FailedPrecondition(f"{name_of(node)} has stopped on {host}: start it, and run this command again")
+            raise FailedPrecondition(
+                f"{get_node_name(node)} has stopped on {host}: start it, and run this command again"
+            )
         running, archive = found[node.id], b""
-        if not self._is_installed(running):
-            self._report(f"{name_of(node)}: installing swarmbus in {running.home}, and restarting")
+        if not self._is_release_installed(running):
+            self._report(f"{get_node_name(node)}: installing swarmbus in {running.home}, and restarting")
             archive = (
                 _read_package(self._package) if running.kind == "deb" else build_archive(running.held, running.system)
             )
         else:
-            self._report(f"{name_of(node)}: restarting")
+            self._report(f"{get_node_name(node)}: restarting")
         request = {"node": structs.asdict(running), "brings": bool(archive), "release": self._release.digest}
         host.run_step("upgrade", dict[str, str], archive, **request, unlock_key=unlock_key)
 
     @cached_property
-    def _packages(self) -> dict[str, str]:
-        return {name: remote_upgrade.release_of(path) for name, path in third_party_entries().items()}
+    def _dependency_digests(self) -> dict[str, str]:
+        return {name: remote_upgrade.compute_package_digest(path) for name, path in third_party_entries().items()}
 
-    def _discover(self, host: RemoteHost, nodes: Sequence[Node]) -> dict[NodeId, RunningNode]:
+    def _discover_nodes_on_host(self, host: RemoteHost, nodes: Sequence[Node]) -> dict[NodeId, RunningNode]:
         """Return the given nodes that run on a host. Raises FailedPrecondition if a process impersonates one."""
         found = host.run_step(
-            "find", dict[NodeId, RunningNode], nodes=[node.id for node in nodes], packages=self._packages
+            "find", dict[NodeId, RunningNode], nodes=[node.id for node in nodes], packages=self._dependency_digests
         )
         for node in nodes:
-            if (running := found.get(node.id)) and not is_authentic(running, node, self.unlock_key):
+            if (running := found.get(node.id)) and not is_authentic_node_process(running, node, self.unlock_key):
                 raise FailedPrecondition(
-                    f"{host}: process {running.pid} of user {running.owner[0]} claims to be {name_of(node)} but"
+                    f"{host}: process {running.pid} of user {running.owner[0]} claims to be {get_node_name(node)} but"
                     " doesn't have that node's private key: stop the process, and run this command again"
                 )
         return found
@@ -189,9 +205,9 @@ class Fleet:
         """Find a node over ssh, by address or hostname. Return an error message, or an empty string on success."""
         errors = []
         for address in dict.fromkeys((node.status.addr, node.description.hostname)):
-            candidate = upgrade_host(f"{self._user}@{address}" if self._user else address)
+            candidate = create_upgrade_host(f"{self._user}@{address}" if self._user else address)
             try:
-                found = self._discover(candidate, [node])
+                found = self._discover_nodes_on_host(candidate, [node])
             except SwarmError as error:
                 errors.append(str(error))
                 continue
@@ -199,7 +215,7 @@ class Fleet:
                 self._hosts[node.id] = candidate, found[node.id]
                 return ""
             errors.append(f"the node is not running on {address}, or it runs in a container")
-        return f"{name_of(node)}: {', '.join(errors)}"
+        return f"{get_node_name(node)}: {', '.join(errors)}"
 
 
 def _read_package(path: str) -> bytes:

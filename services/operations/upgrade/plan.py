@@ -9,11 +9,11 @@ from msgspec import Struct
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.operations.provision.install_archive import System, unsupported_reason
+from swarmbus.operations.provision.install_archive import TargetPlatform, find_unsupported_reason
 
 
 class RunningNode(Struct, frozen=True, kw_only=True):
-    """A running node, as discovered on its host. See ``remote_upgrade.node_at``."""
+    """A running node, as discovered on its host. See ``remote_upgrade.describe_running_node``."""
 
     python: str
     state_dir: str
@@ -30,17 +30,17 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     """The digest of the installed release."""
     runs: str
     """The digest of the release that the node was started with, or empty if an older release doesn't record it."""
-    system: System
+    system: TargetPlatform
     held: frozenset[str] = frozenset()
     """The dependencies, of those that the client queried, that the host already has with identical contents."""
     key_proof: str | None = None
     """Evidence that the node has its private key.
 
-    Set only if another user runs the node; see ``discovery.key_proof``.
+    Set only if another user runs the node; see ``discovery.compute_key_possession_proof``.
     """
 
 
-class Release(Struct, frozen=True, kw_only=True):
+class TargetRelease(Struct, frozen=True, kw_only=True):
     """The release to upgrade to."""
 
     digest: str
@@ -48,7 +48,7 @@ class Release(Struct, frozen=True, kw_only=True):
     """Whether a .deb of the release is available."""
 
 
-def upgrade_order(node: Node) -> tuple[bool, bool]:
+def upgrade_sort_key(node: Node) -> tuple[bool, bool]:
     """Return a sort key that puts workers first, where a bad release does the least harm, and the leader last."""
     return node.role is Role.MANAGER, node.manager_status is not None and node.manager_status.leader
 
@@ -59,20 +59,18 @@ def has_rejoined(node: Node) -> bool:
     return node.status.state is NodeState.READY and votes
 
 
-def restart_blocker(node: Node, others: Iterable[Node]) -> str:
+def find_restart_blocker(node: Node, others: Iterable[Node]) -> str:
     """Return the reason that a node must not be restarted now, or an empty string if it can be."""
     if not has_rejoined(node):
-        return (
-            f"{name_of(node)} is {format_node_state(node).lower()}: recover it first, or specify the nodes to upgrade"
-        )
+        return f"{get_node_name(node)} is {format_node_state(node).lower()}: recover it first, or specify the nodes to upgrade"
     if node.role is Role.MANAGER:
-        unavailable = [name_of(each) for each in others if each.role is Role.MANAGER and not has_rejoined(each)]
+        unavailable = [get_node_name(each) for each in others if each.role is Role.MANAGER and not has_rejoined(each)]
         if unavailable:
-            return f"{', '.join(unavailable)} cannot vote, so {name_of(node)} must keep running"
+            return f"{', '.join(unavailable)} cannot vote, so {get_node_name(node)} must keep running"
     return ""
 
 
-def upgrade_blocker(node: RunningNode, release: Release) -> str:
+def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
     """Return the reason that a host can't be upgraded, with a remedy, or an empty string if it can be or already is."""
     if node.runs == node.release == release.digest:
         return ""
@@ -97,9 +95,9 @@ def upgrade_blocker(node: RunningNode, release: Release) -> str:
         )
         return "" if release.has_package else why
     return (
-        why := unsupported_reason(node.system)
+        why := find_unsupported_reason(node.system)
     ) and f"{why}. Alternatively, install the new release on the host, and run this command again"
 
 
-def name_of(node: Node) -> str:
+def get_node_name(node: Node) -> str:
     return node.spec.annotations.name or node.description.hostname or node.id

@@ -30,16 +30,22 @@ from swarmbus.operations.provision.remote_install import (
     CHECK_INTERVAL_S,
     PREFIX,
     SUPERVISOR,
-    failure,
+    find_last_exit_reason,
+    get_last_error_line,
+    handle_stdin_request,
     has_systemd,
     install_atomically,
-    last_line,
-    output_of,
-    reason_since,
-    run,
-    serve,
+    run_and_get_error,
+    run_and_get_output,
+    run_command,
 )
-from swarmbus.operations.upgrade.discovery import LocalNode, arguments_of, key_proof, local_nodes, names_node
+from swarmbus.operations.upgrade.discovery import (
+    LocalNode,
+    certificate_has_node_id,
+    compute_key_possession_proof,
+    discover_local_nodes,
+    read_process_cmdline,
+)
 
 READY_TIMEOUT_S = 300.0
 RESTARTS_MAX = 2
@@ -60,15 +66,15 @@ DETACH = "--detach"
 # -- node discovery
 
 
-def find(request: dict[str, Any]) -> dict[str, Any]:
+def find_running_nodes(request: dict[str, Any]) -> dict[str, Any]:
     """Return the requested nodes that run on this host. Changes nothing and runs none of their programs."""
     found: dict[str, Any] = {}
-    for node in local_nodes():
-        node_id = next((wanted for wanted in request["nodes"] if names_node(node.certificate, wanted)), "")
+    for node in discover_local_nodes():
+        node_id = next((wanted for wanted in request["nodes"] if certificate_has_node_id(node.certificate, wanted)), "")
         if not node_id:
             continue
         try:
-            described = node_at(node, request.get("packages", {}))
+            described = describe_running_node(node, request.get("packages", {}))
         except OSError:  # Skip a node that has stopped in the meantime.
             continue
         if found.setdefault(node_id, described) != described:
@@ -77,61 +83,66 @@ def find(request: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def node_at(node: LocalNode, wanted: dict[str, str]) -> dict[str, Any]:
+def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, Any]:
     python, state, pid = node.python, node.state_dir, node.supervisor_pid
     install_dir = Path(python).parent.parent
     libraries = next(iter(sorted((install_dir / "lib").glob("python3*"))), install_dir)
     package = libraries / "site-packages" / "swarmbus"
     # Read with the permissions of the node's user, because that user controls these paths.
-    with reading_as(node.owner[0]):
+    with use_file_permissions_of(node.owner[0]):
         releases = sorted((state / "run" / "releases").glob("*"), key=lambda path: path.stat().st_mtime)
         digests = {
-            "release": release_of(package),
-            "held": [name for name, digest in wanted.items() if release_of(package.with_name(name)) == digest],
-            "runs": release_of(releases[-1] / "swarmbus") if releases else "",
+            "release": compute_package_digest(package),
+            "held": [
+                name for name, digest in wanted.items() if compute_package_digest(package.with_name(name)) == digest
+            ],
+            "runs": compute_package_digest(releases[-1] / "swarmbus") if releases else "",
         }
     version = [*map(int, re.findall(r"\d+", libraries.name)), 0, 0]
-    unit, may_restart = unit_of(Path("/proc", str(pid)))
+    unit, may_restart = find_systemd_unit(Path("/proc", str(pid)))
     return {
         "python": python,
         "state_dir": str(state),
         "pid": pid,
         "owner": node.owner,
-        "key_proof": key_proof(node),
+        "key_proof": compute_key_possession_proof(node),
         "unit": unit,
         "may_restart": may_restart,
         "home": str(install_dir.resolve()),
-        "kind": kind_of(install_dir, package),
+        "kind": detect_install_type(install_dir, package),
         **digests,
         "system": [version[:2], platform.machine(), platform.libc_ver()[0]],
     }
 
 
-def unit_of(process: Path) -> tuple[str, bool]:
+def find_systemd_unit(process: Path) -> tuple[str, bool]:
     """Return a node's systemd unit and whether this process can restart it. A manually started node has no unit."""
     units = re.findall(r"([^/\n]+\.service)\n", (process / "cgroup").read_text())
     if not units:
         return "", True
-    if has_systemd() and output_of("systemctl", "show", "--value", "--property=MainPID", units[-1]) == process.name:
+    if (
+        has_systemd()
+        and run_and_get_output("systemctl", "show", "--value", "--property=MainPID", units[-1]) == process.name
+    ):
         return units[-1], True
-    is_main = variables_of(process).get("SYSTEMD_EXEC_PID") == process.name
+    is_main = read_process_environ(process).get("SYSTEMD_EXEC_PID") == process.name
     return (units[-1], False) if is_main else ("", True)
 
 
-def variables_of(process: Path) -> dict[str, str]:
+def read_process_environ(process: Path) -> dict[str, str]:
     lines = (process / "environ").read_text(errors="surrogateescape").split("\0")
     return dict(line.split("=", 1) for line in lines if "=" in line)
 
 
-def kind_of(install_dir: Path, package: Path) -> str:
+def detect_install_type(install_dir: Path, package: Path) -> str:
     if not (install_dir / "pyvenv.cfg").exists():
         return "system"
     if not package.is_dir():
         return "checkout"
-    return "deb" if output_of("dpkg", "-S", str(install_dir / "bin" / "supervisor")) else "environment"
+    return "deb" if run_and_get_output("dpkg", "-S", str(install_dir / "bin" / "supervisor")) else "environment"
 
 
-def release_of(package: Path) -> str:
+def compute_package_digest(package: Path) -> str:
     """Return a location-independent digest of a package's contents, or an empty string if the package doesn't exist."""
     digest = hashlib.sha256()
     for path in [package, *sorted(package.rglob("*"))]:
@@ -141,9 +152,9 @@ def release_of(package: Path) -> str:
     return digest.hexdigest() if package.exists() else ""
 
 
-def status_of(python: str, state: Path, owner: list[int]) -> dict[str, Any]:
+def get_supervisor_status(python: str, state: Path, owner: list[int]) -> dict[str, Any]:
     """Return the status from the node's supervisor, or an empty dict if the supervisor isn't running."""
-    done = run_as(owner, python, *SUPERVISOR, "status", "--json", "--state-dir", str(state))
+    done = run_as_user(owner, python, *SUPERVISOR, "status", "--json", "--state-dir", str(state))
     status: dict[str, Any] = json.loads((done.stdout if done.returncode == 0 else "") or "{}")
     return status
 
@@ -151,16 +162,16 @@ def status_of(python: str, state: Path, owner: list[int]) -> dict[str, Any]:
 # -- privileges
 
 
-def run_as(owner: list[int], *args: str, **more: Any) -> subprocess.CompletedProcess[str]:
+def run_as_user(owner: list[int], *args: str, **more: Any) -> subprocess.CompletedProcess[str]:
     """Run a node's executable as the node's user, because that user controls the executable."""
     more.setdefault("cwd", "/")
     # Start a new session, so that the program can't inject input into this process's terminal.
     more["start_new_session"] = True
-    return run(*args, preexec_fn=lambda: become(owner), **more)
+    return run_command(*args, preexec_fn=lambda: switch_to_user(owner), **more)
 
 
 @contextmanager
-def reading_as(uid: int) -> Iterator[None]:
+def use_file_permissions_of(uid: int) -> Iterator[None]:
     """Temporarily switch to another user's file permissions, if this process runs as root."""
     own = os.geteuid()
     os.seteuid(own or uid)
@@ -170,7 +181,7 @@ def reading_as(uid: int) -> Iterator[None]:
         os.seteuid(own)
 
 
-def become(owner: list[int]) -> None:
+def switch_to_user(owner: list[int]) -> None:
     uid, gid = owner
     if os.geteuid() == 0 and uid:
         os.setgroups([])
@@ -188,7 +199,7 @@ def as_owner(install_dir: Path, do: Callable[[], None]) -> None:
     if not child:
         code = 1
         try:
-            become([seen.st_uid, seen.st_gid])
+            switch_to_user([seen.st_uid, seen.st_gid])
             do()
             code = 0
         except (OSError, subprocess.SubprocessError, tarfile.TarError, SystemExit) as error:
@@ -206,21 +217,21 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
     """Install the uploaded release, if any, and restart the node. Roll back if the node doesn't become ready."""
     node = request["node"]
     install_dir = Path(node["home"])
-    start = restart_function(node)
+    start = make_restart_function(node)
 
-    def change(do: Callable[[], None]) -> None:
+    def modify_installation(do: Callable[[], None]) -> None:
         do() if node["kind"] == "deb" else as_owner(install_dir, do)
 
     def remove_old_release() -> None:
-        change(lambda: shutil.rmtree(str(sibling_path(install_dir, "old")), ignore_errors=True))
+        modify_installation(lambda: shutil.rmtree(str(sibling_path(install_dir, "old")), ignore_errors=True))
 
     if request["brings"]:
         remove_old_release()
-        installer = install_package if node["kind"] == "deb" else install
-        change(lambda: installer(install_dir, sibling_path(install_dir, "old"), request))
+        installer = install_package if node["kind"] == "deb" else install_release
+        modify_installation(lambda: installer(install_dir, sibling_path(install_dir, "old"), request))
     why = start(request["unlock_key"])
     if why and request["brings"]:
-        change(lambda: roll_back(install_dir))
+        modify_installation(lambda: roll_back(install_dir))
         rollback_error = start(request["unlock_key"])
         sys.exit(
             f"{why}; "
@@ -251,7 +262,7 @@ def roll_back(install_dir: Path) -> None:
     shutil.rmtree(str(failed), ignore_errors=True)
 
 
-def install(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
+def install_release(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
     """Replace the installed release and keep it as ``old``. Other packages, such as drivers, are preserved."""
     install_atomically(install_dir, lambda fresh: shutil.copytree(str(install_dir), str(fresh), symlinks=True), old)
 
@@ -262,11 +273,11 @@ def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> No
         package = Path(scratch, "swarmbus.deb")
         with package.open("wb") as file:
             shutil.copyfileobj(sys.stdin.buffer, file)
-        why = mismatch_reason(package, Path(scratch, "files"), install_dir, request["release"])
+        why = find_package_mismatch(package, Path(scratch, "files"), install_dir, request["release"])
         if why:
             sys.exit(why)
         shutil.copytree(str(install_dir), str(old), symlinks=True)
-        done = run("dpkg", "--install", str(package))
+        done = run_command("dpkg", "--install", str(package))
     if done.returncode:
         # Restore the old files, because dpkg leaves the new ones installed if it detects a missing dependency after
         # unpacking them.
@@ -274,13 +285,13 @@ def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> No
         sys.exit(" ".join(done.stderr.partition("\n\n")[0].split()))
 
 
-def mismatch_reason(package: Path, files: Path, install_dir: Path, release: str) -> str:
+def find_package_mismatch(package: Path, files: Path, install_dir: Path, release: str) -> str:
     """Return the reason that a package doesn't suit this host, or an empty string if it does."""
-    why = failure("dpkg-deb", "--extract", str(package), str(files))
+    why = run_and_get_error("dpkg-deb", "--extract", str(package), str(files))
     if why:
         return f"dpkg cannot read the package: {why}"
     swarmbus = next(files.glob("opt/*/lib/python3*/site-packages/swarmbus"), files)
-    if release_of(swarmbus) != release:
+    if compute_package_digest(swarmbus) != release:
         return "the package contains a different release than the host that you are upgrading from"
     python = swarmbus.parents[1].name
     if not (install_dir / "lib" / python).is_dir():
@@ -291,7 +302,7 @@ def mismatch_reason(package: Path, files: Path, install_dir: Path, release: str)
 # -- restarting with the same settings
 
 
-def restart_function(node: dict[str, Any]) -> Callable[[str], str]:
+def make_restart_function(node: dict[str, Any]) -> Callable[[str], str]:
     """Return a function that restarts a node in the same way that it was originally started.
 
     The function takes the unlock key, and returns an error message or an empty string on success.
@@ -299,22 +310,22 @@ def restart_function(node: dict[str, Any]) -> Callable[[str], str]:
     if node["unit"]:
         return lambda key: restart_with_systemd(node, key)
     process = Path("/proc", str(node["pid"]))
-    args = arguments_of(process)
+    args = read_process_cmdline(process)
     options = without_join_options(args[args.index("up") + 1 :])
-    variables = variables_of(process)
+    variables = read_process_environ(process)
     for name in FIRST_START_SETTINGS:
         variables.pop(PREFIX + name.upper(), None)
     directory, state = os.readlink(str(process / "cwd")), node["state_dir"]
 
-    def supervisor(*args: str) -> str:
+    def run_supervisor_command(*args: str) -> str:
         """Run a supervisor command, and return its error message or an empty string."""
-        done = run_as(node["owner"], node["python"], *SUPERVISOR, *args, env=variables, cwd=directory)
-        return last_line(done.stderr) if done.returncode else ""
+        done = run_as_user(node["owner"], node["python"], *SUPERVISOR, *args, env=variables, cwd=directory)
+        return get_last_error_line(done.stderr) if done.returncode else ""
 
     def restart(key: str) -> str:
-        supervisor("down", "--state-dir", state)
-        why = supervisor("up", DETACH, *options)
-        is_gone = not status_of(node["python"], Path(state), node["owner"])
+        run_supervisor_command("down", "--state-dir", state)
+        why = run_supervisor_command("up", DETACH, *options)
+        is_gone = not get_supervisor_status(node["python"], Path(state), node["owner"])
         return why or "the node exited" if is_gone else wait_until_ready(node, key, why, lambda: False)
 
     return restart
@@ -334,21 +345,21 @@ def without_join_options(args: list[str]) -> list[str]:
 
 def restart_with_systemd(node: dict[str, Any], key: str) -> str:
     unit, started_at = node["unit"], f"@{int(time.time())}"  # noqa: TID251 - this script can't import the swarmbus clock
-    run("systemctl", "daemon-reload")
-    restart_error = failure("systemctl", "restart", unit)
-    _, before = state_of(unit)
+    run_command("systemctl", "daemon-reload")
+    restart_error = run_and_get_error("systemctl", "restart", unit)
+    _, before = get_systemd_unit_state(unit)
 
     def has_failed() -> bool:
-        state, restarts = state_of(unit)
+        state, restarts = get_systemd_unit_state(unit)
         return state == "failed" or restarts >= before + RESTARTS_MAX
 
     why = wait_until_ready(node, key, restart_error, has_failed)
-    return why and (reason_since(started_at, unit) or restart_error or why)
+    return why and (find_last_exit_reason(started_at, unit) or restart_error or why)
 
 
-def state_of(unit: str) -> tuple[str, int]:
+def get_systemd_unit_state(unit: str) -> tuple[str, int]:
     """Return a unit's state and its number of automatic restarts."""
-    output = output_of("systemctl", "show", "--property=ActiveState", "--property=NRestarts", unit)
+    output = run_and_get_output("systemctl", "show", "--property=ActiveState", "--property=NRestarts", unit)
     found = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
     return found.get("ActiveState", ""), int(found.get("NRestarts") or 0)
 
@@ -362,7 +373,7 @@ def wait_until_ready(node: dict[str, Any], key: str, restart_error: str, has_fai
     end = time.monotonic() + READY_TIMEOUT_S  # noqa: TID251 - this script can't import the swarmbus clock
     stage = ""
     while time.monotonic() < end and not has_failed():  # noqa: TID251 - this script can't import the swarmbus clock
-        status = status_of(python, state, owner)
+        status = get_supervisor_status(python, state, owner)
         stage = status.get("state", stage)
         if status.get("pid") == node["pid"]:
             return f"the node was not restarted: {restart_error or 'it did not stop'}"
@@ -370,15 +381,15 @@ def wait_until_ready(node: dict[str, Any], key: str, restart_error: str, has_fai
             return ""
         if status and stage == "locked":
             unlock_command = [python, *SUPERVISOR, "unlock", "--state-dir", str(state)]
-            done = run_as(owner, *unlock_command, input=key + "\n")
-            if done.returncode and status_of(python, state, owner).get("state") == "locked":
+            done = run_as_user(owner, *unlock_command, input=key + "\n")
+            if done.returncode and get_supervisor_status(python, state, owner).get("state") == "locked":
                 return (
                     "the node is locked; run `supervisor unlock` on its host and enter the unlock key: "
-                    f"{last_line(done.stderr)}"
+                    f"{get_last_error_line(done.stderr)}"
                 )
         select.select([], [], [], CHECK_INTERVAL_S)
     return f"the node is not ready; its state is {stage or 'stopped'}"
 
 
 if __name__ == "__main__":
-    serve({"find": find, "upgrade": upgrade})
+    handle_stdin_request({"find": find_running_nodes, "upgrade": upgrade})

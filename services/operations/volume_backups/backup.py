@@ -14,13 +14,19 @@ from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import key_names
+from swarmbus.kit.model.storage.local_volumes import get_volume_reference_names
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
-from swarmbus.operations.local_volumes import pinned_key
-from swarmbus.operations.volume_backups.jobs import backup_jobs, backup_of, put_backup
+from swarmbus.operations.local_volumes import get_pinned_volume_key
+from swarmbus.operations.volume_backups.jobs import create_or_update_backup_job, find_backup_job, list_backup_jobs
 from swarmbus.spec.backup_destinations import parse_destination, parse_retention
-from swarmbus.spec.backup_options import NO_TASK_FOR_COMMAND, BackupOptions, read_cron, read_variable, read_zone
+from swarmbus.spec.backup_options import (
+    NO_TASK_FOR_COMMAND,
+    BackupOptions,
+    parse_cron_expression,
+    parse_restic_variable_name,
+    parse_time_zone,
+)
 from swarmbus.spec.error_collector import ErrorCollector
 
 
@@ -60,7 +66,7 @@ async def back_up_volume(
     reading = ErrorCollector()
     options = BackupOptions(to=to, cron=schedule, time_zone=time_zone, stop=stop, before=before, after=after)
     options = parse_backup_options(reading, options, keep, map("=".join, secrets.items()), remove_secrets)
-    reading.finish()
+    reading.raise_if_errors()
     return await run_backup(Context(client, CallbackReporter(progress)), volume, options, detach=detach)
 
 
@@ -68,37 +74,46 @@ def parse_backup_options(
     reading: ErrorCollector, options: BackupOptions, keep: str | None, secrets: Iterable[str], removed: Iterable[str]
 ) -> BackupOptions:
     """Validate backup options, and return them with their parsed values. Errors are collected in ``reading``."""
-    given, destination = read_secrets(reading, secrets), reading.one(parse_destination, options.to, "--to", None)
-    retention = reading.one(parse_retention, keep, "--keep", None)
-    reading.one(read_zone, options.time_zone, "--schedule-time-zone", None)
-    reading.one(read_cron, options.cron or None, "--schedule", None)
+    given, destination = (
+        parse_secret_options(reading, secrets),
+        reading.parse_or_default(parse_destination, options.to, "--to", None),
+    )
+    retention = reading.parse_or_default(parse_retention, keep, "--keep", None)
+    reading.parse_or_default(parse_time_zone, options.time_zone, "--schedule-time-zone", None)
+    reading.parse_or_default(parse_cron_expression, options.cron or None, "--schedule", None)
     if options.stop and (options.before or options.after):
-        reading.reject("--stop", NO_TASK_FOR_COMMAND, hint="choose --stop, or --before and --after")
+        reading.add_error("--stop", NO_TASK_FOR_COMMAND, hint="choose --stop, or --before and --after")
     return replace(options, destination=destination, keep=retention, given=given, removed=tuple(removed))
 
 
-def read_secrets(reading: ErrorCollector, texts: Iterable[str]) -> dict[str, str]:
+def parse_secret_options(reading: ErrorCollector, texts: Iterable[str]) -> dict[str, str]:
     """Parse the ``--secret`` values into a map from variable name to secret name.
 
     Errors are collected in ``reading``.
     """
-    pairs = reading.all(parsing.pair, texts, "--secret")
-    return {reading.one(read_variable, variable, "--secret", ""): name for variable, name in pairs}
+    pairs = reading.parse_each(parsing.pair, texts, "--secret")
+    return {
+        reading.parse_or_default(parse_restic_variable_name, variable, "--secret", ""): name for variable, name in pairs
+    }
 
 
 async def run_backup(context: Context, volume: str, options: BackupOptions, *, detach: bool) -> BackupResult:
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
-    key = await pinned_key(context, volume)
-    known = backup_of(await context.client.services.list(), key)
-    job = known if known is not None and options == BackupOptions() else await put_backup(context, key, options)
+    key = await get_pinned_volume_key(context, volume)
+    known = find_backup_job(await context.client.services.list(), key)
+    job = (
+        known
+        if known is not None and options == BackupOptions()
+        else await create_or_update_backup_job(context, key, options)
+    )
     # Force a run, except for a new job without a schedule, which starts automatically.
     if known is not None or options.cron:
-        job = await context.client.services.update(job.id, _forced)
+        job = await context.client.services.update(job.id, _with_force_update)
     if detach:
         return BackupResult(job=job)
     reported: set[str] = set()
 
-    def show_reason(progress: Progress) -> None:
+    def report_failure_reason(progress: Progress) -> None:
         """Report why a backup attempt failed or is pending.
 
         The user shouldn't wait for the retries, which take minutes.
@@ -106,13 +121,13 @@ async def run_backup(context: Context, volume: str, options: BackupOptions, *, d
         for slot in () if progress.ended else progress.slots:
             if slot.reason and slot.reason not in reported and slot.state is not TaskState.RUNNING:
                 reported.add(slot.reason)
-                context.output.note(f"{job.name}: {slot.reason}")
+                context.output.print_to_stderr(f"{job.name}: {slot.reason}")
 
-    status = (await wait_for_run(context, job, show_reason)).status
+    status = (await wait_for_run(context, job, report_failure_reason)).status
     return BackupResult(job=job, snapshot=status.saved[-1], warning=status.error)
 
 
-def _forced(spec: ServiceSpec) -> ServiceSpec:
+def _with_force_update(spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
 
 
@@ -137,14 +152,14 @@ async def wait_for_run(
     raise error
 
 
-async def backup_problem(context: Context, job: Service) -> VolumeProblem | None:
+async def find_backup_problem(context: Context, job: Service) -> VolumeProblem | None:
     return next((each for each in await context.client.volumes.problems() if each.backup_job == job.id), None)
 
 
-async def backup_job(context: Context, name: str) -> Service:
+async def get_backup_job(context: Context, name: str) -> Service:
     """Return a volume's backup job, even if no node has the volume anymore. Raises NotFound."""
-    jobs = backup_jobs(await context.client.services.list())
-    found = {backup.volume: service for service, backup in jobs if name in key_names(backup.volume)}
+    jobs = list_backup_jobs(await context.client.services.list())
+    found = {backup.volume: service for service, backup in jobs if name in get_volume_reference_names(backup.volume)}
     if not found:
         raise NotFound(f"volume {name} has never been backed up: run `swarmctl volume backup {name} --to PLACE`")
     if len(found) > 1:

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, SwarmError, reject
-from swarmbus.kit.model.languages.wildcards import find_slot
+from swarmbus.kit.model.languages.wildcards import extract_slot_number
 from swarmbus.kit.model.objects import Node, Secret, Service
-from swarmbus.kit.model.security.move_secrets import move_secrets
+from swarmbus.kit.model.security.move_secrets import get_volume_move_secret_ids
 from swarmbus.kit.model.specs import (
     Annotations,
     FileTarget,
@@ -34,12 +34,30 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import RestartCondition, TaskState
-from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey, engine_of, local_mounts
+from swarmbus.kit.model.storage.local_volumes import (
+    NODE_ENGINE_NAME,
+    VolumeKey,
+    find_local_volume_mounts,
+    get_volume_engine,
+)
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG, SAVE, STORE
-from swarmbus.kit.model.workloads.system_tasks import Backup, BackupStore, MoveReceive, MoveSend, Restore, system_task
+from swarmbus.kit.model.workloads.system_tasks import (
+    Backup,
+    BackupStore,
+    MoveReceive,
+    MoveSend,
+    Restore,
+    classify_system_task,
+)
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
-from swarmbus.operations.volume_backups.settings import Settings, apply_options, describe, describe_changes, settings_of
+from swarmbus.operations.volume_backups.settings import (
+    BackupJobSettings,
+    apply_options,
+    describe_changes,
+    format_settings,
+    get_job_settings,
+)
 from swarmbus.spec.backup_destinations import Destination, NodeDestination, parse_destination
 from swarmbus.spec.backup_options import BackupOptions
 
@@ -63,36 +81,36 @@ _OWN_SNAPSHOTS: Final = RETENTION_TAG + "=swarmbus-job-{{.Service.ID}}"
 _INVALID_CHARACTERS: Final = re.compile(r"[^A-Za-z0-9]+")
 
 
-def service_name(prefix: str, text: str) -> str:
+def build_service_name(prefix: str, text: str) -> str:
     """Return a descriptive service name that is unique to ``text``."""
     plain = _INVALID_CHARACTERS.sub("-", text).strip("-")[:NAME_MAX]
     return f"{prefix}-{plain}" if plain == text else f"{prefix}-{plain}-{zlib.crc32(text.encode()):x}"
 
 
-def unused_name(services: Iterable[Service], wanted: str) -> str:
+def choose_unused_service_name(services: Iterable[Service], wanted: str) -> str:
     """Return a name for a new internal service: the wanted one, with a number if another service has that name."""
     taken = {service.name.lower() for service in services}
     numbered = (f"{wanted[: SERVICE_NAME_MAX - len(str(number)) - 1]}-{number}" for number in count(2))
     return next(name for name in chain((wanted,), numbered) if name.lower() not in taken)
 
 
-def backup_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Backup]]:
+def list_backup_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Backup]]:
     """Yield the services that are backup jobs."""
     for service in services:
-        if isinstance(kind := system_task(service.spec), Backup):
+        if isinstance(kind := classify_system_task(service.spec), Backup):
             yield service, kind
 
 
-def backup_of(services: Iterable[Service], key: VolumeKey) -> Service | None:
+def find_backup_job(services: Iterable[Service], key: VolumeKey) -> Service | None:
     """Return a volume's backup job, if it has one."""
-    return next((service for service, backup in backup_jobs(services) if backup.volume == key), None)
+    return next((service for service, backup in list_backup_jobs(services) if backup.volume == key), None)
 
 
-def repository_name(services: Iterable[Service], key: VolumeKey) -> str:
+def choose_repository_name(services: Iterable[Service], key: VolumeKey) -> str:
     """Return the name of a volume's restic repository: the volume's name, with a prefix if another volume's job uses
     that.
     """
-    names = {backup.volume: backup.repository for _, backup in backup_jobs(services)}
+    names = {backup.volume: backup.repository for _, backup in list_backup_jobs(services)}
     if key in names:
         return names[key]
     name = key.name
@@ -101,7 +119,7 @@ def repository_name(services: Iterable[Service], key: VolumeKey) -> str:
     return name
 
 
-class Source(NamedTuple):
+class BackupRepository(NamedTuple):
     """The location of a volume's backups."""
 
     repository: str
@@ -110,13 +128,13 @@ class Source(NamedTuple):
     given: tuple[SecretReference, ...]
 
 
-def source_of(service: Service) -> Source:
+def get_job_repository(service: Service) -> BackupRepository:
     """Return the repository that a job writes to."""
-    [(_, backup)] = backup_jobs((service,))
-    return Source(backup.repository, backup.destination, service.spec.task.container.secrets)
+    [(_, backup)] = list_backup_jobs((service,))
+    return BackupRepository(backup.repository, backup.destination, service.spec.task.container.secrets)
 
 
-class User(NamedTuple):
+class VolumeConsumer(NamedTuple):
     """A service that mounts a volume."""
 
     service: Service
@@ -126,41 +144,41 @@ class User(NamedTuple):
     """The mount's source, before template expansion."""
 
 
-def users_of(services: Iterable[Service], key: VolumeKey) -> list[User]:
+def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[VolumeConsumer]:
     found = []
     for service in services:
         task = service.spec.task
-        for mount in local_mounts(task) if engine_of(task.driver) == key.engine else ():
+        for mount in find_local_volume_mounts(task) if get_volume_engine(task.driver) == key.engine else ():
             pattern = SLOT.sub("\0", service.name.join(SERVICE.split(mount.source)))
-            slot = 1 if pattern == key.name else find_slot(pattern, "\0", key.name)
+            slot = 1 if pattern == key.name else extract_slot_number(pattern, "\0", key.name)
             if slot is not None:
-                found.append(User(service, slot, mount.source))
+                found.append(VolumeConsumer(service, slot, mount.source))
     return found
 
 
-def constraints_of(services: Iterable[Service], key: VolumeKey) -> tuple[str, ...]:
+def get_consumer_constraints(services: Iterable[Service], key: VolumeKey) -> tuple[str, ...]:
     """Return the placement constraints of the services that mount a volume."""
-    users = (user.service.spec.task.placement for user in users_of(services, key))
+    users = (user.service.spec.task.placement for user in find_volume_consumers(services, key))
     return tuple(dict.fromkeys(each for placement in users for each in placement.constraints))
 
 
-def new_job(services: Sequence[Service], key: VolumeKey) -> ServiceSpec:
-    """Return a backup job with default settings and no destination, for ``changed_job`` to complete."""
-    repository = repository_name(services, key)
-    name = unused_name(services, service_name("backup", repository))
-    spec = with_secrets(service_spec(name, command=(*SAVE, *Settings().keep, repository), restart=RETRY), ())
+def build_default_backup_job(services: Sequence[Service], key: VolumeKey) -> ServiceSpec:
+    """Return a backup job with default settings and no destination, for ``apply_backup_options`` to complete."""
+    repository = choose_repository_name(services, key)
+    name = choose_unused_service_name(services, build_service_name("backup", repository))
+    spec = with_secrets(service_spec(name, command=(*SAVE, *BackupJobSettings().keep, repository), restart=RETRY), ())
     copied = VolumeCopy(name=key.name, engine=key.engine)
     return replace(spec, mode=ReplicatedJob(), task=replace(spec.task, copies=copied))
 
 
-def changed_job(
+def apply_backup_options(
     spec: ServiceSpec, options: BackupOptions, where: tuple[str, ...] | None, given: Iterable[SecretReference]
 ) -> ServiceSpec:
     """Return a backup job's spec with only the requested changes applied. Raises InvalidArgument.
 
     ``where`` has the arguments for the requested destination, if any. ``given`` has the secrets that the request needs.
     """
-    settings, backup, task = apply_options(settings_of(spec), options), system_task(spec), spec.task
+    settings, backup, task = apply_options(get_job_settings(spec), options), classify_system_task(spec), spec.task
     assert isinstance(backup, Backup), "settings_of checked the kind"
     assert task.copies is not None, "a backup job copies a volume"
     where = where or backup.destination
@@ -175,7 +193,7 @@ def changed_job(
     # request explicitly sets ``keep``.
     if options.keep is not None:
         container = replace(container, env=tuple(each for each in container.env if each != _OWN_SNAPSHOTS))
-    elif _is_new_destination(settings_of(spec), settings) and not spares_other_snapshots(spec):
+    elif _is_new_destination(get_job_settings(spec), settings) and not spares_other_snapshots(spec):
         container = replace(container, env=(*container.env, _OWN_SNAPSHOTS))
     copied = replace(task.copies, stop=settings.stop, before=settings.before, after=settings.after)
     mode = replace(spec.mode if isinstance(spec.mode, ReplicatedJob) else ReplicatedJob(), schedule=settings.schedule)
@@ -189,8 +207,8 @@ def spares_other_snapshots(spec: ServiceSpec) -> bool:
 
 def describe_job_changes(old: ServiceSpec, new: ServiceSpec) -> list[str]:
     """Return a line for each job setting that changed, plus one if the scope of the retention policy changed."""
-    lines = describe_changes(settings_of(old), settings_of(new))
-    if spares_other_snapshots(old) != spares_other_snapshots(new) and settings_of(new).keep:
+    lines = describe_changes(get_job_settings(old), get_job_settings(new))
+    if spares_other_snapshots(old) != spares_other_snapshots(new) and get_job_settings(new).keep:
         lines.append(_describe_retention_scope(new))
     return lines
 
@@ -201,45 +219,47 @@ def _describe_retention_scope(spec: ServiceSpec) -> str:
     return "keep applies to all snapshots of the volume in the repository"
 
 
-def _is_new_destination(old: Settings, new: Settings) -> bool:
+def _is_new_destination(old: BackupJobSettings, new: BackupJobSettings) -> bool:
     return not old.to or parse_destination(old.to) != parse_destination(new.to)
 
 
-async def put_backup(context: Context, key: VolumeKey, options: BackupOptions) -> Service:
+async def create_or_update_backup_job(context: Context, key: VolumeKey, options: BackupOptions) -> Service:
     """Create or change the job that backs a volume up, report the settings that changed, and return the job."""
     client, output = context.client, context.output
     services = await client.services.list()
-    known = backup_of(services, key)
-    spec = new_job(services, key) if known is None else known.spec
-    old = settings_of(spec)
+    known = find_backup_job(services, key)
+    spec = build_default_backup_job(services, key) if known is None else known.spec
+    old = get_job_settings(spec)
     # Validate the options first, so that a conflict is rejected before a secret or a backup store is created.
     apply_options(old, options)
-    given = await references(context, options.destination, options.given, creates_key=True)
+    given = await get_backup_secret_references(context, options.destination, options.given, creates_key=True)
     where = (
         None
         if options.to is None or options.destination is None
-        else await destination_args(context, options.to, options.destination, given)
+        else await prepare_destination_args(context, options.to, options.destination, given)
     )
-    wanted = changed_job(spec, options, where, given)
+    wanted = apply_backup_options(spec, options, where, given)
     if known is None:
         job = await client.services.create(wanted)
-        output.note(f"created backup job {job.name}, which keeps {describe(settings_of(wanted))['keep']}")
-        if settings_of(wanted).keep:
-            output.note(f"  {_describe_retention_scope(wanted)}")
+        output.print_to_stderr(
+            f"created backup job {job.name}, which keeps {format_settings(get_job_settings(wanted))['keep']}"
+        )
+        if get_job_settings(wanted).keep:
+            output.print_to_stderr(f"  {_describe_retention_scope(wanted)}")
         return job
     if wanted == spec:
         return known
-    job = await client.services.update(known.id, lambda current: changed_job(current, options, where, given))
-    new = settings_of(job.spec)
-    output.note(f"updated backup job {job.name}")
+    job = await client.services.update(known.id, lambda current: apply_backup_options(current, options, where, given))
+    new = get_job_settings(job.spec)
+    output.print_to_stderr(f"updated backup job {job.name}")
     for line in describe_job_changes(spec, job.spec):
-        output.note(f"  {line}")
+        output.print_to_stderr(f"  {line}")
     if _is_new_destination(old, new):
-        output.note(f"earlier backups remain in {old.to}: restore them with --from {old.to}")
+        output.print_to_stderr(f"earlier backups remain in {old.to}: restore them with --from {old.to}")
     return job
 
 
-async def cancel_transfers(context: Context, key: VolumeKey) -> None:
+async def cancel_moves_and_restores(context: Context, key: VolumeKey) -> None:
     """Remove the services and secrets of earlier moves and restores of a volume.
 
     Moves and restores both assemble the volume in the same directory, and delete that directory when they exit. A node
@@ -249,18 +269,24 @@ async def cancel_transfers(context: Context, key: VolumeKey) -> None:
     previous = [
         service
         for service in await client.services.list()
-        if isinstance(kind := system_task(service.spec), MoveSend | MoveReceive | Restore) and kind.volume == key
+        if isinstance(kind := classify_system_task(service.spec), MoveSend | MoveReceive | Restore)
+        and kind.volume == key
     ]
     for service in previous:
         with suppress(NotFound):
             await client.services.remove(service.id)
-    for secret_id in sorted({each for service in previous for each in move_secrets(service.spec)}):
+    for secret_id in sorted({each for service in previous for each in get_volume_move_secret_ids(service.spec)}):
         with suppress(SwarmError):  # Ignore a secret that is already removed or that another service uses.
             await client.secrets.remove(secret_id)
 
 
-def restore_spec(
-    name: str, key: VolumeKey, source: Source, args: Iterable[str], constraints: Iterable[str], env: Mapping[str, str]
+def build_restore_job_spec(
+    name: str,
+    key: VolumeKey,
+    source: BackupRepository,
+    args: Iterable[str],
+    constraints: Iterable[str],
+    env: Mapping[str, str],
 ) -> ServiceSpec:
     """Return a job, called ``name``, that restores a backup as the volume ``key``."""
     command = (*FILL, *args, source.repository, *source.where)
@@ -276,7 +302,7 @@ def with_secrets(spec: ServiceSpec, given: Iterable[SecretReference]) -> Service
     return replace(spec, task=replace(spec.task, container=container))
 
 
-def reference(secret: Secret, file: str) -> SecretReference:
+def build_secret_reference(secret: Secret, file: str) -> SecretReference:
     return SecretReference(secret_id=secret.id, secret_name=secret.name, target=FileTarget(name=file, mode=0o400))
 
 
@@ -292,14 +318,14 @@ async def ensure_generated_secret(context: Context, name: str) -> tuple[Secret, 
             return await context.client.secrets.get(name), False
 
 
-async def read_key(context: Context) -> str:
+async def read_encryption_key(context: Context) -> str:
     """Return the backup encryption key.
 
     No API returns secret data, so a temporary task reads the key. The key never appears in a log or an argument.
     """
     client = context.client
-    known = reference(await _known_key(context), KEY)
-    name = unused_name(await client.services.list(), KEY_READER_NAME)
+    known = build_secret_reference(await _require_encryption_key(context), KEY)
+    name = choose_unused_service_name(await client.services.list(), KEY_READER_NAME)
     created = await client.services.create(with_secrets(service_spec(name, command=("sleep", "60")), [known]))
     try:
         await client.services.wait(created.id, timeout_s=READY_TIMEOUT_S)
@@ -312,7 +338,7 @@ async def read_key(context: Context) -> str:
     return out.decode()
 
 
-async def references(
+async def get_backup_secret_references(
     context: Context, destination: Destination | None, given: Mapping[str, str], *, creates_key: bool
 ) -> list[SecretReference]:
     """Return the secret references for a backup. ``given`` has the destination's credentials.
@@ -322,25 +348,31 @@ async def references(
     missing, found = [], []
     for variable, name in given.items():
         try:
-            found.append(reference(await context.client.secrets.get(name), variable))
+            found.append(build_secret_reference(await context.client.secrets.get(name), variable))
         except NotFound:
             hint = f"`swarmctl secret create {name} FILE`"
             missing.append(
                 Problem(path="--secret", reason="refers to a secret that does not exist", value=name, hint=hint)
             )
     reject(missing)
-    key, is_new = await ensure_generated_secret(context, KEY) if creates_key else (await _known_key(context), False)
+    key, is_new = (
+        await ensure_generated_secret(context, KEY) if creates_key else (await _require_encryption_key(context), False)
+    )
     if is_new:
-        context.output.note(
+        context.output.print_to_stderr(
             "backups are encrypted: run `swarmctl volume key` and store the key safely, in case the cluster is lost"
         )
-    found.append(reference(key, KEY))
+    found.append(build_secret_reference(key, KEY))
     if isinstance(destination, NodeDestination):
-        found.append(reference((await ensure_generated_secret(context, BACKUP_SERVER_SECRET))[0], BACKUP_SERVER_SECRET))
+        found.append(
+            build_secret_reference(
+                (await ensure_generated_secret(context, BACKUP_SERVER_SECRET))[0], BACKUP_SERVER_SECRET
+            )
+        )
     return found
 
 
-async def _known_key(context: Context) -> Secret:
+async def _require_encryption_key(context: Context) -> Secret:
     try:
         return await context.client.secrets.get(KEY)
     except NotFound as error:
@@ -351,26 +383,28 @@ async def _known_key(context: Context) -> Secret:
         raise
 
 
-async def destination_args(
+async def prepare_destination_args(
     context: Context, text: str, destination: Destination, given: Sequence[SecretReference]
 ) -> tuple[str, ...]:
     """Return the arguments for a destination. For a directory on a node, create its backup store if needed."""
     if not isinstance(destination, NodeDestination):
         return (text,)
-    return text, str(port_of(await ensure_store(context, destination, given[-1])))
+    return text, str(get_backup_store_port(await ensure_backup_store(context, destination, given[-1])))
 
 
-async def ensure_store(context: Context, destination: NodeDestination, store_secret: SecretReference) -> Service:
+async def ensure_backup_store(context: Context, destination: NodeDestination, store_secret: SecretReference) -> Service:
     """Return the backup store for a directory on a node, and create the store if it doesn't exist."""
     client = context.client
     node = await client.nodes.get(destination.node)
     services = await client.services.list()
-    found = find_store(services, node, destination)
+    found = find_backup_store(services, node, destination)
     if found is not None:
         return found
     port = PortConfig(name=PORT, target_port=FIRST_PORT, ingress=IngressConfig(addresses=(LOOPBACK,)))
-    name = store_name(services, node, destination)
-    context.output.note(f"creating service {name}, which stores backups in {destination.path} on {node.name}")
+    name = choose_backup_store_name(services, node, destination)
+    context.output.print_to_stderr(
+        f"creating service {name}, which stores backups in {destination.path} on {node.name}"
+    )
     spec = service_spec(
         name,
         command=(*STORE, f'{{{{.Task.Port "{PORT}"}}}}', destination.path),
@@ -383,17 +417,17 @@ async def ensure_store(context: Context, destination: NodeDestination, store_sec
     return await client.services.get(created.id)
 
 
-def find_store(services: Iterable[Service], node: Node, destination: NodeDestination) -> Service | None:
+def find_backup_store(services: Iterable[Service], node: Node, destination: NodeDestination) -> Service | None:
     """Return the backup store for a directory on a node, or None if there isn't one."""
     wanted = BackupStore(node_id=node.id, path=destination.path)
-    return next((each for each in services if system_task(each.spec) == wanted), None)
+    return next((each for each in services if classify_system_task(each.spec) == wanted), None)
 
 
-def store_name(services: Iterable[Service], node: Node, destination: NodeDestination) -> str:
-    return unused_name(services, service_name("backups", f"{node.name}{destination.path}"))
+def choose_backup_store_name(services: Iterable[Service], node: Node, destination: NodeDestination) -> str:
+    return choose_unused_service_name(services, build_service_name("backups", f"{node.name}{destination.path}"))
 
 
-def port_of(service: Service) -> int:
+def get_backup_store_port(service: Service) -> int:
     """Return the port at which every node can reach a backup store."""
     ports = () if service.endpoint is None else service.endpoint.ports
     found = next((port.published_port for port in ports if port.name == PORT), 0)

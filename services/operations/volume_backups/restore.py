@@ -10,29 +10,40 @@ from typing import NamedTuple
 
 import msgspec
 
-from swarmbus.addons.volume_backups.selection import SELECTION, SET_ASIDE, Selection, select
+from swarmbus.addons.volume_backups.selection import SELECTION, SET_ASIDE, SnapshotSelector, build_snapshot_selector
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.time_format import ago, timestamp
+from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
 from swarmbus.kit.model.storage.local_volumes import (
     DOCKER,
     NAME_MAX,
     NODE_ENGINE_NAME,
     VolumeKey,
+    get_volume_key,
+    get_volume_reference_names,
     is_volume_name,
-    key_names,
-    key_of,
 )
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
-from swarmbus.operations.local_volumes import Nodes, copies_of, node_label, node_name, problem_suffix
+from swarmbus.operations.local_volumes import (
+    Nodes,
+    format_unavailable_suffix,
+    get_node_display_name,
+    get_volume_node_name,
+    list_volume_copies,
+)
 from swarmbus.operations.volume_backups import jobs
-from swarmbus.operations.volume_backups.backup import backup_job, backup_problem, read_secrets, wait_for_run
-from swarmbus.operations.volume_backups.restore_target import check_replaceable, choose_target
+from swarmbus.operations.volume_backups.backup import (
+    find_backup_problem,
+    get_backup_job,
+    parse_secret_options,
+    wait_for_run,
+)
+from swarmbus.operations.volume_backups.restore_target import check_volume_replaceable, choose_target
 from swarmbus.spec.backup_destinations import parse_destination
 from swarmbus.spec.error_collector import ErrorCollector
 
@@ -95,18 +106,18 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     original, request = await _find_backup(context, volume, options)
     key = VolumeKey(engine=original.engine, name=original.name if options.new_name is None else options.new_name)
     volumes = await client.volumes.list_local()
-    copies = [each for each in volumes if key_of(each.volume.held) == key]
+    copies = [each for each in volumes if get_volume_key(each.volume.held) == key]
     nodes: Nodes = {node.id: node for node in await client.nodes.list(Filters(archived=True))}
-    check_replaceable(copies, nodes)
+    check_volume_replaceable(copies, nodes)
     services = await client.services.list()
     # Take the placement from the services that already mount the new name. If there are none, take it from those that
     # mount the original volume.
-    mounted = key if jobs.users_of(services, key) else original
-    drivers = ["process", *(user.service.spec.task.driver for user in jobs.users_of(services, mounted))]
+    mounted = key if jobs.find_volume_consumers(services, key) else original
+    drivers = ["process", *(user.service.spec.task.driver for user in jobs.find_volume_consumers(services, mounted))]
     requested = None if options.node is None else await client.nodes.get(options.node)
-    target = choose_target(key, volumes, nodes, jobs.constraints_of(services, mounted), drivers, requested)
-    context.output.note(f"restoring {request} as {key.name}")
-    if copies and not options.force and not _is_confirmed(context, copies, nodes, request):
+    target = choose_target(key, volumes, nodes, jobs.get_consumer_constraints(services, mounted), drivers, requested)
+    context.output.print_to_stderr(f"restoring {request} as {key.name}")
+    if copies and not options.force and not _confirm_volume_replacement(context, copies, nodes, request):
         return None
     suffix = f"-old-{datetime.fromtimestamp(context.clock.wall(), UTC):%Y%m%d-%H%M%S}"
     old_copy_name = key.name[: NAME_MAX - len(suffix)] + suffix
@@ -114,53 +125,55 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     args = ["--verify"] if options.verify else []
     job = await start_restore(context, key, request, args, target.constraints, env)
     node_id, snapshot = await finish_restore(context, key, request, job)
-    await client.volumes.pin(key_names(key)[1], node_id, force=True)
+    await client.volumes.pin(get_volume_reference_names(key)[1], node_id, force=True)
     await client.services.remove(job.id)
     old_copy = "" if target.old_copy is None else old_copy_name
-    return RestoreResult(volume=key, node=node_label(node_id, nodes), snapshot=snapshot, old_copy=old_copy)
+    return RestoreResult(volume=key, node=get_node_display_name(node_id, nodes), snapshot=snapshot, old_copy=old_copy)
 
 
 def describe_snapshot(snapshot: SavedVolume) -> str:
-    return f"the backup of {timestamp(snapshot.at)} (snapshot {snapshot.id})"
+    return f"the backup of {format_timestamp(snapshot.at)} (snapshot {snapshot.id})"
 
 
-class Request(NamedTuple):
+class BackupSelection(NamedTuple):
     """Which backup to restore, and from where."""
 
-    source: jobs.Source
-    selection: Selection
+    source: jobs.BackupRepository
+    selection: SnapshotSelector
     listed: tuple[SavedVolume, ...] = ()
     """The snapshots that ``volume backups`` shows."""
 
     @property
-    def expected(self) -> SavedVolume | None:
+    def selected_snapshot(self) -> SavedVolume | None:
         """The selected snapshot, or None if it isn't among the listed snapshots."""
         return next((each for each in self.listed if self.selection.names(each.id)), None)
 
     def __str__(self) -> str:
-        return str(self.selection) if self.expected is None else describe_snapshot(self.expected)
+        return str(self.selection) if self.selected_snapshot is None else describe_snapshot(self.selected_snapshot)
 
 
-async def request_of(context: Context, job: Service, volume: str, at: str | None) -> Request:
+async def select_backup(context: Context, job: Service, volume: str, at: str | None) -> BackupSelection:
     """Return the restore request for one of a backup job's snapshots.
 
     Raises a SwarmError if ``at`` matches no snapshot.
     """
-    if (problem := await backup_problem(context, job)) and problem.backup_state in BACKUPS_UNUSABLE:
+    if (problem := await find_backup_problem(context, job)) and problem.backup_state in BACKUPS_UNUSABLE:
         if problem.backup_state == BACKUP_LOST:
             error = FailedPrecondition(problem.what)
             error.add_note("if you have a copy of the repository, use `swarmctl volume restore --from PLACE`")
             raise error
         # Only warn and continue, because the repository may be reachable again, or reachable from another node.
-        context.output.note(f"warning: {problem.what}")
+        context.output.print_to_stderr(f"warning: {problem.what}")
     listed = (job.job_status or JobStatus()).saved
-    return Request(jobs.source_of(job), select(at, volume, listed, context.clock.wall()), listed)
+    return BackupSelection(
+        jobs.get_job_repository(job), build_snapshot_selector(at, volume, listed, context.clock.wall()), listed
+    )
 
 
 async def start_restore(
     context: Context,
     key: VolumeKey,
-    request: Request,
+    request: BackupSelection,
     args: Iterable[str],
     constraints: Iterable[str],
     env: Mapping[str, str],
@@ -168,41 +181,43 @@ async def start_restore(
     """Create the job that restores a backup as the volume ``key``, replacing any earlier job for that volume."""
     services = context.client.services
     # This also removes a failed earlier restore job, which was left in the cluster so that its logs could be read.
-    await jobs.cancel_transfers(context, key)
-    name = jobs.unused_name(await services.list(), jobs.service_name("restore", key.name))
+    await jobs.cancel_moves_and_restores(context, key)
+    name = jobs.choose_unused_service_name(await services.list(), jobs.build_service_name("restore", key.name))
     env = {**env, SELECTION: msgspec.json.encode(request.selection).decode()}
     args = (*request.selection.arguments, *args)
-    return await services.create(jobs.restore_spec(name, key, request.source, args, constraints, env))
+    return await services.create(jobs.build_restore_job_spec(name, key, request.source, args, constraints, env))
 
 
 async def finish_restore(
-    context: Context, key: VolumeKey, request: Request, job: Service
+    context: Context, key: VolumeKey, request: BackupSelection, job: Service
 ) -> tuple[NodeId, SavedVolume]:
     """Wait for a restore job, and return its node and snapshot; raises FailedPrecondition for the wrong snapshot."""
     task = await wait_for_run(context, job)
     node_id, saved = task.node_id, task.status.saved
     assert node_id is not None, "a completed task has a node"
-    if any(request.selection.accepts(each.id, each.at) for each in saved):
-        expected = request.expected if request.selection.names(saved[-1].id) else None
+    if any(request.selection.matches_snapshot(each.id, each.at) for each in saved):
+        expected = request.selected_snapshot if request.selection.names(saved[-1].id) else None
         # Prefer the listed snapshot, so that the time and sizes match those that `volume backups` shows.
         return node_id, expected or saved[-1]
     # The job restored the wrong snapshot, which happens only on a node with an older release. Remove the volume. That
     # is safe because such a node never restores over existing data, so this job created the volume.
     await wait_for_volume(context, key, node_id)
-    await remove_when_unused(context, lambda: context.client.volumes.remove_local(key_names(key)[1], node_id))
+    await remove_when_unused(
+        context, lambda: context.client.volumes.remove_local(get_volume_reference_names(key)[1], node_id)
+    )
     await context.client.services.remove(job.id)
     raise FailedPrecondition(f"cannot restore {request.selection}: the repository has no such backup")
 
 
-async def reported_copies(context: Context, key: VolumeKey) -> list[LocalVolume]:
+async def list_reported_volume_copies(context: Context, key: VolumeKey) -> list[LocalVolume]:
     """Return the copies of a volume that nodes have reported."""
-    return [entry.volume for entry in await copies_of(context, key) if entry.volume.held.made_at]
+    return [entry.volume for entry in await list_volume_copies(context, key) if entry.volume.held.made_at]
 
 
 async def wait_for_volume(context: Context, key: VolumeKey, node_id: NodeId) -> None:
     """Wait until a node reports a volume, because only then can the volume be removed."""
     end = context.clock.monotonic() + VOLUME_WAIT_S
-    while all(each.node_id != node_id for each in await reported_copies(context, key)):
+    while all(each.node_id != node_id for each in await list_reported_volume_copies(context, key)):
         if context.clock.monotonic() > end:
             raise DeadlineExceeded(f"the node did not report the restored volume {key.name}")
         await asyncio.sleep(CHECK_INTERVAL_S)
@@ -223,36 +238,36 @@ async def remove_when_unused(context: Context, remove: Callable[[], Awaitable[ob
                 return
 
 
-async def _find_backup(context: Context, volume: str, options: RestoreOptions) -> tuple[VolumeKey, Request]:
+async def _find_backup(context: Context, volume: str, options: RestoreOptions) -> tuple[VolumeKey, BackupSelection]:
     """Return the volume that was backed up, and which of its backups to restore."""
     if options.new_name is not None and not is_volume_name(options.new_name):
         raise InvalidArgument.at("--as", "must be a volume name", options.new_name, "use letters, digits, and _ . -")
     if options.source is None:
         if options.secrets:
             raise InvalidArgument.at("--secret", "requires --from", hint="without --from, the job's secrets are used")
-        job = await backup_job(context, volume)
-        [(_, backup)] = jobs.backup_jobs((job,))
-        return backup.volume, await request_of(context, job, volume, options.at)
+        job = await get_backup_job(context, volume)
+        [(_, backup)] = jobs.list_backup_jobs((job,))
+        return backup.volume, await select_backup(context, job, volume, options.at)
     prefix, _, name = volume.rpartition("/")
     if prefix not in {"", DOCKER, NODE_ENGINE_NAME} or not is_volume_name(name):
         raise InvalidArgument.at("volume", "must be NAME, docker/NAME, or node/NAME", volume)
     destination, reading = parse_destination(options.source, "--from"), ErrorCollector()
-    secrets = read_secrets(reading, options.secrets)
-    reading.finish()
-    selection = select(options.at, name, (), context.clock.wall())
-    engine = prefix or await _engine_of(context, name)
+    secrets = parse_secret_options(reading, options.secrets)
+    reading.raise_if_errors()
+    selection = build_snapshot_selector(options.at, name, (), context.clock.wall())
+    engine = prefix or await _infer_volume_engine(context, name)
     key = VolumeKey(engine="" if engine == NODE_ENGINE_NAME else engine, name=name)
-    given = await jobs.references(context, destination, secrets, creates_key=False)
-    where = await jobs.destination_args(context, options.source, destination, given)
-    local_job = jobs.backup_of(await context.client.services.list(), key)
-    repository = name if local_job is None else jobs.source_of(local_job).repository
-    return key, Request(jobs.Source(repository, where, tuple(given)), selection)
+    given = await jobs.get_backup_secret_references(context, destination, secrets, creates_key=False)
+    where = await jobs.prepare_destination_args(context, options.source, destination, given)
+    local_job = jobs.find_backup_job(await context.client.services.list(), key)
+    repository = name if local_job is None else jobs.get_job_repository(local_job).repository
+    return key, BackupSelection(jobs.BackupRepository(repository, where, tuple(given)), selection)
 
 
-async def _engine_of(context: Context, name: str) -> str:
+async def _infer_volume_engine(context: Context, name: str) -> str:
     """Infer whether an unqualified name is a Docker volume or a node volume from the services that mount it."""
     services = await context.client.services.list()
-    engines = [each for each in ("", DOCKER) if jobs.users_of(services, VolumeKey(engine=each, name=name))]
+    engines = [each for each in ("", DOCKER) if jobs.find_volume_consumers(services, VolumeKey(engine=each, name=name))]
     if len(engines) != 1:
         reason = "services of both kinds mount it" if engines else "no service mounts it yet"
         hint = f"specify docker/{name} for Docker containers, or node/{name} for all other tasks"
@@ -260,16 +275,20 @@ async def _engine_of(context: Context, name: str) -> str:
     return engines[0]
 
 
-def _is_confirmed(context: Context, copies: Sequence[LocalVolumeEntry], nodes: Nodes, request: Request) -> bool:
+def _confirm_volume_replacement(
+    context: Context, copies: Sequence[LocalVolumeEntry], nodes: Nodes, request: BackupSelection
+) -> bool:
     """Prompt the user to confirm that a backup should replace a volume that is unavailable or has only outdated copies."""
-    name, expected = copies[0].volume.name, request.expected
+    name, expected = copies[0].volume.name, request.selected_snapshot
     lost = next((each for each in copies if each.volume.kept), None)
     facts = []
     if lost is not None:
         users = f", used by {', '.join(lost.used_by)}," if lost.used_by else ""
-        facts.append(f"{name}{users} is on {node_name(lost.volume, nodes)}{problem_suffix(lost.volume, nodes)}.")
-    if others := [node_name(each.volume, nodes) for each in copies if each is not lost]:
+        facts.append(
+            f"{name}{users} is on {get_volume_node_name(lost.volume, nodes)}{format_unavailable_suffix(lost.volume, nodes)}."
+        )
+    if others := [get_volume_node_name(each.volume, nodes) for each in copies if each is not lost]:
         facts.append(f"An old copy of {name} is on {', '.join(others)}, and is not deleted.")
-    age = "may be old" if expected is None else f"was created {ago(expected.at, context.clock.wall())}"
+    age = "may be old" if expected is None else f"was created {format_time_ago(expected.at, context.clock.wall())}"
     question = f"{' '.join(facts)} The backup {age}, and tasks lose what was written since. Continue? [y/N] "
     return context.confirm(question, "volume restore", "discards data that is not in the backup")

@@ -14,12 +14,12 @@ from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
-from swarmbus.operations.local_volumes import Nodes, node_name, problem_suffix
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.operations.local_volumes import Nodes, format_unavailable_suffix, get_volume_node_name
 
 
-class Target(NamedTuple):
+class RestoreTarget(NamedTuple):
     """The destination of a restore."""
 
     constraints: tuple[str, ...]
@@ -27,13 +27,13 @@ class Target(NamedTuple):
     """An outdated copy of the volume on the chosen node, which the restore renames."""
 
 
-def check_replaceable(copies: Sequence[LocalVolumeEntry], nodes: Nodes) -> None:
+def check_volume_replaceable(copies: Sequence[LocalVolumeEntry], nodes: Nodes) -> None:
     """Raise FailedPrecondition if an available copy of the volume contains, or may contain, its current data."""
     pinned = [each.volume for each in copies if each.volume.kept]
     current = pinned or [each.volume for each in copies if each.volume.moved_to is None]
-    available = next((each for each in current if not problem_suffix(each, nodes)), None)
+    available = next((each for each in current if not format_unavailable_suffix(each, nodes)), None)
     if available is not None:
-        name, location = available.name, node_name(available, nodes)
+        name, location = available.name, get_volume_node_name(available, nodes)
         error = FailedPrecondition(f"{name} exists on {location}: a restore never overwrites available data")
         error.add_note(f"use `--as {name}-2` to restore to a new volume")
         error.add_note(f"or stop using the current volume and remove it: `swarmctl volume rm --node {location} {name}`")
@@ -47,46 +47,46 @@ def choose_target(
     constraints: Sequence[str],
     drivers: Sequence[str],
     requested: Node | None,
-) -> Target:
+) -> RestoreTarget:
     """Return the target of a restore. Raises FailedPrecondition if the requested node can't accept the volume.
 
     ``volumes`` are all local volumes. ``constraints`` and ``drivers`` are those of the services that mount the volume.
     Without a requested node, prefer the node with the other volumes of the same tasks, then any node without a copy.
     """
-    copies = {each.volume.node_id: each for each in volumes if key_of(each.volume.held) == key}
+    copies = {each.volume.node_id: each for each in volumes if get_volume_key(each.volume.held) == key}
     if requested is not None:
-        if reason := _obstacle(requested, copies.get(requested.id)):
+        if reason := _find_restore_blocker(requested, copies.get(requested.id)):
             error = FailedPrecondition(f"cannot restore {key.name} on node {requested.name}: {reason}")
             error.add_note("choose another node, or let the cluster choose one")
             raise error
-        return _target_on(requested, copies)
+        return _build_target_for_node(requested, copies)
     rules = parse_constraints(tuple(constraints))
     eligible = [
         node
         for node in sorted(nodes.values(), key=lambda each: each.name)
-        if not _obstacle(node, copies.get(node.id))
-        and satisfies(node, rules)
+        if not _find_restore_blocker(node, copies.get(node.id))
+        and satisfies_all_constraints(node, rules)
         and all(driver in node.description.drivers for driver in drivers)
     ]
     tasks = {task for each in copies.values() if each.volume.kept for task in each.used_by}
     with_others = {
         each.volume.node_id
         for each in volumes
-        if each.volume.kept and key_of(each.volume.held) != key and tasks.intersection(each.used_by)
+        if each.volume.kept and get_volume_key(each.volume.held) != key and tasks.intersection(each.used_by)
     }
     if chosen := next((node for node in eligible if node.id in with_others), None):
-        return _target_on(chosen, copies)
+        return _build_target_for_node(chosen, copies)
     if eligible and all(node.id in copies for node in eligible):
-        return _target_on(eligible[0], copies)
-    return Target((*constraints, *(f"node.id!={node_id}" for node_id in copies)))
+        return _build_target_for_node(eligible[0], copies)
+    return RestoreTarget((*constraints, *(f"node.id!={node_id}" for node_id in copies)))
 
 
-def _target_on(node: Node, copies: Mapping[NodeId, LocalVolumeEntry]) -> Target:
+def _build_target_for_node(node: Node, copies: Mapping[NodeId, LocalVolumeEntry]) -> RestoreTarget:
     copy = copies.get(node.id)
-    return Target((f"node.id=={node.id}",), None if copy is None or copy.volume.kept else copy.volume)
+    return RestoreTarget((f"node.id=={node.id}",), None if copy is None or copy.volume.kept else copy.volume)
 
 
-def _obstacle(node: Node, copy: LocalVolumeEntry | None) -> str:
+def _find_restore_blocker(node: Node, copy: LocalVolumeEntry | None) -> str:
     """Return the reason that a node can't accept a restored volume, or an empty string if it can."""
     if node.status.state is not NodeState.READY:
         return f"the node is {node.status.state.name.lower()}"

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.model.ids import NetworkId, NodeId
-from swarmbus.kit.model.languages.time_format import age, timestamp
+from swarmbus.kit.model.languages.time_format import format_age, format_timestamp
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -38,20 +38,27 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
-from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, key_names
-from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, shell_command
-from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME, Restore, system_task
+from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, get_volume_reference_names
+from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, build_shell_command
+from swarmbus.kit.model.workloads.system_tasks import TESTED_VOLUME, Restore, classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
-from swarmbus.operations.volume_backups.backup import backup_job
-from swarmbus.operations.volume_backups.jobs import SERVICE, SLOT, User, backup_jobs, service_name, users_of
+from swarmbus.operations.volume_backups.backup import get_backup_job
+from swarmbus.operations.volume_backups.jobs import (
+    SERVICE,
+    SLOT,
+    VolumeConsumer,
+    build_service_name,
+    find_volume_consumers,
+    list_backup_jobs,
+)
 from swarmbus.operations.volume_backups.restore import (
-    Request,
+    BackupSelection,
     describe_snapshot,
     finish_restore,
+    list_reported_volume_copies,
     remove_when_unused,
-    reported_copies,
-    request_of,
+    select_backup,
     start_restore,
     wait_for_volume,
 )
@@ -78,44 +85,46 @@ async def run_restore_test(
     force: bool,
 ) -> str:
     """Test a volume's backup, record the result on its backup job, and return a summary; raises if the test fails."""
-    job = await backup_job(context, ref)
-    [(_, backup)] = backup_jobs((job,))
-    key, request = backup.volume, await request_of(context, job, ref, at)
+    job = await get_backup_job(context, ref)
+    [(_, backup)] = list_backup_jobs((job,))
+    key, request = backup.volume, await select_backup(context, job, ref, at)
     services = await context.client.services.list()
-    user = _select_service(users_of(services, key), key.name, service_ref)
+    user = _select_service(find_volume_consumers(services, key), key.name, service_ref)
     if user is None and check:
         raise InvalidArgument.at("--check", f"requires a task to run in, but no service mounts {key.name}")
     for service in services:
-        kind = system_task(service.spec)
+        kind = classify_system_task(service.spec)
         if isinstance(kind, Restore) and (kind.volume.engine, kind.tested) == (key.engine, key.name):
             if not force:
                 raise FailedPrecondition(
                     f"a restore test of {key.name} is in progress or was killed: use --force to remove its leftovers"
                 )
-            await _RestoreTest(context, kind.volume, service).clear()
-    name = f"{service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
+            await _RestoreTest(context, kind.volume, service).clean_up()
+    name = f"{build_service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
     volume = VolumeKey(engine=key.engine, name=name)
-    context.output.note(f"restoring {request} as {name}")
+    context.output.print_to_stderr(f"restoring {request} as {name}")
     started_at, summary = context.clock.monotonic(), key.name
     args = ["--verify", *(["--read-all"] if read_all else [])]
     constraints = () if user is None else tuple(user.service.spec.task.placement.constraints)
     restore_job = await start_restore(context, volume, request, args, constraints, {TESTED_VOLUME: key.name})
     restore_test = _RestoreTest(context, volume, restore_job)
     try:
-        summary += await restore_test.restore(request)
+        summary += await restore_test.restore_backup(request)
         if user is not None:
-            summary += await restore_test.start(user, timeout_s)
-            summary += await restore_test.check(check) if check else ""
+            summary += await restore_test.start_service(user, timeout_s)
+            summary += await restore_test.run_check_command(check) if check else ""
     except SwarmError as error:
         await _record_result(context, job, f"bad: {error}")
         raise
     finally:
-        await restore_test.clear()
+        await restore_test.clean_up()
     await _record_result(context, job, "good")
-    return f"{summary}. All test objects were removed; the test took {age(context.clock.monotonic() - started_at)}"
+    return (
+        f"{summary}. All test objects were removed; the test took {format_age(context.clock.monotonic() - started_at)}"
+    )
 
 
-def _select_service(users: Sequence[User], volume: str, name: str | None) -> User | None:
+def _select_service(users: Sequence[VolumeConsumer], volume: str, name: str | None) -> VolumeConsumer | None:
     """Return the service to start, or None if no service mounts the volume."""
     names = sorted({user.service.name for user in users})
     if name is not None and name not in names:
@@ -130,7 +139,7 @@ def _select_service(users: Sequence[User], volume: str, name: str | None) -> Use
 
 async def _record_result(context: Context, job: Service, result: str) -> None:
     """Record the test result in a label of the backup job."""
-    label = f"{timestamp(context.clock.wall())}: {result}"[:MESSAGE_CHARACTERS_MAX]
+    label = f"{format_timestamp(context.clock.wall())}: {result}"[:MESSAGE_CHARACTERS_MAX]
 
     def with_result(spec: ServiceSpec) -> ServiceSpec:
         labels = {**spec.annotations.labels, RESTORE_TEST_LABEL: label}
@@ -152,15 +161,17 @@ class _RestoreTest:
         self._annotations = Annotations(name=key.name, labels={JOB_LABEL: job.id})
         self._node: NodeId | None = None
 
-    async def restore(self, request: Request) -> str:
+    async def restore_backup(self, request: BackupSelection) -> str:
         started_at = self._clock.monotonic()
         self._node, snapshot = await finish_restore(self._context, self._key, request, self._job)
         await wait_for_volume(self._context, self._key, self._node)
         node, restored = await self._client.nodes.get(self._node), describe_snapshot(snapshot)
-        return f": {restored} was restored on {node.name or node.id} in {age(self._clock.monotonic() - started_at)}"
+        return (
+            f": {restored} was restored on {node.name or node.id} in {format_age(self._clock.monotonic() - started_at)}"
+        )
 
-    async def start(self, user: User, timeout_s: float) -> str:
-        self._context.output.note(f"starting {user.service.name} on the restored volume as {self._key.name}")
+    async def start_service(self, user: VolumeConsumer, timeout_s: float) -> str:
+        self._context.output.print_to_stderr(f"starting {user.service.name} on the restored volume as {self._key.name}")
         started_at, network = self._clock.monotonic(), None
         assert self._node is not None, "restore() runs first"
         if user.service.spec.task.networks and user.service.spec.task.driver not in CONTAINED:
@@ -170,12 +181,12 @@ class _RestoreTest:
         service = await self._client.services.create(replace(spec, annotations=self._annotations))
         await self._client.services.wait(service.id, timeout_s=timeout_s, stable_s=STABLE_S)
         outcome = "became healthy" if spec.task.container.health_check is not None else "ran"
-        return f", {user.service.name} {outcome} in {age(self._clock.monotonic() - started_at)}"
+        return f", {user.service.name} {outcome} in {format_age(self._clock.monotonic() - started_at)}"
 
-    async def check(self, line: str) -> str:
+    async def run_check_command(self, line: str) -> str:
         tasks = await self._client.services.tasks(self._key.name)
         task = next(task for task in tasks if task.status.state is TaskState.RUNNING)
-        code, out, err = await self._client.exec.run(task.id, shell_command(line))
+        code, out, err = await self._client.exec.run(task.id, build_shell_command(line))
         if code != 0:
             output = (err or out).decode(errors="replace").strip()[-MESSAGE_CHARACTERS_MAX:]
             raise FailedPrecondition(
@@ -183,15 +194,15 @@ class _RestoreTest:
             )
         return ", the check passed"
 
-    async def clear(self) -> None:
+    async def clean_up(self) -> None:
         """Remove everything that the test created, the restore job last."""
         client = self._client
         for service in await client.services.list():
             if service.spec.annotations.labels.get(JOB_LABEL) == self._job.id:
                 with suppress(NotFound):
                     await client.services.remove(service.id)
-        for volume in await reported_copies(self._context, self._key):
-            remove = partial(client.volumes.remove_local, key_names(self._key)[1], volume.node_id)
+        for volume in await list_reported_volume_copies(self._context, self._key):
+            remove = partial(client.volumes.remove_local, get_volume_reference_names(self._key)[1], volume.node_id)
             await remove_when_unused(self._context, remove)
         for network in await client.networks.list():
             if network.spec.annotations.labels.get(JOB_LABEL) == self._job.id:
@@ -200,7 +211,9 @@ class _RestoreTest:
             await client.services.remove(self._job.id)
 
 
-def restore_test_spec(user: User, *, name: str, volume: str, node: NodeId, network: NetworkId | None) -> ServiceSpec:
+def restore_test_spec(
+    user: VolumeConsumer, *, name: str, volume: str, node: NodeId, network: NetworkId | None
+) -> ServiceSpec:
     """Return the spec of a one-task copy of a service that mounts the restored volume instead of its own.
 
     The service's other mounts are empty or read-only. ``network`` is the test's own network, for a native process that
@@ -212,7 +225,7 @@ def restore_test_spec(user: User, *, name: str, volume: str, node: NodeId, netwo
     options = {**task.driver_options, "network": "none"} if is_contained else task.driver_options
     networks = () if is_contained or network is None else (NetworkAttachmentConfig(target=network),)
 
-    def expand(texts: tuple[str, ...]) -> tuple[str, ...]:
+    def expand_templates(texts: tuple[str, ...]) -> tuple[str, ...]:
         """Expand the service name and slot templates to the values of the task that uses the original volume."""
         return tuple(SERVICE.sub(lambda _: user.service.name, SLOT.sub(str(user.slot), text)) for text in texts)
 
@@ -225,11 +238,11 @@ def restore_test_spec(user: User, *, name: str, volume: str, node: NodeId, netwo
             driver_options=options,
             container=replace(
                 container,
-                command=expand(container.command),
-                args=expand(container.args),
-                env=expand(container.env),
-                hostname=expand((container.hostname,))[0],
-                mounts=tuple(_mount(mount, user.source, volume) for mount in container.mounts),
+                command=expand_templates(container.command),
+                args=expand_templates(container.args),
+                env=expand_templates(container.env),
+                hostname=expand_templates((container.hostname,))[0],
+                mounts=tuple(_adapt_mount_for_test(mount, user.source, volume) for mount in container.mounts),
                 labels={},
             ),
             restart=RestartPolicy(condition=RestartCondition.NONE),
@@ -244,7 +257,7 @@ def restore_test_spec(user: User, *, name: str, volume: str, node: NodeId, netwo
     )
 
 
-def _mount(mount: Mount, source: str, volume: str) -> Mount:
+def _adapt_mount_for_test(mount: Mount, source: str, volume: str) -> Mount:
     match mount.type:
         case MountType.VOLUME if mount.source == source:
             labels = {key: value for key, value in mount.labels.items() if key != PIN_LABEL}

@@ -14,14 +14,14 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import CronSchedule, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, KEY
-from swarmbus.kit.model.workloads.system_tasks import Backup, system_task
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
 from swarmbus.spec.backup_destinations import HINT, format_retention, parse_retention
-from swarmbus.spec.backup_options import DEFAULT_RETENTION, BackupOptions, schedule_of
+from swarmbus.spec.backup_options import DEFAULT_RETENTION, BackupOptions, build_backup_schedule
 
 _NONE: Final = "none"
 
 
-class Settings(Struct, frozen=True, kw_only=True):
+class BackupJobSettings(Struct, frozen=True, kw_only=True):
     """The settings of a backup job; the defaults are those of a new job."""
 
     to: str = ""
@@ -34,13 +34,13 @@ class Settings(Struct, frozen=True, kw_only=True):
     """Maps each environment variable that restic reads to the name of the secret that has its value."""
 
 
-def settings_of(spec: ServiceSpec) -> Settings:
+def get_job_settings(spec: ServiceSpec) -> BackupJobSettings:
     """Return the settings of an existing backup job."""
-    backup, copy = system_task(spec), spec.task.copies
+    backup, copy = classify_system_task(spec), spec.task.copies
     assert isinstance(backup, Backup), "the caller found the job by its kind"
     assert copy is not None, "a backup job copies a volume"
     files = ((each.target.name, each.secret_name) for each in spec.task.container.secrets)
-    return Settings(
+    return BackupJobSettings(
         to=next(iter(backup.destination), ""),
         schedule=spec.mode.schedule if isinstance(spec.mode, ReplicatedJob) else None,
         keep=backup.keep,
@@ -51,14 +51,14 @@ def settings_of(spec: ServiceSpec) -> Settings:
     )
 
 
-def apply_options(old: Settings, options: BackupOptions) -> Settings:
+def apply_options(old: BackupJobSettings, options: BackupOptions) -> BackupJobSettings:
     """Return the settings after a request; raises InvalidArgument if the request conflicts with a remaining setting."""
     named = {name: getattr(options, name) for name in ("to", "keep", "stop", "before", "after")}
     new = replace(
         old,
         **{name: value for name, value in named.items() if value is not None},
-        schedule=_schedule(old.schedule, options),
-        secrets=_secrets(old.secrets, options),
+        schedule=_merge_schedule(old.schedule, options),
+        secrets=_merge_secrets(old.secrets, options),
     )
     if not new.to:
         raise InvalidArgument.at("--to", "is required to set the backup destination", hint=HINT)
@@ -74,7 +74,7 @@ def apply_options(old: Settings, options: BackupOptions) -> Settings:
     return new
 
 
-def _schedule(old: CronSchedule | None, options: BackupOptions) -> CronSchedule | None:
+def _merge_schedule(old: CronSchedule | None, options: BackupOptions) -> CronSchedule | None:
     base = old or options.schedule
     cron = options.cron if options.cron is not None else "" if base is None else base.cron
     if not cron:
@@ -82,11 +82,11 @@ def _schedule(old: CronSchedule | None, options: BackupOptions) -> CronSchedule 
             hint = "add --schedule"
             raise InvalidArgument.at("--schedule-time-zone", "requires a schedule", options.time_zone, hint)
         return None
-    base = base or schedule_of(cron, "UTC")
+    base = base or build_backup_schedule(cron, "UTC")
     return replace(base, cron=cron, time_zone=options.time_zone or base.time_zone)
 
 
-def _secrets(old: Mapping[str, str], options: BackupOptions) -> dict[str, str]:
+def _merge_secrets(old: Mapping[str, str], options: BackupOptions) -> dict[str, str]:
     for variable in options.removed:
         if variable not in old:
             hint = f"the job has {', '.join(old) or 'no secrets'}"
@@ -95,7 +95,7 @@ def _secrets(old: Mapping[str, str], options: BackupOptions) -> dict[str, str]:
     return {**remaining, **options.given}
 
 
-def describe(settings: Settings) -> dict[str, str]:
+def format_settings(settings: BackupJobSettings) -> dict[str, str]:
     """Return each setting as text, by its key in a stack file."""
     schedule = settings.schedule
     return {
@@ -109,13 +109,13 @@ def describe(settings: Settings) -> dict[str, str]:
     }
 
 
-def describe_changes(old: Settings, new: Settings) -> list[str]:
+def describe_changes(old: BackupJobSettings, new: BackupJobSettings) -> list[str]:
     """Return a line for each setting that differs."""
-    before, after = describe(old), describe(new)
+    before, after = format_settings(old), format_settings(new)
     return [f"{name}: {before[name]} -> {after[name]}" for name in before if before[name] != after[name]]
 
 
-def describe_unnamed(settings: Settings, options: BackupOptions) -> list[str]:
+def describe_unspecified_settings(settings: BackupJobSettings, options: BackupOptions) -> list[str]:
     """Return a line for each job setting that ``options`` doesn't specify and that differs from its default."""
-    actual, requested = describe(settings), describe(apply_options(Settings(), options))
+    actual, requested = format_settings(settings), format_settings(apply_options(BackupJobSettings(), options))
     return [f"{name}: {value}" for name, value in actual.items() if value != requested[name]]

@@ -18,13 +18,13 @@ from swarmbus.kit.model.languages.time_format import size
 from swarmbus.kit.model.objects import LocalVolume, Node, Service
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_names, key_of
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
-from swarmbus.operations.local_volumes import copies_of, pinned_key, removal_prompt
-from swarmbus.operations.volume_backups.jobs import users_of
-from swarmbus.operations.volume_migration.services import READY_TIMEOUT_S, Mover
+from swarmbus.operations.local_volumes import format_removal_prompt, get_pinned_volume_key, list_volume_copies
+from swarmbus.operations.volume_backups.jobs import find_volume_consumers
+from swarmbus.operations.volume_migration.services import READY_TIMEOUT_S, VolumeMover
 
 _SLOT: Final = re.compile(r".+\.\d+")
 
@@ -70,14 +70,14 @@ async def run_move(
     context: Context, name: str, target: Node, *, before: str = "", force: bool = False
 ) -> MoveResult | None:
     """Move a volume while its tasks run; returns None if the user declines. An error reports where the volume is."""
-    key = await pinned_key(context, name)
+    key = await get_pinned_volume_key(context, name)
     nodes = {node.id: node for node in await context.client.nodes.list(Filters(archived=True))}
-    copies = await copies_of(context, key)
+    copies = await list_volume_copies(context, key)
     entry = next(each for each in copies if each.volume.kept)
-    source, users = nodes.get(entry.volume.node_id), users_of(await context.client.services.list(), key)
+    source, users = nodes.get(entry.volume.node_id), find_volume_consumers(await context.client.services.list(), key)
     if source is not None and source.id == target.id:
         return MoveResult(volume=key, node=target.name)
-    _check(entry, source, target, [user.service for user in users])
+    _validate_move(entry, source, target, [user.service for user in users])
     assert source is not None, "_check rejects a missing source"
     is_drained = source.spec.availability is Availability.DRAIN
     if before and is_drained:
@@ -88,7 +88,7 @@ async def run_move(
             raise FailedPrecondition(
                 f"{', '.join(old.used_by)} uses a different volume named {key.name} on {target.name}"
             )
-        question = removal_prompt(old, nodes, context.clock.wall())
+        question = format_removal_prompt(old, nodes, context.clock.wall())
         is_known = force or old.volume.moved_to is not None
         if not is_known and not context.confirm(
             question, "volume mv", f"{target.name} already has a volume with that name"
@@ -102,28 +102,30 @@ async def run_move(
         if not names
         else f", together with {service_names}"
         if is_drained
-        else f", while {service_names} {_conjugate(names, 'keep')} running"
+        else f", while {service_names} {_conjugate_verb(names, 'keep')} running"
     )
-    context.output.note(f"{key.name}: {size_prefix}from {source.name} to {target.name}{task_note}")
+    context.output.print_to_stderr(f"{key.name}: {size_prefix}from {source.name} to {target.name}{task_note}")
     context.output.on_interrupt = f"the move was interrupted: run `swarmctl volume ls` to see which node has {key.name}"
-    mover = Mover(context, key, source, target, replaces=old is not None)
+    mover = VolumeMover(context, key, source, target, replaces=old is not None)
     try:
-        async with mover.receiving():
+        async with mover.run_receiver():
             for line in dict.fromkeys(("", before)):
-                context.output.note(f"{key.name}: {await mover.send(line)}")
+                context.output.print_to_stderr(f"{key.name}: {await mover.send(line)}")
             if names and not is_drained:
-                context.output.note(f"{key.name}: {service_names} {_conjugate(names, 'stop')} for the final copy")
+                context.output.print_to_stderr(
+                    f"{key.name}: {service_names} {_conjugate_verb(names, 'stop')} for the final copy"
+                )
             started_at = context.clock.monotonic()
-            await mover.finish()
+            await mover.finish_move()
     except SwarmError as error:
         raise await _with_location_notes(context, key, service_names, error) from error
-    pending = tuple([each for each in names if not await _converges(context, each)])
+    pending = tuple([each for each in names if not await _wait_for_convergence(context, each)])
     context.output.on_interrupt = ""
     result = MoveResult(volume=key, node=target.name, old_node=source.name, services=names, pending_services=pending)
     return replace(result, downtime_s=context.clock.monotonic() - started_at)
 
 
-async def _converges(context: Context, service: str) -> bool:
+async def _wait_for_convergence(context: Context, service: str) -> bool:
     try:
         await context.client.services.wait(service, timeout_s=READY_TIMEOUT_S)
     except SwarmError:
@@ -135,7 +137,7 @@ async def _with_location_notes(context: Context, key: VolumeKey, service_names: 
     """Return the error with notes about the volume's current location and the state of its tasks."""
     explained = Unavailable(error.message, error.details) if isinstance(error, Unavailable) else error
     try:
-        pinned = next(each.volume for each in await copies_of(context, key) if each.volume.kept)
+        pinned = next(each.volume for each in await list_volume_copies(context, key) if each.volume.kept)
         node = await context.client.nodes.get(pinned.node_id)
     except (SwarmError, StopIteration):
         with_services = f", together with {service_names}" if service_names else ""
@@ -156,11 +158,11 @@ async def _with_location_notes(context: Context, key: VolumeKey, service_names: 
     return explained
 
 
-def _conjugate(names: Sequence[str], verb: str) -> str:
+def _conjugate_verb(names: Sequence[str], verb: str) -> str:
     return verb if len(names) > 1 else f"{verb}s"
 
 
-def _check(entry: LocalVolumeEntry, source: Node | None, target: Node, users: Sequence[Service]) -> None:
+def _validate_move(entry: LocalVolumeEntry, source: Node | None, target: Node, users: Sequence[Service]) -> None:
     """Reject a move that can't succeed."""
     volume = entry.volume
     if volume.move is not None:
@@ -179,20 +181,23 @@ def _check(entry: LocalVolumeEntry, source: Node | None, target: Node, users: Se
             f"{', '.join(blocking_tasks)} also mounts {volume.name} and would not move with it: remove or scale it down first"
         )
     for service in users:
-        if unmet := _unmet(service, target):
+        if unmet := _describe_unmet_constraints(service, target):
             raise FailedPrecondition(f"{service.name} cannot run on {target.name}, which does not satisfy {unmet}")
 
 
-def _unmet(service: Service, node: Node) -> str:
+def _describe_unmet_constraints(service: Service, node: Node) -> str:
     """Return the constraints of a service that a node doesn't satisfy."""
     constraints = service.spec.task.placement.constraints
-    return ", ".join(each for each in constraints if not satisfies(node, parse_constraints((each,))))
+    return ", ".join(each for each in constraints if not satisfies_all_constraints(node, parse_constraints((each,))))
 
 
-async def best_target(context: Context, volume: LocalVolume, excluded: Collection[NodeId]) -> Node:
+async def choose_target_node(context: Context, volume: LocalVolume, excluded: Collection[NodeId]) -> Node:
     """Return the destination for a volume: of the nodes that can run its tasks, the one with the least data."""
     entries = await context.client.volumes.list_local()
-    users = [user.service for user in users_of(await context.client.services.list(), key_of(volume.held))]
+    users = [
+        user.service
+        for user in find_volume_consumers(await context.client.services.list(), get_volume_key(volume.held))
+    ]
     held: Counter[NodeId] = Counter()
     for entry in entries:
         if entry.volume.kept:
@@ -204,7 +209,7 @@ async def best_target(context: Context, volume: LocalVolume, excluded: Collectio
         and node.status.state is NodeState.READY
         and node.spec.availability is Availability.ACTIVE
         and all(service.spec.task.driver in node.description.drivers for service in users)
-        and not any(_unmet(service, node) for service in users)
+        and not any(_describe_unmet_constraints(service, node) for service in users)
     ]
     if not eligible:
         raise FailedPrecondition(f"no other node can accept volume {volume.name} and its tasks")
@@ -217,8 +222,10 @@ async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Call
     for entry in await context.client.volumes.list_local(Filters(node_ids=tuple(leaving))):
         if entry.volume.kept:
             try:
-                target = await best_target(context, entry.volume, leaving)
-                if result := await run_move(context, key_names(key_of(entry.volume.held))[1], target):
+                target = await choose_target_node(context, entry.volume, leaving)
+                if result := await run_move(
+                    context, get_volume_reference_names(get_volume_key(entry.volume.held))[1], target
+                ):
                     on_moved(result)
             except SwarmError as error:
                 error.add_note("no node was drained; run the same command again to resume")

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, NotFound, SwarmError, Unavailable
 from swarmbus.kit.model.objects import LocalVolume, Node, Secret, Service, Task
-from swarmbus.kit.model.security.move_secrets import MOVE_ID_BYTES, move_secret_name
+from swarmbus.kit.model.security.move_secrets import MOVE_ID_BYTES, build_move_secret_name
 from swarmbus.kit.model.specs import (
     Annotations,
     Dependency,
@@ -39,8 +39,14 @@ from swarmbus.kit.model.storage.volume_backups import MOVE_SECRET, RECEIVE, SEND
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import copies_of
-from swarmbus.operations.volume_backups.jobs import ONCE, cancel_transfers, reference, service_name, with_secrets
+from swarmbus.operations.local_volumes import list_volume_copies
+from swarmbus.operations.volume_backups.jobs import (
+    ONCE,
+    build_secret_reference,
+    build_service_name,
+    cancel_moves_and_restores,
+    with_secrets,
+)
 
 PORT: Final = PortConfig(name="move", target_port=4270, ingress=IngressConfig(addresses=(LOOPBACK,)))
 VERIFIED_SEND: Final = (*SEND, "--verify")
@@ -58,7 +64,7 @@ MANAGER_TIMEOUT_S: Final = 300.0
 T = TypeVar("T")
 
 
-async def _complete(request: Awaitable[T]) -> T:
+async def _await_despite_cancel(request: Awaitable[T]) -> T:
     """Wait for a request to finish even if the caller is canceled.
 
     Otherwise, the request could create an object that the cleanup doesn't know about.
@@ -73,7 +79,7 @@ async def _complete(request: Awaitable[T]) -> T:
         raise
 
 
-class Mover:
+class VolumeMover:
     def __init__(self, context: Context, key: VolumeKey, source: Node, target: Node, *, replaces: bool) -> None:
         """With ``replaces``, the moved volume replaces the target's volume of the same name once the transfer is
         complete.
@@ -81,7 +87,7 @@ class Mover:
         self._context = context
         self._key = key
         self._source, self._target = source, target
-        self._name = service_name("move", key.name)
+        self._name = build_service_name("move", key.name)
         self._suffix = secrets.token_hex(MOVE_ID_BYTES)
         self._secret: Secret | None = None
         """The secret shared by this move's senders and receiver.
@@ -94,15 +100,17 @@ class Mover:
         self._port = 0
 
     @asynccontextmanager
-    async def receiving(self) -> AsyncIterator[None]:
+    async def run_receiver(self) -> AsyncIterator[None]:
         """Run the receiver on the target node, and remove the move's remaining objects on exit."""
-        await cancel_transfers(self._context, self._key)
+        await cancel_moves_and_restores(self._context, self._key)
         services = self._context.client.services
         try:
-            await _complete(self._create_secret())
+            await _await_despite_cancel(self._create_secret())
             copied = VolumeCopy(name=self._key.name, engine=self._key.engine, is_new=True)
-            spec = self._spec("-to", self._receive, copied, ports=(PORT,), constraints=(f"node.id=={self._target.id}",))
-            service = await _complete(self._create(spec))
+            spec = self._build_service_spec(
+                "-to", self._receive, copied, ports=(PORT,), constraints=(f"node.id=={self._target.id}",)
+            )
+            service = await _await_despite_cancel(self._create_service(spec))
             await services.wait(service.id, timeout_s=READY_TIMEOUT_S, stable_s=0.2)
             endpoint = (await services.get(service.id)).endpoint
             assert endpoint is not None, "a running service has an endpoint"
@@ -113,7 +121,7 @@ class Mover:
                 await self._clean_up(self._secret)
 
     async def _create_secret(self) -> None:
-        name, data = Annotations(name=move_secret_name(self._suffix)), secrets.token_urlsafe(32).encode()
+        name, data = Annotations(name=build_move_secret_name(self._suffix)), secrets.token_urlsafe(32).encode()
         self._secret = await self._context.client.secrets.create(SecretSpec(annotations=name, data=data))
 
     async def _clean_up(self, secret: Secret) -> None:
@@ -129,15 +137,17 @@ class Mover:
             except SwarmError:
                 commands.append(f"`swarmctl {noun} rm {name}`")
         if commands:
-            self._context.output.note(f"to remove what is left of the move, run {', '.join(commands)}")
+            self._context.output.print_to_stderr(f"to remove what is left of the move, run {', '.join(commands)}")
 
-    def _spec(self, role: str, command: Iterable[str], copied: VolumeCopy, **fields: object) -> ServiceSpec:
+    def _build_service_spec(
+        self, role: str, command: Iterable[str], copied: VolumeCopy, **fields: object
+    ) -> ServiceSpec:
         assert self._secret is not None, "receiving() comes first"
         spec = service_spec(self._name + role, command=tuple(command), restart=ONCE, **fields)  # type: ignore[arg-type]
-        spec = with_secrets(spec, [reference(self._secret, MOVE_SECRET)])
+        spec = with_secrets(spec, [build_secret_reference(self._secret, MOVE_SECRET)])
         return replace(spec, task=replace(spec.task, copies=copied))
 
-    async def _create(self, spec: ServiceSpec) -> Service:
+    async def _create_service(self, spec: ServiceSpec) -> Service:
         """Create a service, under a unique name if another service has the usual one."""
         services = self._context.client.services
         try:
@@ -151,18 +161,18 @@ class Mover:
     async def send(self, before: str) -> str:
         """Copy the volume while its tasks run, and return a summary. Raises FailedPrecondition if the copy fails."""
         copied = VolumeCopy(name=self._key.name, engine=self._key.engine, before=before, moves_to=self._target.id)
-        spec = self._spec("-copy", (*VERIFIED_SEND, str(self._port)), copied)
-        service = await _complete(self._create(replace(spec, mode=ReplicatedJob())))
+        spec = self._build_service_spec("-copy", (*VERIFIED_SEND, str(self._port)), copied)
+        service = await _await_despite_cancel(self._create_service(replace(spec, mode=ReplicatedJob())))
         output = ""
 
         async def is_copied() -> bool:
             nonlocal output
             try:
-                done = await self._completed_task(service, "the copy failed")
+                done = await self._find_completed_task(service, "the copy failed")
             except NotFound:
                 raise FailedPrecondition("another client canceled this volume move or started a new one") from None
             if done is None:
-                await self._check_nodes()
+                await self._require_nodes_up()
                 return False
             output = "".join((await self._context.client.last_log_lines(done.id))[-1:])
             return True
@@ -173,45 +183,49 @@ class Mover:
         self._services.remove(service)
         return output or "copied"
 
-    async def finish(self) -> None:
+    async def finish_move(self) -> None:
         """Stop the tasks, copy the remaining data, and restart the tasks on the target.
 
         Raises FailedPrecondition if the tasks continue on the source instead.
         """
         copied = VolumeCopy(name=self._key.name, engine=self._key.engine, stop=True, moves_to=self._target.id)
-        spec = self._spec("", (*VERIFIED_SEND, "--last", str(self._port)), copied)
+        spec = self._build_service_spec("", (*VERIFIED_SEND, "--last", str(self._port)), copied)
         receiver = Dependency(service=self._services[0].name)
-        service = await _complete(self._create(replace(spec, mode=ReplicatedJob(), depends_on=(receiver,))))
+        service = await _await_despite_cancel(
+            self._create_service(replace(spec, mode=ReplicatedJob(), depends_on=(receiver,)))
+        )
         clock = self._context.clock
         started_at = clock.monotonic()
 
-        async def is_over() -> bool:
-            pinned = await self._pinned_copy()
+        async def is_move_finished() -> bool:
+            pinned = await self._find_pinned_copy()
             if pinned is not None and pinned.node_id == self._target.id:
                 return True
             try:
-                await self._completed_task(service, "the final copy failed")
+                await self._find_completed_task(service, "the final copy failed")
             # The job was removed, either because the move just completed or because the leader aborted it.
             except NotFound:
-                pinned = await self._pinned_copy()
+                pinned = await self._find_pinned_copy()
                 if pinned is not None and pinned.node_id == self._target.id:
                     return True
-                await self._check_nodes()
+                await self._require_nodes_up()
                 raise FailedPrecondition("the volume move was aborted") from None
             if pinned is None or pinned.move is None:  # The leader hasn't started the move yet.
-                await self._check_nodes()
+                await self._require_nodes_up()
                 if clock.monotonic() > started_at + READY_TIMEOUT_S:
                     raise FailedPrecondition(
                         f"cannot move {self._key.name}: run `swarmctl volume ls` to see what else uses it"
                     )
             return False
 
-        await self._poll_until(is_over)
+        await self._poll_until(is_move_finished)
 
-    async def _pinned_copy(self) -> LocalVolume | None:
-        return next((each.volume for each in await copies_of(self._context, self._key) if each.volume.kept), None)
+    async def _find_pinned_copy(self) -> LocalVolume | None:
+        return next(
+            (each.volume for each in await list_volume_copies(self._context, self._key) if each.volume.kept), None
+        )
 
-    async def _completed_task(self, service: Service, failure_prefix: str) -> Task | None:
+    async def _find_completed_task(self, service: Service, failure_prefix: str) -> Task | None:
         """Return a job's task if it has completed.
 
         Raises FailedPrecondition with the last log line if the task failed, or NotFound if the job was removed.
@@ -221,7 +235,7 @@ class Mover:
         failed = next((each for each in tasks if each.status.state > TaskState.COMPLETE), None)
         if failed is not None:
             # Check the nodes first, because a node that is down explains the failure better than the task's error does.
-            await self._check_nodes()
+            await self._require_nodes_up()
             if failed.status.exit_code == USAGE_EXIT_CODE:
                 raise FailedPrecondition(
                     f"node {self._source.name} runs an older release that cannot verify a moved volume:"
@@ -231,7 +245,7 @@ class Mover:
             raise FailedPrecondition(f"{failure_prefix}: {output[-1] if output else failed.status.error}")
         return next((each for each in tasks if each.status.state is TaskState.COMPLETE), None)
 
-    async def _check_nodes(self) -> None:
+    async def _require_nodes_up(self) -> None:
         """Raise FailedPrecondition if the source or target node is down or was removed."""
         for endpoint_node, role in ((self._source, "source"), (self._target, "destination")):
             with suppress(NotFound):
@@ -257,8 +271,12 @@ class Mover:
                     raise
                 if reported_at <= responded_at or clock.monotonic() > reported_at + REPORT_INTERVAL_S:
                     reported_at = clock.monotonic()
-                    self._context.output.note(f"{self._key.name}: no manager is responding, waiting for one: {error}")
+                    self._context.output.print_to_stderr(
+                        f"{self._key.name}: no manager is responding, waiting for one: {error}"
+                    )
             if clock.monotonic() > reported_at + REPORT_INTERVAL_S:
                 reported_at = clock.monotonic()
-                self._context.output.note(f"{self._key.name}: still moving after {reported_at - started_at:.0f} s")
+                self._context.output.print_to_stderr(
+                    f"{self._key.name}: still moving after {reported_at - started_at:.0f} s"
+                )
             await asyncio.sleep(CHECK_INTERVAL_S)

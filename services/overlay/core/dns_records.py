@@ -35,9 +35,9 @@ from typing import NamedTuple
 
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.dns import Question
-from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayService, OverlayTask, service_key
+from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayService, OverlayTask, build_service_key
 from swarmbus.kit.model.ids import NetworkId, TaskId
-from swarmbus.kit.model.networking.engine_names import engine_network
+from swarmbus.kit.model.networking.engine_names import to_engine_network_name
 
 SERVICE_TTL_S = 5
 TASK_TTL_S = 1
@@ -50,12 +50,12 @@ TASKS = "tasks."
 Shuffle = Callable[[list[str]], None]
 
 
-class Resolution(NamedTuple):
+class ResolvedAddresses(NamedTuple):
     addresses: tuple[str, ...]
     ttl_s: int
 
 
-class _Claim(NamedTuple):
+class _NameOwner(NamedTuple):
     """Identifies which stack defines a DNS name, and whether the name is an alias."""
 
     stack: str
@@ -66,7 +66,7 @@ class _Claim(NamedTuple):
     """
 
 
-class _Kind(IntEnum):
+class _DnsNameKind(IntEnum):
     """The kinds of DNS name, in order of precedence.
 
     A slot name ranks below the service and task names of every network.
@@ -78,11 +78,11 @@ class _Kind(IntEnum):
     EMPTY_SLOT = 3
 
 
-_Table = dict[str, dict[_Claim, Resolution]]
-_NO_TASK = Resolution((), TASK_TTL_S)
+_Table = dict[str, dict[_NameOwner, ResolvedAddresses]]
+_NO_TASK = ResolvedAddresses((), TASK_TTL_S)
 
 
-class Names:
+class ClusterDnsRecords:
     def __init__(
         self,
         networks: Mapping[NetworkId, OverlayNetwork],
@@ -92,12 +92,12 @@ class Names:
         *,
         is_complete: bool = True,
     ) -> None:
-        """``own_names`` has additional names of local tasks, which only this node knows."""
+        """``own_service_names`` has additional names of local tasks, which only this node knows."""
         self.is_complete = is_complete
         """False until a leader has sent the records of other nodes."""
         self._subnets = {each.id: tuple(ip_network(one.subnet) for one in each.subnets) for each in networks.values()}
         self._suffixes = {
-            each.id: (f".{each.name.lower()}", f".{engine_network(each.id)}") for each in networks.values()
+            each.id: (f".{each.name.lower()}", f".{to_engine_network_name(each.id)}") for each in networks.values()
         }
         self._network_stacks = {each.id: each.stack for each in networks.values()}
         self._task_stacks = {each.id: each.stack for each in tasks.values()}
@@ -114,12 +114,12 @@ class Names:
         for task in tasks.values():
             for attachment in task.networks:
                 if attachment.network_id in self._tasks:
-                    found = Resolution(attachment.addresses, TASK_TTL_S)
+                    found = ResolvedAddresses(attachment.addresses, TASK_TTL_S)
                     names = (*task.names, *own_names.get(task.id, ()))
-                    _add(self._tasks[attachment.network_id], task.stack, names, found)
-                    if task.slot and (service := known.get(service_key(task.service_id, attachment.network_id))):
+                    _add_dns_names(self._tasks[attachment.network_id], task.stack, names, found)
+                    if task.slot and (service := known.get(build_service_key(task.service_id, attachment.network_id))):
                         slots = [f"{name}.{task.slot}" for name in service.names]
-                        _add(self._slots[attachment.network_id], service.stack, slots, found)
+                        _add_dns_names(self._slots[attachment.network_id], service.stack, slots, found)
                     self._owners |= dict.fromkeys(attachment.addresses, names[0] if names else task.id)
         for service in services:
             if service.network_id in self._services:
@@ -127,7 +127,7 @@ class Names:
 
     def _add_service(self, service: OverlayService, tasks: Mapping[TaskId, OverlayTask]) -> None:
         names = self._services[service.network_id]
-        task_addresses = Resolution(
+        task_addresses = ResolvedAddresses(
             tuple(
                 address
                 for task_id in service.tasks
@@ -138,9 +138,9 @@ class Names:
             ),
             TASK_TTL_S,
         )
-        virtual = Resolution(service.addresses, SERVICE_TTL_S) if service.addresses else task_addresses
-        _add(names, service.stack, service.names, virtual)
-        _add(names, service.stack, [TASKS + name for name in service.names], task_addresses)
+        virtual = ResolvedAddresses(service.addresses, SERVICE_TTL_S) if service.addresses else task_addresses
+        _add_dns_names(names, service.stack, service.names, virtual)
+        _add_dns_names(names, service.stack, [TASKS + name for name in service.names], task_addresses)
         self._owners |= dict.fromkeys(service.addresses, service.names[0] if service.names else service.id)
 
     def resolve(
@@ -159,14 +159,16 @@ class Names:
         found = self._find(".".join(question.name), networks, stack)
         if found is None:
             return None
-        addresses = [each for each in found.addresses if question.kind in {dns.ANY, _kind(each)}]
+        addresses = [each for each in found.addresses if question.kind in {dns.ANY, _get_record_type(each)}]
         shuffle(addresses)
-        records = [dns.record(_kind(each), ip_address(each).packed, found.ttl_s) for each in addresses]
+        records = [
+            dns.encode_record(_get_record_type(each), ip_address(each).packed, found.ttl_s) for each in addresses
+        ]
         return dns.reply(question, dns.NOERROR, records, zone=question.name, recurses=True, is_stream=is_stream)
 
-    def _find(self, name: str, networks: Sequence[NetworkId], stack: str) -> Resolution | None:
+    def _find(self, name: str, networks: Sequence[NetworkId], stack: str) -> ResolvedAddresses | None:
         """Return the highest-ranking match for a name, for a querying task that is in ``stack`` and on ``networks``."""
-        ranked: dict[tuple[int, ...], list[Resolution]] = {}
+        ranked: dict[tuple[int, ...], list[ResolvedAddresses]] = {}
         for position, network in enumerate(networks):
             suffixes = self._suffixes.get(network)
             if suffixes is None:
@@ -174,25 +176,31 @@ class Names:
             is_foreign_network = not stack or self._network_stacks[network] != stack
             forms = (name, *(name.removesuffix(suffix) for suffix in suffixes if name.endswith(suffix)))
             for is_qualified, form in enumerate(forms):
-                for kind, claim, found in self._meanings(form, network):
+                for kind, claim, found in self._iter_name_matches(form, network):
                     is_foreign = not stack or claim.stack != stack
                     trust = (is_foreign, is_foreign_network, is_foreign and claim.is_alias)
-                    order = (is_qualified, max(kind, _Kind.TASK), position, kind)
+                    order = (is_qualified, max(kind, _DnsNameKind.TASK), position, kind)
                     ranked.setdefault((*trust, *order), []).append(found)
-        return reduce(_merge, ranked[min(ranked)]) if ranked else None
+        return reduce(_merge_resolved_addresses, ranked[min(ranked)]) if ranked else None
 
-    def _meanings(self, name: str, network: NetworkId) -> Iterator[tuple[_Kind, _Claim, Resolution]]:
-        for kind, tables in ((_Kind.SERVICE, self._services), (_Kind.TASK, self._tasks), (_Kind.SLOT, self._slots)):
+    def _iter_name_matches(
+        self, name: str, network: NetworkId
+    ) -> Iterator[tuple[_DnsNameKind, _NameOwner, ResolvedAddresses]]:
+        for kind, tables in (
+            (_DnsNameKind.SERVICE, self._services),
+            (_DnsNameKind.TASK, self._tasks),
+            (_DnsNameKind.SLOT, self._slots),
+        ):
             for claim, found in tables[network].get(name, {}).items():
                 yield kind, claim, found
         service, _, slot = name.rpartition(".")
         if slot.isdecimal():
             for claim in self._services[network].get(service, {}):
-                yield _Kind.EMPTY_SLOT, claim, _NO_TASK
+                yield _DnsNameKind.EMPTY_SLOT, claim, _NO_TASK
 
     def _resolve_reverse(self, question: Question, networks: Sequence[NetworkId], *, is_stream: bool) -> bytes | None:
         """Resolve a reverse query for an address on a cluster network, which no upstream server knows."""
-        text = address_of(question.name)
+        text = parse_reverse_dns_name(question.name)
         if text is None:
             return None
         address = ip_address(text)
@@ -203,7 +211,7 @@ class Names:
         if owner is None:
             return dns.reply(question, dns.NXDOMAIN, zone=question.name, recurses=True, is_stream=is_stream)
         data = dns.pack_name(tuple(owner.split(".")))
-        records = (dns.record(dns.PTR, data, TASK_TTL_S),)
+        records = (dns.encode_record(dns.PTR, data, TASK_TTL_S),)
         return dns.reply(question, dns.NOERROR, records, zone=question.name, recurses=True, is_stream=is_stream)
 
 
@@ -218,7 +226,7 @@ def may_be_cluster_name(name: dns.Names, networks: Iterable[OverlayNetwork]) -> 
     return len(name) == 1 or (len(name) == 2 and name[-1].isdecimal()) or is_on_network
 
 
-def address_of(name: dns.Names) -> str | None:
+def parse_reverse_dns_name(name: dns.Names) -> str | None:
     """Return the address that a reverse DNS name represents."""
     try:
         if name[-2:] == ("in-addr", "arpa") and len(name) == 6:
@@ -231,35 +239,35 @@ def address_of(name: dns.Names) -> str | None:
     return None
 
 
-def _kind(address: str) -> int:
+def _get_record_type(address: str) -> int:
     return dns.AAAA if ":" in address else dns.A
 
 
-def _add(table: _Table, stack: str, names: Sequence[str], found: Resolution) -> None:
+def _add_dns_names(table: _Table, stack: str, names: Sequence[str], found: ResolvedAddresses) -> None:
     """Add the DNS names of a service or task to a table.
 
     The first of ``names`` must be the full name. Several services or tasks can share an alias or hostname.
     """
     for name in dict.fromkeys(map(str.lower, names)):
         claims = table.setdefault(name, {})
-        claim = _Claim(stack, is_alias=bool(stack) and name != names[0].lower())
-        claims[claim] = _merge(claims[claim], found) if claim in claims else found
+        claim = _NameOwner(stack, is_alias=bool(stack) and name != names[0].lower())
+        claims[claim] = _merge_resolved_addresses(claims[claim], found) if claim in claims else found
 
 
-def _merge(one: Resolution, other: Resolution) -> Resolution:
-    return Resolution(tuple(dict.fromkeys((*one.addresses, *other.addresses))), min(one.ttl_s, other.ttl_s))
+def _merge_resolved_addresses(one: ResolvedAddresses, other: ResolvedAddresses) -> ResolvedAddresses:
+    return ResolvedAddresses(tuple(dict.fromkeys((*one.addresses, *other.addresses))), min(one.ttl_s, other.ttl_s))
 
 
-def upstream_servers(chosen: Iterable[str]) -> tuple[str, ...]:
+def filter_upstream_servers(chosen: Iterable[str]) -> tuple[str, ...]:
     """Return the DNS servers from a task's spec to which the node can forward the task's queries.
 
     Loopback addresses are excluded. Queries are forwarded from the host's network namespace, where such an address
     refers to the host instead of the task.
     """
-    return tuple(filter(_is_upstream, chosen))
+    return tuple(filter(_is_usable_upstream_server, chosen))
 
 
-def _is_upstream(server: str) -> bool:
+def _is_usable_upstream_server(server: str) -> bool:
     try:
         address = ip_address(server)
     except ValueError:

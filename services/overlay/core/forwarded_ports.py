@@ -53,20 +53,20 @@ def usable_namespace_addresses(
     return unique
 
 
-def forwarded_ports(
+def compute_forwarded_ports(
     tasks: Iterable[OverlayTask], networks: Mapping[NetworkId, OverlayNetwork]
 ) -> dict[int, ForwardedPort]:
     """Return the local task address and port to which each port of the overlay namespace is forwarded."""
     found: dict[int, list[ForwardedPort]] = {}
     for task in tasks:
-        address, plan = next(_ipv4_addresses(task, networks), ("", None)) if task.entrances else ("", None)
+        address, plan = next(_iter_task_ipv4_addresses(task, networks), ("", None)) if task.entrances else ("", None)
         if plan is not None:
             for number, port in task.entrances.items():
                 found.setdefault(number, []).append(ForwardedPort(address=address, port=port, router=plan.router))
     return {number: candidates[0] for number, candidates in found.items() if len(candidates) == 1}
 
 
-def _ipv4_addresses(
+def _iter_task_ipv4_addresses(
     task: OverlayTask, networks: Mapping[NetworkId, OverlayNetwork]
 ) -> Iterator[tuple[str, SubnetPlan]]:
     """Yield each IPv4 address of a task with its subnet."""

@@ -19,7 +19,7 @@ from msgspec import Struct, field
 
 from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayNode, OverlayService, OverlayTask
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
-from swarmbus.overlay.core.forwarded_ports import ForwardedPort, forwarded_ports, usable_namespace_addresses
+from swarmbus.overlay.core.forwarded_ports import ForwardedPort, compute_forwarded_ports, usable_namespace_addresses
 
 TUNNEL = "tunnel"
 """The overlay namespace's device for encrypted traffic to other nodes."""
@@ -33,7 +33,7 @@ KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
 
-def port_of(network: NetworkId) -> str:
+def network_device_name(network: NetworkId) -> str:
     """Return the name of the device that connects to a network's local tasks.
 
     Device names have at most 15 characters.
@@ -41,7 +41,7 @@ def port_of(network: NetworkId) -> str:
     return f"n{network[:12]}"
 
 
-def device_of(task: TaskId) -> str:
+def task_device_name(task: TaskId) -> str:
     """Return the name of a task's dedicated network device.
 
     A task has one only if its network namespace wasn't created by a container engine.
@@ -49,12 +49,12 @@ def device_of(task: TaskId) -> str:
     return f"t{task[:12]}"
 
 
-def unencrypted_route(addr: str) -> str:
+def format_unencrypted_route(addr: str) -> str:
     """Return the route target, used instead of a device name, for unencrypted traffic to the node at an address."""
     return f"{PLAIN} {addr}"
 
 
-def is_remote(device: str) -> bool:
+def is_remote_route(device: str) -> bool:
     """Return whether a task's route goes to another node."""
     return device.partition(" ")[0] in {TUNNEL, PLAIN}
 
@@ -62,7 +62,7 @@ def is_remote(device: str) -> bool:
 class KernelState(Struct, frozen=True, kw_only=True):
     networks: Mapping[NetworkId, OverlayNetwork] = field(default_factory=dict)
     routes: Mapping[str, str] = field(default_factory=dict)
-    """Maps a task's address to the device that it is routed through, or to an ``unencrypted_route`` target."""
+    """Maps a task's address to the device that it is routed through, or to an ``format_unencrypted_route`` target."""
     ends: Mapping[bytes, tuple[str, int]] = field(default_factory=dict)
     """Maps a node's tunnel key to its UDP endpoint."""
     allowed: Mapping[str, bytes] = field(default_factory=dict)
@@ -81,10 +81,10 @@ class KernelState(Struct, frozen=True, kw_only=True):
     @property
     def has_tasks(self) -> bool:
         """Whether any local task is on a network."""
-        return not all(map(is_remote, self.routes.values()))
+        return not all(map(is_remote_route, self.routes.values()))
 
 
-class Change(Struct, frozen=True, kw_only=True):
+class KernelStateDiff(Struct, frozen=True, kw_only=True):
     """The changes from one state to another. The fields are in the order in which they must be applied."""
 
     new_networks: tuple[OverlayNetwork, ...] = ()
@@ -141,14 +141,14 @@ class Change(Struct, frozen=True, kw_only=True):
         )
 
 
-def change(held: KernelState, wanted: KernelState) -> Change:
-    return Change(
-        new_networks=tuple(_new_or_changed(held.networks, wanted.networks).values()),
+def diff_kernel_states(held: KernelState, wanted: KernelState) -> KernelStateDiff:
+    return KernelStateDiff(
+        new_networks=tuple(_find_new_or_changed_items(held.networks, wanted.networks).values()),
         opens=wanted.is_open and not held.is_open,
-        ends=_new_or_changed(held.ends, wanted.ends),
-        allowed=_new_or_changed(held.allowed, wanted.allowed),
-        routes=_new_or_changed(held.routes, wanted.routes),
-        balanced=_new_or_changed(held.balanced, wanted.balanced),
+        ends=_find_new_or_changed_items(held.ends, wanted.ends),
+        allowed=_find_new_or_changed_items(held.allowed, wanted.allowed),
+        routes=_find_new_or_changed_items(held.routes, wanted.routes),
+        balanced=_find_new_or_changed_items(held.balanced, wanted.balanced),
         unbalanced=_removed_keys(held.balanced, wanted.balanced),
         gone_routes=_removed_keys(held.routes, wanted.routes),
         gone_ends=_removed_keys(held.ends, wanted.ends),
@@ -158,17 +158,17 @@ def change(held: KernelState, wanted: KernelState) -> Change:
         forwarded_ports=None
         if (held.namespace_address, held.forwarded_ports) == (wanted.namespace_address, wanted.forwarded_ports)
         else wanted.forwarded_ports,
-        redirected=tuple(_redirected(held, wanted)),
+        redirected=tuple(_find_rerouted_addresses(held, wanted)),
     )
 
 
-def _redirected(held: KernelState, wanted: KernelState) -> Iterable[str]:
-    def destination(state: KernelState, address: str) -> tuple[str, bytes | None]:
+def _find_rerouted_addresses(held: KernelState, wanted: KernelState) -> Iterable[str]:
+    def get_route_destination(state: KernelState, address: str) -> tuple[str, bytes | None]:
         device = state.routes.get(address, "")
-        return TUNNEL if is_remote(device) else device, state.allowed.get(address)
+        return TUNNEL if is_remote_route(device) else device, state.allowed.get(address)
 
     for address in held.routes:
-        if destination(held, address) != destination(wanted, address):
+        if get_route_destination(held, address) != get_route_destination(wanted, address):
             yield address
     for virtual, tasks in wanted.balanced.items():
         if tasks and not held.balanced.get(virtual):
@@ -200,11 +200,13 @@ def wanted(
         node.id: (node.public_key, (node.addr, node.port)) for node in nodes if node.id != node_id and node.public_key
     }
     namespace_addresses = usable_namespace_addresses(node_id, held.namespace_address, nodes, networks.values())
-    remote = [(node, address) for node, address in _remote_addresses(tasks.values(), networks) if node != node_id]
-    ends |= _unregistered_peers(
+    remote = [
+        (node, address) for node, address in _iter_task_node_addresses(tasks.values(), networks) if node != node_id
+    ]
+    ends |= _find_unregistered_peers(
         held, ends, [each for each in (*remote, *namespace_addresses.items()) if each[0] not in {node_id, *ends}]
     )
-    plain = _unencrypted_routes(node_id, nodes)
+    plain = _unencrypted_routes_by_node(node_id, nodes)
     unencrypted_namespaces = {node.id for node in nodes if node.is_room_plain}
     targets = [(node, address, plain.get(node, TUNNEL)) for node, address in remote]
     targets += [
@@ -217,7 +219,7 @@ def wanted(
         for network_id, addresses in placed.networks.items():
             if network_id not in networks:
                 continue
-            routes.update(dict.fromkeys(addresses, placed.direct or port_of(network_id)))
+            routes.update(dict.fromkeys(addresses, placed.direct or network_device_name(network_id)))
             for address in addresses:
                 allowed.pop(address, None)
     return KernelState(
@@ -225,17 +227,17 @@ def wanted(
         routes=routes,
         ends=dict(ends.values()),
         allowed=allowed,
-        balanced=dict(_balanced(services, tasks, networks, routes)),
+        balanced=dict(_iter_virtual_ip_backends(services, tasks, networks, routes)),
         ports=ports,
         is_open=any(not each.encrypted for each in networks.values()),
         namespace_address=namespace_addresses.get(node_id, ""),
-        forwarded_ports=forwarded_ports([task for task in tasks.values() if task.node_id == node_id], networks)
+        forwarded_ports=compute_forwarded_ports([task for task in tasks.values() if task.node_id == node_id], networks)
         if node_id in namespace_addresses
         else {},
     )
 
 
-def _remote_addresses(
+def _iter_task_node_addresses(
     tasks: Iterable[OverlayTask], networks: Mapping[NetworkId, OverlayNetwork]
 ) -> Iterator[tuple[NodeId, str]]:
     """Yield the node and address of each task attachment on these networks."""
@@ -246,20 +248,20 @@ def _remote_addresses(
                     yield task.node_id, address
 
 
-def _unencrypted_routes(node_id: NodeId, nodes: Iterable[OverlayNode]) -> dict[NodeId, str]:
+def _unencrypted_routes_by_node(node_id: NodeId, nodes: Iterable[OverlayNode]) -> dict[NodeId, str]:
     """Return the unencrypted route target of each node that can be reached without encryption.
 
     The kernel uses the same UDP port at both ends, so only nodes whose port matches this node's port are included.
     """
     ports = {node.id: node.plain_port for node in nodes if node.plain_port}
     return {
-        node.id: unencrypted_route(node.addr)
+        node.id: format_unencrypted_route(node.addr)
         for node in nodes
         if node.id != node_id and ports.get(node.id, 0) == ports.get(node_id)
     }
 
 
-def _unregistered_peers(
+def _find_unregistered_peers(
     held: KernelState, known: Mapping[NodeId, _Peer], node_addresses: Iterable[tuple[NodeId, str]]
 ) -> dict[NodeId, _Peer]:
     """Return the tunnel peers of nodes that haven't registered with a new leader yet.
@@ -270,13 +272,13 @@ def _unregistered_peers(
     found: dict[NodeId, _Peer] = {}
     for node, address in node_addresses:
         # Use only addresses that have a route, because the tunnel may still list the address of a removed task.
-        key = held.allowed.get(address) if is_remote(held.routes.get(address, "")) else None
+        key = held.allowed.get(address) if is_remote_route(held.routes.get(address, "")) else None
         if key is not None and key in held.ends and key not in taken:
             found[node] = (key, held.ends[key])
     return found
 
 
-def _balanced(
+def _iter_virtual_ip_backends(
     services: Iterable[OverlayService],
     tasks: Mapping[TaskId, OverlayTask],
     networks: Mapping[NetworkId, OverlayNetwork],
@@ -298,7 +300,7 @@ def _balanced(
             yield virtual, tuple(sorted(address for address in backends if (":" in address) == (":" in virtual)))
 
 
-def _new_or_changed(held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
+def _find_new_or_changed_items(held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
     return {key: value for key, value in wanted.items() if key not in held or held[key] != value}
 
 

@@ -23,8 +23,15 @@ from swarmbus.kit.messages.overlay import (
     OverlayTask,
 )
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
-from swarmbus.overlay.core.dns_records import Names
-from swarmbus.overlay.core.kernel_state import KernelState, LocalTask, device_of, is_remote, port_of, wanted
+from swarmbus.overlay.core.dns_records import ClusterDnsRecords
+from swarmbus.overlay.core.kernel_state import (
+    KernelState,
+    LocalTask,
+    is_remote_route,
+    network_device_name,
+    task_device_name,
+    wanted,
+)
 
 _NONE: Mapping[str, str] = MappingProxyType({})
 
@@ -59,16 +66,16 @@ class KnownNetworks:
         self._services.update((each.key, each) for each in table.services)
         self.epoch, self.has_table = table.epoch, True
 
-    def leader_changed(self) -> None:
+    def on_leader_changed(self) -> None:
         """Record a leader change. The previous leader's table stays in effect until the new leader sends one."""
         self.epoch = -1
 
-    def join(self, request: JoinNetworks, ports: Mapping[str, str] = _NONE) -> None:
+    def add_local_task(self, request: JoinNetworks, ports: Mapping[str, str] = _NONE) -> None:
         """Record that a local task joined networks. ``ports`` has the bridge port of each address, once it exists."""
         self.joined[request.task_id] = request
         self._ports[request.task_id] = ports
 
-    def leave(self, task: TaskId) -> bool:
+    def remove_local_task(self, task: TaskId) -> bool:
         """Remove a task, and return whether it was known."""
         self._ports.pop(task, None)
         return self.joined.pop(task, None) is not None
@@ -95,11 +102,11 @@ class KnownNetworks:
         """Whether any local task is on a network."""
         return bool(self.joined) or any(task.node_id == self._me for task in self._tasks.values())
 
-    def wanted(self, held: KernelState) -> KernelState:
+    def compute_desired_kernel_state(self, held: KernelState) -> KernelState:
         local_tasks = {
             task_id: LocalTask(
                 networks={each.network.id: each.addresses for each in request.networks},
-                direct=device_of(task_id) if request.makes_namespace else "",
+                direct=task_device_name(task_id) if request.makes_namespace else "",
             )
             for task_id, request in self.joined.items()
         }
@@ -108,7 +115,11 @@ class KnownNetworks:
             if task.node_id == self._me and task.id not in local_tasks:
                 attachments = {each.network_id: each.addresses for each in task.networks}
                 known = {held.routes.get(address, "") for addresses in attachments.values() for address in addresses}
-                direct = (device for device in known - {"", *map(port_of, attachments)} if not is_remote(device))
+                direct = (
+                    device
+                    for device in known - {"", *map(network_device_name, attachments)}
+                    if not is_remote_route(device)
+                )
                 local_tasks[task.id] = LocalTask(networks=attachments, direct=next(direct, ""))
         return wanted(
             self._me,
@@ -118,10 +129,10 @@ class KnownNetworks:
             nodes=self._nodes.values(),
             tasks=self._tasks,
             services=self._services.values(),
-            ports=self._owners(),
+            ports=self._bridge_ports_by_address(),
         )
 
-    def _owners(self) -> dict[str, str]:
+    def _bridge_ports_by_address(self) -> dict[str, str]:
         """Return the bridge port of each local task address.
 
         An address that is reassigned to a new task is omitted until that task's port exists.
@@ -134,18 +145,18 @@ class KnownNetworks:
             found.update(self._ports[task_id])
         return found
 
-    def names(self) -> Names:
+    def names(self) -> ClusterDnsRecords:
         own = {task_id: request.names for task_id, request in self.joined.items()}
-        return Names(self.networks, self._tasks, self._services.values(), own, is_complete=self.has_table)
+        return ClusterDnsRecords(self.networks, self._tasks, self._services.values(), own, is_complete=self.has_table)
 
-    def task_at(self, address: str) -> JoinNetworks | None:
+    def find_task_by_address(self, address: str) -> JoinNetworks | None:
         """Return the local task with an address, even if the agent hasn't reported the task yet after a restart."""
-        for request in chain(self.joined.values(), self._unreported_tasks()):
+        for request in chain(self.joined.values(), self._iter_unreported_local_tasks()):
             if any(address in each.addresses for each in request.networks):
                 return request
         return None
 
-    def _unreported_tasks(self) -> Iterator[JoinNetworks]:
+    def _iter_unreported_local_tasks(self) -> Iterator[JoinNetworks]:
         for task in self._tasks.values():
             if task.node_id == self._me and task.id not in self.joined:
                 attachments = ((self._networks.get(each.network_id), each.addresses) for each in task.networks)
@@ -154,7 +165,7 @@ class KnownNetworks:
                 )
                 yield JoinNetworks(task_id=task.id, networks=joined)
 
-    def peer_keys(self) -> frozenset[bytes]:
+    def get_peer_public_keys(self) -> frozenset[bytes]:
         """Return the public keys of the nodes that run tasks, which local tasks may connect to.
 
         Only gateways use the other nodes.
@@ -167,7 +178,7 @@ class KnownNetworks:
         return len({task.node_id for task in self._tasks.values()} - {self._me}), len(self._tasks)
 
 
-def without_removals(desired: KernelState, held: KernelState) -> KernelState:
+def merge_without_removals(desired: KernelState, held: KernelState) -> KernelState:
     """Merge the desired kernel state into the current one without removing anything.
 
     This is used while there is no leader to confirm that missing entries were really removed.

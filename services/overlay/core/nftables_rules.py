@@ -19,7 +19,7 @@ from swarmbus.kit.messages.overlay import NAMESPACE_ADDRESS_RANGE, OverlayNetwor
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.subnets import Subnet, subnets_overlap
 from swarmbus.overlay.core.forwarded_ports import ForwardedPort
-from swarmbus.overlay.core.kernel_state import port_of
+from swarmbus.overlay.core.kernel_state import network_device_name
 
 TABLE = "swarmbus"
 FAMILIES = ("ip", "ip6")
@@ -33,18 +33,18 @@ It carries the traffic of tasks that run without a container engine.
 """
 
 
-def family_of(text: str) -> str:
+def get_address_family(text: str) -> str:
     """Return the nft family of an address or subnet."""
     return "ip6" if ":" in text else "ip"
 
 
-def namespace_rules(tunnel: str, plain: str) -> str:
+def build_namespace_rules(tunnel: str, plain: str) -> str:
     """Return the base rules of the overlay namespace.
 
     The arguments name its two devices that connect to other nodes.
     """
     return "\n".join(
-        _namespace_table(family, f"ipv{4 if family == 'ip' else 6}_addr", (tunnel, plain)) for family in FAMILIES
+        _build_namespace_table(family, f"ipv{4 if family == 'ip' else 6}_addr", (tunnel, plain)) for family in FAMILIES
     )
 
 
@@ -68,7 +68,7 @@ _FORWARDED_PORT_SETS = (
 )
 
 
-def _namespace_table(family: str, kind: str, peer_devices: tuple[str, str]) -> str:
+def _build_namespace_table(family: str, kind: str, peer_devices: tuple[str, str]) -> str:
     table = f"{family} {TABLE}"
     for_gateways = _GATEWAY_RULES if family == "ip" else dict.fromkeys(_GATEWAY_RULES, ())
     chains = {
@@ -133,27 +133,29 @@ def _namespace_table(family: str, kind: str, peer_devices: tuple[str, str]) -> s
     return "\n".join(lines)
 
 
-def network_rules(networks: Iterable[OverlayNetwork]) -> str:
+def build_network_rules(networks: Iterable[OverlayNetwork]) -> str:
     """Return the overlay namespace's rules for the complete set of networks."""
     subnets: dict[str, list[str]] = {family: [] for family in FAMILIES}
     outward: dict[str, list[str]] = {family: [] for family in FAMILIES}
     turns: list[str] = []
     for network in networks:
-        turns.append(f'"{port_of(network.id)}" . "{port_of(network.id)}"')
+        turns.append(f'"{network_device_name(network.id)}" . "{network_device_name(network.id)}"')
         for each in network.subnets:
-            subnets[family_of(each.subnet)].append(each.subnet)
+            subnets[get_address_family(each.subnet)].append(each.subnet)
             if not network.internal:
-                outward[family_of(each.subnet)].append(each.subnet)
+                outward[get_address_family(each.subnet)].append(each.subnet)
     lines: list[str] = []
     for family in FAMILIES:
-        lines += _replace_set(family, "subnets", _widest(subnets[family]))
-        lines += _replace_set(family, "outward", _widest(outward[family]))
-        lines += _replace_set(family, "within", [f"{each} . {each}" for each in _widest(subnets[family])])
-        lines += _replace_set(family, "turns", turns)
+        lines += _build_set_replacement(family, "subnets", _drop_nested_subnets(subnets[family]))
+        lines += _build_set_replacement(family, "outward", _drop_nested_subnets(outward[family]))
+        lines += _build_set_replacement(
+            family, "within", [f"{each} . {each}" for each in _drop_nested_subnets(subnets[family])]
+        )
+        lines += _build_set_replacement(family, "turns", turns)
     return "\n".join(lines)
 
 
-def _widest(subnets: Iterable[str]) -> list[str]:
+def _drop_nested_subnets(subnets: Iterable[str]) -> list[str]:
     """Return the subnets that aren't contained in another one, because nft rejects overlapping intervals.
 
     Existing networks never overlap, but a new network can overlap a removed one whose tasks are still stopping.
@@ -165,7 +167,7 @@ def _widest(subnets: Iterable[str]) -> list[str]:
     return list(map(str, found))
 
 
-def is_overlapping(one: OverlayNetwork, other: OverlayNetwork) -> bool:
+def has_overlapping_subnets(one: OverlayNetwork, other: OverlayNetwork) -> bool:
     return any(
         subnets_overlap(ip_network(ours.subnet), ip_network(theirs.subnet))
         for ours in one.subnets
@@ -176,15 +178,17 @@ def is_overlapping(one: OverlayNetwork, other: OverlayNetwork) -> bool:
 def forwarded_port_rules(namespace_address: str, forwarded_ports: Mapping[int, ForwardedPort]) -> str:
     """Return the rules that forward connections from other nodes' gateways to the published ports of local tasks.
 
-    If ``namespace_address`` is empty, no gateway is admitted.
+    If ``overlay_namespace_address`` is empty, no gateway is admitted.
     """
     ports = [f"{number} : {each.address} . {each.port}" for number, each in sorted(forwarded_ports.items())]
     routers = {each.address: each.router for each in forwarded_ports.values()}
     return "\n".join(
         (
-            *_replace_set("ip", "rooms", [NAMESPACE_ADDRESS_RANGE] if namespace_address else []),
-            *_replace_set("ip", "entrances", ports, kind="map"),
-            *_replace_set("ip", "routers", [f"{one} : {other}" for one, other in sorted(routers.items())], kind="map"),
+            *_build_set_replacement("ip", "rooms", [NAMESPACE_ADDRESS_RANGE] if namespace_address else []),
+            *_build_set_replacement("ip", "entrances", ports, kind="map"),
+            *_build_set_replacement(
+                "ip", "routers", [f"{one} : {other}" for one, other in sorted(routers.items())], kind="map"
+            ),
         )
     )
 
@@ -195,26 +199,28 @@ def local_task_rules(addresses: Iterable[str]) -> str:
     lines = [
         line
         for family in FAMILIES
-        for line in _replace_set(family, "itself", [f"{each} . {each}" for each in own if family_of(each) == family])
+        for line in _build_set_replacement(
+            family, "itself", [f"{each} . {each}" for each in own if get_address_family(each) == family]
+        )
     ]
     return "\n".join(lines)
 
 
-def _replace_set(family: str, name: str, elements: list[str], *, kind: str = "set") -> list[str]:
+def _build_set_replacement(family: str, name: str, elements: list[str], *, kind: str = "set") -> list[str]:
     lines = [f"flush {kind} {family} {TABLE} {name}"]
     if elements:
         lines.append(f"add element {family} {TABLE} {name} {{ {', '.join(elements)} }}")
     return lines
 
 
-def balance_rules(balanced: Mapping[str, tuple[str, ...]], gone: Iterable[str]) -> str:
+def build_load_balancing_rules(balanced: Mapping[str, tuple[str, ...]], gone: Iterable[str]) -> str:
     """Return the rules that translate virtual IPs to task addresses.
 
     A virtual IP without tasks rejects connections, like any unused address.
     """
     lines: list[str] = []
     for address, tasks in balanced.items():
-        family, chain = family_of(address), _chain(address)
+        family, chain = get_address_family(address), _virtual_ip_chain_name(address)
         lines += [f"add chain {family} {TABLE} {chain}", f"flush chain {family} {TABLE} {chain}"]
         if tasks:
             backends = ", ".join(f"{index} : {task}" for index, task in enumerate(tasks))
@@ -223,7 +229,7 @@ def balance_rules(balanced: Mapping[str, tuple[str, ...]], gone: Iterable[str]) 
             )
         lines.append(f"add element {family} {TABLE} services {{ {address} : goto {chain} }}")
     for address in gone:
-        family, chain = family_of(address), _chain(address)
+        family, chain = get_address_family(address), _virtual_ip_chain_name(address)
         lines += [
             f"add chain {family} {TABLE} {chain}",
             f"add element {family} {TABLE} services {{ {address} : goto {chain} }}",
@@ -234,11 +240,11 @@ def balance_rules(balanced: Mapping[str, tuple[str, ...]], gone: Iterable[str]) 
     return "\n".join(lines)
 
 
-def _chain(address: str) -> str:
+def _virtual_ip_chain_name(address: str) -> str:
     return "to_" + address.replace(".", "_").replace(":", "_")
 
 
-def mac_of(address: str) -> str:
+def derive_mac_address(address: str) -> str:
     """Return the MAC address for a network's router or gateway IP address.
 
     Every node can use the same MAC address, because it never leaves the node.
@@ -247,36 +253,40 @@ def mac_of(address: str) -> str:
     return "02:5b:" + ":".join(f"{byte:02x}" for byte in last)
 
 
-def node_rules(table: str, network: OverlayNetwork, bridge: str, plug: str) -> str:
+def build_bridge_rules(table: str, network: OverlayNetwork, bridge: str, plug: str) -> str:
     """Return the rules for a network's bridge on the node. ``plug`` is the bridge port to the overlay namespace."""
-    chain, mac = port_of(network.id), mac_of(network.subnets[0].router)
+    chain, mac = network_device_name(network.id), derive_mac_address(network.subnets[0].router)
     lines = [
-        *_port_sets(table),
+        *_declare_bridge_port_sets(table),
         f"add chain bridge {table} {chain} {{ type filter hook prerouting priority -300; }}",
         f"flush chain bridge {table} {chain}",
         f'add rule bridge {table} {chain} iifname "{plug}" accept',
         # Accept a task's address only on its own bridge port. Otherwise, a task with network privileges in its
         # container could spoof another local task's address.
-        *(f"add rule bridge {table} {chain} {guard}" for each in network.subnets for guard in _guards(each.subnet)),
+        *(
+            f"add rule bridge {table} {chain} {guard}"
+            for each in network.subnets
+            for guard in _build_anti_spoofing_rules(each.subnet)
+        ),
         # A task must not impersonate the network's gateway either.
         *(
             f"add rule bridge {table} {chain} {source} {each.gateway} drop"
             for each in network.subnets
             if each.gateway
-            for source in _sources(each.subnet)
+            for source in _source_address_expressions(each.subnet)
         ),
         # IPv6 neighbor discovery must stay on the bridge, because receivers discard forwarded messages as forged.
         f"add rule bridge {table} {chain} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept",
     ]
     for each in network.subnets:
-        family = family_of(each.subnet)
+        family = get_address_family(each.subnet)
         lines.append(
             f"add rule bridge {table} {chain} {family} saddr {each.subnet} {family} daddr {each.subnet}"
             f" {family} daddr != {each.gateway} ether daddr set {mac}"
         )
     # Don't track packets that return from the overlay namespace. If the node also tracks bridged packets, it would
     # count them as a second connection.
-    for family in sorted({family_of(each.subnet) for each in network.subnets}):
+    for family in sorted({get_address_family(each.subnet) for each in network.subnets}):
         lines += [
             f"add table {family} {table}",
             f"add chain {family} {table} {chain} {{ type filter hook prerouting priority raw; }}",
@@ -295,21 +305,21 @@ def node_rules(table: str, network: OverlayNetwork, bridge: str, plug: str) -> s
     return "\n".join(lines)
 
 
-def _guards(subnet: str) -> Iterator[str]:
+def _build_anti_spoofing_rules(subnet: str) -> Iterator[str]:
     """Yield the rules that drop packets that have a task's source address but arrive on a different bridge port.
 
     Each rule matches on the subnet, because every bridge chain receives the packets of all networks.
     """
-    family = family_of(subnet)
-    for source in _sources(subnet):
+    family = get_address_family(subnet)
+    for source in _source_address_expressions(subnet):
         yield f"{source} {subnet} {source} @taken_{family} iifname . {source} != @owned_{family} drop"
 
 
-def port_rules(table: str, ports: Mapping[str, str]) -> str:
+def build_port_binding_rules(table: str, ports: Mapping[str, str]) -> str:
     """Return the rules that bind each local task's address to its bridge port."""
-    lines = _port_sets(table)
+    lines = _declare_bridge_port_sets(table)
     for family in FAMILIES:
-        own = {address: port for address, port in sorted(ports.items()) if family_of(address) == family}
+        own = {address: port for address, port in sorted(ports.items()) if get_address_family(address) == family}
         lines += [f"flush set bridge {table} {name}_{family}" for name in ("taken", "owned")]
         if own:
             pairs = ", ".join(f'"{port}" . {address}' for address, port in own.items())
@@ -318,7 +328,7 @@ def port_rules(table: str, ports: Mapping[str, str]) -> str:
     return "\n".join(lines)
 
 
-def _port_sets(table: str) -> list[str]:
+def _declare_bridge_port_sets(table: str) -> list[str]:
     lines = [f"add table bridge {table}"]
     for family, kind in zip(FAMILIES, ("ipv4_addr", "ipv6_addr"), strict=True):
         lines.append(f"add set bridge {table} taken_{family} {{ type {kind}; }}")
@@ -326,14 +336,14 @@ def _port_sets(table: str) -> list[str]:
     return lines
 
 
-def uplink_addresses(node: NodeId) -> tuple[str, str]:
+def derive_uplink_addresses(node: NodeId) -> tuple[str, str]:
     """Return the link-local addresses of both ends of a node's uplink. They differ between nodes on the same host."""
     number = int.from_bytes(hashlib.sha256(node.encode()).digest()[:2], "big") & 0x7EFE | 0x0100
     first = (169 << 24) + (254 << 16) + number
     return str(ip_address(first)), str(ip_address(first + 1))
 
 
-def uplink_rules(table: str, device: str) -> str:
+def build_masquerade_rules(table: str, device: str) -> str:
     """Return the rules that masquerade the outbound traffic of tasks without a container engine."""
     return "\n".join(
         (
@@ -367,9 +377,9 @@ def blocked_forwarding_rules(devices: Iterable[str]) -> str:
     )
 
 
-def remove_node_rules(table: str, network: OverlayNetwork) -> str:
-    chain = port_of(network.id)
-    families = sorted({family_of(each.subnet) for each in network.subnets})
+def build_bridge_cleanup_rules(table: str, network: OverlayNetwork) -> str:
+    chain = network_device_name(network.id)
+    families = sorted({get_address_family(each.subnet) for each in network.subnets})
     chains = [(family, chain) for family in ("bridge", *families)]
     # Remove the internal-network chains for every network, because the kernel state doesn't record which networks are
     # internal.
@@ -380,10 +390,10 @@ def remove_node_rules(table: str, network: OverlayNetwork) -> str:
     )
 
 
-def subnet_containing(subnets: Iterable[str], address: str) -> str | None:
+def find_containing_subnet(subnets: Iterable[str], address: str) -> str | None:
     return next((each for each in subnets if ip_address(address) in ip_network(each)), None)
 
 
-def _sources(subnet: str) -> tuple[str, ...]:
+def _source_address_expressions(subnet: str) -> tuple[str, ...]:
     """Return the nft expressions that match the source address for a subnet's family."""
-    return ("ip6 saddr",) if family_of(subnet) == "ip6" else ("ip saddr", "arp saddr ip")
+    return ("ip6 saddr",) if get_address_family(subnet) == "ip6" else ("ip saddr", "arp saddr ip")

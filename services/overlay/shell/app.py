@@ -22,7 +22,7 @@ from swarmbus.kit.bus.reconnect import BackOff, send_on_change
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import overlay
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import (
@@ -35,16 +35,16 @@ from swarmbus.kit.messages.overlay import (
 )
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.wire.chunking import join_stream_parts
 from swarmbus.overlay.config import OverlaySettings
-from swarmbus.overlay.core.kernel_state import KernelState, change
-from swarmbus.overlay.core.known_networks import KnownNetworks, without_removals
+from swarmbus.overlay.core.kernel_state import KernelState, diff_kernel_states
+from swarmbus.overlay.core.known_networks import KnownNetworks, merge_without_removals
 from swarmbus.overlay.shell import conntrack, namespaces, task_namespaces
 from swarmbus.overlay.shell.dns_server import NameServer
-from swarmbus.overlay.shell.kernel import Kernel
+from swarmbus.overlay.shell.kernel import KernelNetworking
 
 REFRESH_INTERVAL_S = 5.0
 """How often the kernel state is checked, because other programs may flush the rules."""
@@ -56,16 +56,16 @@ After that, it starts without them.
 
 
 class OverlayApp:
-    def __init__(self, settings: OverlaySettings, runtime: Runtime) -> None:
+    def __init__(self, settings: OverlaySettings, runtime: AppDependencies) -> None:
         self._settings = settings
         self._runtime = runtime
         self._parent = os.getppid()
         facts = runtime.node.facts
         self._known = KnownNetworks(facts.node_id)
-        self._kernel = Kernel(facts.node_id, settings.port)
+        self._kernel = KernelNetworking(facts.node_id, settings.port)
         self._held = KernelState()
         self._problem = ""
-        self._dns_server = NameServer(self._known.task_at, runtime.rng)
+        self._dns_server = NameServer(self._known.find_task_by_address, runtime.rng)
         self._link = ManagerLink(runtime.bus, facts.managers, rng=runtime.rng)
         self._owner = TaskOwner("overlay")
         self._stale = asyncio.Event()
@@ -88,20 +88,20 @@ class OverlayApp:
             raise FailedPrecondition(problem)
         try:
             await self._kernel.start()
-            for task in await task_namespaces.exited_tasks(self._kernel.netns):
+            for task in await task_namespaces.find_exited_tasks(self._kernel.netns):
                 await self._remove_task_namespace(task)
             self._held = await self._kernel.read()
             await asyncio.to_thread(task_namespaces.remove_orphaned_files, self._kernel.netns)
-        except (ProgramFailed, OSError) as error:
+        except (SystemCommandFailed, OSError) as error:
             raise Unavailable(f"this node cannot run overlay networks: {error}") from None
         table = Table(trusted=True)
-        table.on_call(overlay.JOIN, self._join)
-        table.on_call(overlay.LEAVE, self._leave)
-        table.on_call(overlay.STATUS, self._status)
+        table.on_call(overlay.JOIN, self._handle_join_networks)
+        table.on_call(overlay.LEAVE, self._handle_leave_networks)
+        table.on_call(overlay.STATUS, self._handle_status)
         self._listener = await self._runtime.bus.listen_local(self._settings.socket("overlay"), table)
         self._log.info(
             "overlay networking started",
-            carrier=self._kernel.carrier,
+            carrier=self._kernel.encapsulation,
             port=self._kernel.port,
             mtu=self._kernel.mtu,
         )
@@ -109,7 +109,7 @@ class OverlayApp:
     async def serve(self) -> None:
         self._owner.spawn("kernel", self._reconcile_loop())
         self._owner.spawn("leader", self._watch_leaders())
-        self._owner.spawn("facts", self._watch_facts())
+        self._owner.spawn("facts", self._watch_manager_list())
         raise await self._owner.failed()
 
     async def stop(self) -> None:
@@ -127,24 +127,24 @@ class OverlayApp:
         # Before the leader's first table arrives, this process may not know its tasks, so also check the kernel state.
         has_tasks = self._known.has_tasks or (self._known.epoch < 0 and self._held.has_tasks)
         if self._listener is not None and not has_tasks and os.getppid() == self._parent:
-            with contextlib.suppress(ProgramFailed):
+            with contextlib.suppress(SystemCommandFailed):
                 await self._kernel.remove()
 
     # -- requests from the agent
 
-    async def _join(self, context: Context, request: JoinNetworks) -> JoinNetworksReply:
+    async def _handle_join_networks(self, context: Context, request: JoinNetworks) -> JoinNetworksReply:
         """Attach a task to its networks, and return when the node has set them up and knows the task's peers."""
         namespace = ""
         if request.makes_namespace:
             try:
-                namespace = await task_namespaces.make(request, self._kernel.netns, self._kernel.mtu)
-                await self._kernel.open_uplink()
-                await self._kernel.route_from_node(_addresses(request))
-            except ProgramFailed as error:
+                namespace = await task_namespaces.create_task_namespace(request, self._kernel.netns, self._kernel.mtu)
+                await self._kernel.connect_namespace_to_host()
+                await self._kernel.route_from_node(_get_task_addresses(request))
+            except SystemCommandFailed as error:
                 raise Unavailable(f"cannot set up the task's network: {error}") from None
-        self._known.join(request, await self._kernel.ports_of(request))
+        self._known.add_local_task(request, await self._kernel.find_task_bridge_ports(request))
         self._stale.set()
-        addresses, networks = _addresses(request), [each.network for each in request.networks]
+        addresses, networks = _get_task_addresses(request), [each.network for each in request.networks]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TABLE_WAIT_S), self._reconciled:
                 await self._reconciled.wait_for(
@@ -162,7 +162,7 @@ class OverlayApp:
                 or self._problem
                 or "timed out waiting for the overlay network to be configured in the kernel"
             )
-        bridges = [await self._kernel.bridge(each.network.id) for each in request.networks]
+        bridges = [await self._kernel.get_bridge(each.network.id) for each in request.networks]
         routers = [one.router for each in request.networks for one in each.network.subnets]
         return JoinNetworksReply(
             bridges=tuple(bridges),
@@ -172,13 +172,13 @@ class OverlayApp:
             namespace=namespace,
         )
 
-    async def _leave(self, context: Context, request: LeaveNetworks) -> Empty:
+    async def _handle_leave_networks(self, context: Context, request: LeaveNetworks) -> Empty:
         """Remove a task's network resources and state. The task may have exited before this process started."""
         try:
             await self._remove_task_namespace(request.task_id)
-        except ProgramFailed as error:
+        except SystemCommandFailed as error:
             raise Unavailable(f"cannot remove the task's network: {error}") from None
-        if self._known.leave(request.task_id):
+        if self._known.remove_local_task(request.task_id):
             self._stale.set()
         return Empty()
 
@@ -186,21 +186,26 @@ class OverlayApp:
         removed_addresses = await task_namespaces.remove(task)
         # Keep the routes of addresses that another task uses. A task on a new network with the same subnet may already
         # have the same address.
-        taken = {each for other, request in self._known.joined.items() if other != task for each in _addresses(request)}
+        taken = {
+            each
+            for other, request in self._known.joined.items()
+            if other != task
+            for each in _get_task_addresses(request)
+        }
         await self._kernel.route_from_node([each for each in removed_addresses if each not in taken], remove=True)
 
-    async def _status(self, context: Context, request: Empty) -> OverlayStatus:
+    async def _handle_status(self, context: Context, request: Empty) -> OverlayStatus:
         nodes, tasks = self._known.counts()
         return OverlayStatus(
             epoch=self._confirmed,
-            carrier=self._kernel.carrier,
+            carrier=self._kernel.encapsulation,
             port=self._kernel.port,
             mtu=self._kernel.mtu,
             networks=tuple(each.name or each.id for each in self._known.networks.values()),
             nodes=nodes,
             tasks=tasks,
             problem=self._problem or self._known.describe_unavailable(self._known.networks.values()),
-            peers=await self._kernel.peers(self._known.peer_keys()),
+            peers=await self._kernel.read_tunnel_peers(self._known.get_peer_public_keys()),
         )
 
     # -- reconciling the kernel state
@@ -214,7 +219,7 @@ class OverlayApp:
                     await self._stale.wait()
             # Check the deadline separately, so that constant cluster changes can't postpone the refresh.
             if loop.time() >= refresh_at:
-                await self._refresh()
+                await self._check_and_repair_kernel_state()
                 refresh_at = loop.time() + REFRESH_INTERVAL_S
             if self._stale.is_set():
                 self._stale.clear()
@@ -226,19 +231,21 @@ class OverlayApp:
             # Read the kernel state again, because a failed change may have left it different from the recorded state.
             if self._problem:
                 self._held = await self._kernel.read()
-            wanted = self._wanted(epoch)
-            while not all([await self._try_network(each) for each in change(self._held, wanted).new_networks]):
-                wanted = self._wanted(epoch)
-            step = change(self._held, wanted)
+            wanted = self._compute_desired_state(epoch)
+            while not all(
+                [await self._try_set_up_network(each) for each in diff_kernel_states(self._held, wanted).new_networks]
+            ):
+                wanted = self._compute_desired_state(epoch)
+            step = diff_kernel_states(self._held, wanted)
             endpoint = self._kernel.endpoint
             if step:
                 await self._kernel.apply(step, wanted)
             if self._kernel.endpoint != endpoint:
                 self._endpoint_changed.set()
             self._held = wanted
-            await self._dns_server.listen_on(self._kernel.netns, wanted.networks.values())
+            await self._dns_server.sync_listeners(self._kernel.netns, wanted.networks.values())
             self._problem = ""
-        except (ProgramFailed, OSError) as error:
+        except (SystemCommandFailed, OSError) as error:
             self._record_failure(error)
             return
         self._dns_server.apply(self._known.names())
@@ -249,15 +256,15 @@ class OverlayApp:
             self._reconciled.notify_all()
         await conntrack.reset_udp_flows(self._kernel.netns, step.redirected)
 
-    def _wanted(self, epoch: int) -> KernelState:
-        wanted = self._known.wanted(self._held)
-        return without_removals(wanted, self._held) if epoch < 0 else wanted
+    def _compute_desired_state(self, epoch: int) -> KernelState:
+        wanted = self._known.compute_desired_kernel_state(self._held)
+        return merge_without_removals(wanted, self._held) if epoch < 0 else wanted
 
-    async def _try_network(self, network: OverlayNetwork) -> bool:
+    async def _try_set_up_network(self, network: OverlayNetwork) -> bool:
         """Set up a network on this node, and return whether that succeeded. A failure doesn't block other networks."""
         try:
             await self._kernel.add_network(network)
-        except (ProgramFailed, OSError) as error:
+        except (SystemCommandFailed, OSError) as error:
             if network.id in self._held.networks:
                 raise  # Don't remove a network that is already set up, because tasks are using it.
             await self._kernel.remove_network(network)
@@ -269,11 +276,11 @@ class OverlayApp:
             return False
         return True
 
-    async def _retry_unavailable(self) -> None:
+    async def _retry_unavailable_networks(self) -> None:
         """Retry the networks that couldn't be set up."""
         networks = self._known.networks
         for key in tuple(self._known.unavailable):
-            if key not in networks or await self._try_network(networks[key]):
+            if key not in networks or await self._try_set_up_network(networks[key]):
                 del self._known.unavailable[key]
                 self._stale.set()
 
@@ -283,32 +290,32 @@ class OverlayApp:
             self._log.error("failed to configure overlay networks", cause=str(error))
         self._problem = str(error)
 
-    async def _refresh(self) -> None:
+    async def _check_and_repair_kernel_state(self) -> None:
         if not (self._held.networks or self._held.namespace_address or self._known.unavailable or self._problem):
             return
         try:
             if not self._problem:
                 if await self._kernel.is_intact(self._held):
-                    await self._dns_server.listen_on(self._kernel.netns, self._held.networks.values())
-                    await self._retry_unavailable()
+                    await self._dns_server.sync_listeners(self._kernel.netns, self._held.networks.values())
+                    await self._retry_unavailable_networks()
                     return
                 self._log.warning("node networks were modified externally, repairing them")
                 self._problem = "the node's networks were modified externally"
             if not namespaces.exists(self._kernel.netns):
                 # Close the DNS sockets, because they would keep the removed namespace alive.
-                await self._dns_server.listen_on(self._kernel.netns, ())
+                await self._dns_server.sync_listeners(self._kernel.netns, ())
             endpoint = self._kernel.endpoint
             await self._kernel.start()
             if self._kernel.endpoint != endpoint:
                 self._endpoint_changed.set()
-        except (ProgramFailed, OSError) as error:
+        except (SystemCommandFailed, OSError) as error:
             self._record_failure(error)
             return
         self._stale.set()
 
     # -- the connection to the leader
 
-    async def _watch_facts(self) -> None:
+    async def _watch_manager_list(self) -> None:
         async for facts in self._runtime.node.changes():
             self._link.set_managers(facts.managers)
 
@@ -317,15 +324,18 @@ class OverlayApp:
         while True:
             connection: Connection | None = None
             try:
-                connection = await self._link.connection()
-                self._known.leader_changed()
+                connection = await self._link.wait_for_connection()
+                self._known.on_leader_changed()
                 self._leader, self._confirmed = connection, -1
                 self._endpoint_changed.clear()
                 async with TaskOwner("leader") as owner:
                     parts = (
                         owner.spawn("end", self._endpoint_changed.wait()),
-                        owner.spawn("watch", self._watch(connection)),
-                        owner.spawn("confirm", send_on_change(self._ack_pending, partial(self._confirm, connection))),
+                        owner.spawn("watch", self._watch_overlay_table(connection)),
+                        owner.spawn(
+                            "confirm",
+                            send_on_change(self._ack_pending, partial(self._confirm_applied_epoch, connection)),
+                        ),
                     )
                     done, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
                     for task in done:
@@ -339,23 +349,23 @@ class OverlayApp:
                 if not isinstance(error, Unavailable):
                     await back_off.wait()
 
-    async def _watch(self, connection: Connection) -> None:
+    async def _watch_overlay_table(self, connection: Connection) -> None:
         request = replace(self._kernel.endpoint, in_parts=True)
         async with (
             connection.open(overlay.WATCH, request) as parts,
             contextlib.aclosing(join_stream_parts(parts)) as tables,
         ):
             async for table in tables:
-                self._link.succeeded()
+                self._link.record_success()
                 self._known.apply(table)
                 self._stale.set()
         raise Unavailable("the leader closed the stream of overlay network updates")
 
-    async def _confirm(self, connection: Connection) -> None:
+    async def _confirm_applied_epoch(self, connection: Connection) -> None:
         """Send the leader the epoch of the table that has been applied to the kernel."""
         if self._confirmed >= 0:
             await connection.call(overlay.ACK, AckOverlays(epoch=self._confirmed))
 
 
-def _addresses(request: JoinNetworks) -> list[str]:
+def _get_task_addresses(request: JoinNetworks) -> list[str]:
     return [address for each in request.networks for address in each.addresses]

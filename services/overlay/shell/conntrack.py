@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed, path_of, run
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
 from swarmbus.kit.runtime.log import Log
 from swarmbus.overlay.shell import namespaces
 
@@ -25,10 +25,10 @@ async def reset_udp_flows(netns: str, addresses: Iterable[str]) -> None:
 
     If the ``conntrack`` program isn't installed, a flow expires only after 30 seconds of inactivity.
     """
-    path = namespaces.path_of(netns)
+    path = namespaces.get_namespace_path(netns)
     for family in ("ipv4", "ipv6"):
         wanted = {each for each in addresses if (":" in each) == (family == "ipv6")}
-        if not wanted or path_of("conntrack") is None:
+        if not wanted or find_command_path("conntrack") is None:
             continue
         try:
             # Each delete command scans the whole table, so issue only those that match an entry.
@@ -38,5 +38,5 @@ async def reset_udp_flows(netns: str, addresses: Iterable[str]) -> None:
             ]
             if lines:
                 await run("conntrack", "-R", "-", input_text="".join(lines), namespace=path)
-        except ProgramFailed as error:
+        except SystemCommandFailed as error:
             Log("datagrams").warning("failed to reset UDP flows; clients may stall", cause=str(error))

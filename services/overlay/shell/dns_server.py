@@ -22,7 +22,7 @@ from swarmbus.kit.messages.overlay import JoinNetworks, OverlayNetwork
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.overlay.core.dns_records import Names, may_be_cluster_name, upstream_servers
+from swarmbus.overlay.core.dns_records import ClusterDnsRecords, filter_upstream_servers, may_be_cluster_name
 from swarmbus.overlay.shell import namespaces
 
 PORT = 53
@@ -48,7 +48,7 @@ TaskLookup = Callable[[str], JoinNetworks | None]
 
 class NameServer:
     def __init__(self, find_task: TaskLookup, rng: random.Random, *, resolv_conf: Path = _RESOLV_CONF) -> None:
-        self._names = Names({}, {}, (), {}, is_complete=False)
+        self._names = ClusterDnsRecords({}, {}, (), {}, is_complete=False)
         self._early: deque[tuple[bytes, str, Callable[[bytes], None]]] = deque(maxlen=QUERIES_MAX)
         """Queries that arrived before their records were known."""
         self._find_task = find_task
@@ -61,31 +61,31 @@ class NameServer:
         self._streams: Counter[str] = Counter()
         self._log = Log("names")
 
-    async def listen_on(self, netns: str, networks: Iterable[OverlayNetwork]) -> None:
+    async def sync_listeners(self, netns: str, networks: Iterable[OverlayNetwork]) -> None:
         """Open a DNS listener on each of these networks, and close the listeners of all other networks."""
         routers = {each.router for network in networks for each in network.subnets}
         for gone in self._open.keys() - routers:
-            self._close(gone)
+            self._close_listener(gone)
         for router in sorted(routers - self._open.keys()):
             try:
-                self._open[router] = await self._listen_at(netns, router)
+                self._open[router] = await self._open_listener(netns, router)
             except OSError as error:
                 self._log.error("failed to start DNS listener", addr=router, cause=str(error))
 
     async def close(self) -> None:
         for router in tuple(self._open):
-            self._close(router)
+            self._close_listener(router)
         await self._owner.close()
 
-    def _close(self, router: str) -> None:
+    def _close_listener(self, router: str) -> None:
         datagrams, streams = self._open.pop(router)
         datagrams.close()
         streams.close()
 
-    async def _listen_at(self, netns: str, router: str) -> tuple[asyncio.DatagramTransport, asyncio.Server]:
+    async def _open_listener(self, netns: str, router: str) -> tuple[asyncio.DatagramTransport, asyncio.Server]:
         with contextlib.ExitStack() as opened:
 
-            def bind() -> list[socket.socket]:
+            def bind_sockets() -> list[socket.socket]:
                 found = []
                 for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
                     family = socket.AF_INET6 if ":" in router else socket.AF_INET
@@ -95,28 +95,31 @@ class NameServer:
                     found.append(sock)
                 return found
 
-            datagrams, streams = await namespaces.run_inside(namespaces.path_of(netns), bind)
+            datagrams, streams = await namespaces.call_in_namespace_async(
+                namespaces.get_namespace_path(netns), bind_sockets
+            )
             transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(
                 lambda: _Datagrams(self), sock=datagrams
             )
             opened.callback(transport.close)
             server = await asyncio.start_server(
-                lambda reader, writer: self._owner.spawn("stream", self._serve(reader, writer)), sock=streams
+                lambda reader, writer: self._owner.spawn("stream", self._serve_tcp_connection(reader, writer)),
+                sock=streams,
             )
             opened.pop_all()
             return transport, server
 
     # -- queries
 
-    def apply(self, names: Names) -> None:
+    def apply(self, names: ClusterDnsRecords) -> None:
         """Switch to new DNS records, and retry the queries that were queued until their records were known."""
         self._names = names
         early = tuple(self._early)
         self._early.clear()
         for question in early:
-            self.receive(*question)
+            self.handle_udp_query(*question)
 
-    def receive(self, query: bytes, client: str, respond: Callable[[bytes], None]) -> None:
+    def handle_udp_query(self, query: bytes, client: str, respond: Callable[[bytes], None]) -> None:
         """Respond to a UDP query, either immediately or after an upstream server responds."""
         if not dns.is_query(query):
             return
@@ -125,21 +128,21 @@ class NameServer:
             self._early.append((query, client, respond))
         elif found is not None:
             respond(found)
-        elif not _has_capacity(self._in_flight, client, QUERIES_MAX):
-            respond(dns.error_response(query, dns.SERVFAIL))
+        elif not _is_within_client_quota(self._in_flight, client, QUERIES_MAX):
+            respond(dns.encode_error_response(query, dns.SERVFAIL))
         else:
             self._in_flight[client] += 1
-            self._owner.spawn("question", self._forward(query, client, respond))
+            self._owner.spawn("question", self._forward_query(query, client, respond))
 
     def _resolve(self, query: bytes, client: str, *, is_stream: bool) -> bytes | None:
         """Return the response to a query, or None if the query must be forwarded."""
         task = self._find_task(client)
         if task is None:
-            return dns.error_response(query, dns.REFUSED) if self._names.is_complete else _NOT_YET
+            return dns.encode_error_response(query, dns.REFUSED) if self._names.is_complete else _NOT_YET
         try:
-            question = dns.parse(query)
+            question = dns.parse_query(query)
         except dns.MalformedQuery:
-            return dns.error_response(query)
+            return dns.encode_error_response(query)
         if question.error_code:
             return dns.reply(question, question.error_code)
         networks = tuple(each.network.id for each in task.networks)
@@ -154,11 +157,11 @@ class NameServer:
             return dns.reply(question, dns.NXDOMAIN, zone=(), recurses=True)
         return found
 
-    async def _forward(self, query: bytes, client: str, respond: Callable[[bytes], None]) -> None:
+    async def _forward_query(self, query: bytes, client: str, respond: Callable[[bytes], None]) -> None:
         try:
             respond(await self._query_upstream(query, client, _query_udp))
         finally:
-            _release(self._in_flight, client)
+            _release_client_quota(self._in_flight, client)
 
     async def _query_upstream(
         self, query: bytes, client: str, send_query: Callable[[str, bytes], Awaitable[bytes]]
@@ -167,18 +170,18 @@ class NameServer:
 
         This matches the node's own resolver, which also tries the next server after those errors.
         """
-        response = dns.error_response(query, dns.SERVFAIL)
-        for server in self._servers(client):
+        response = dns.encode_error_response(query, dns.SERVFAIL)
+        for server in self._get_upstream_servers(client):
             with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError):
                 response = await send_query(server, query)
                 if int.from_bytes(response[3:4]) & 15 not in _REJECTION_CODES:
                     break
         return response
 
-    def _servers(self, client: str) -> tuple[str, ...]:
+    def _get_upstream_servers(self, client: str) -> tuple[str, ...]:
         """Return the upstream servers for external names: those in the task's spec, or else the node's."""
         task = self._find_task(client)
-        if task is not None and (chosen := upstream_servers(task.name_servers)):
+        if task is not None and (chosen := filter_upstream_servers(task.name_servers)):
             return chosen
         try:
             lines = self._resolv_conf.read_text(errors="replace").splitlines()
@@ -188,10 +191,10 @@ class NameServer:
         found = tuple(each[1] for each in fields if len(each) > 1 and each[0] == "nameserver")
         return found[:_SERVERS_MAX] or (LOOPBACK,)  # Default to the loopback address, as the system resolver does.
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_tcp_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve queries over TCP, which clients use for responses that are too large for UDP."""
         client = writer.get_extra_info("peername")[0]
-        if not _has_capacity(self._streams, client, STREAMS_MAX):
+        if not _is_within_client_quota(self._streams, client, STREAMS_MAX):
             writer.close()
             return
         self._streams[client] += 1
@@ -211,15 +214,15 @@ class NameServer:
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
             writer.transport.abort()
         finally:
-            _release(self._streams, client)
+            _release_client_quota(self._streams, client)
             writer.close()
 
 
-def _has_capacity(taken: Counter[str], client: str, limit: int) -> bool:
+def _is_within_client_quota(taken: Counter[str], client: str, limit: int) -> bool:
     return taken[client] < limit // SHARE and taken.total() < limit
 
 
-def _release(taken: Counter[str], client: str) -> None:
+def _release_client_quota(taken: Counter[str], client: str) -> None:
     taken[client] -= 1
     if not taken[client]:
         del taken[client]
@@ -269,4 +272,4 @@ class _Datagrams(asyncio.DatagramProtocol):
             if not self._out.is_closing():
                 self._out.sendto(found, addr)
 
-        self._server.receive(data, addr[0], respond)
+        self._server.handle_udp_query(data, addr[0], respond)

@@ -11,7 +11,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed, run
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, run
 from swarmbus.overlay.core.nftables_rules import CLOSED, FORWARDING, blocked_forwarding_rules
 
 SWITCH = Path("/proc/sys/net/ipv4/ip_forward")
@@ -19,16 +19,16 @@ DEVICE_PREFIX = "sb"
 """The name prefix of overlay network devices."""
 
 
-class Forwarding:
+class IpForwarding:
     def __init__(self) -> None:
         self._blocked: tuple[str, ...] | None = None
         """The devices between which forwarding is blocked, or None until they are determined."""
 
     async def start(self) -> None:
         """Enable forwarding. Idempotent, and restores the rules if they were flushed."""
-        is_on = await asyncio.to_thread(_is_on)
+        is_on = await asyncio.to_thread(_is_ip_forwarding_enabled)
         if self._blocked is None:
-            devices = await _previously_blocked() if is_on else await _devices()
+            devices = await _read_blocked_devices() if is_on else await _list_network_devices()
             self._blocked = tuple(name for name in devices if not name.startswith(DEVICE_PREFIX))
         if self._blocked:
             await run("nft", "-f", "-", input_text=blocked_forwarding_rules(self._blocked))
@@ -41,25 +41,25 @@ class Forwarding:
         If devices were added after forwarding was enabled, they may need it, so both forwarding and the rules stay in
         place.
         """
-        blocked = await _previously_blocked()
-        if blocked and set(await _devices()) <= set(blocked):
+        blocked = await _read_blocked_devices()
+        if blocked and set(await _list_network_devices()) <= set(blocked):
             await asyncio.to_thread(SWITCH.write_text, "0")
             await run("nft", "delete", "table", "ip", FORWARDING)
         self._blocked = None
 
 
-def _is_on() -> bool:
+def _is_ip_forwarding_enabled() -> bool:
     return SWITCH.read_text().strip() == "1"
 
 
-async def _devices() -> tuple[str, ...]:
+async def _list_network_devices() -> tuple[str, ...]:
     return tuple(each["ifname"] for each in json.loads(await run("ip", "-j", "link", "show")) if each["ifname"] != "lo")
 
 
-async def _previously_blocked() -> tuple[str, ...]:
+async def _read_blocked_devices() -> tuple[str, ...]:
     """Return the devices that an earlier process blocked, as stored in the kernel."""
     try:
         listing = json.loads(await run("nft", "-j", "list", "set", "ip", FORWARDING, CLOSED))
-    except ProgramFailed:
+    except SystemCommandFailed:
         return ()
     return tuple(name for entry in listing["nftables"] for name in entry.get("set", {}).get("elem", ()))

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed, run
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, run
 from swarmbus.kit.runtime.threads import await_completion
 
 _NETNS_DIR = "/run/netns"
@@ -39,24 +39,24 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 ResultT = TypeVar("ResultT")
 
 
-def path_of(name: str) -> str:
+def get_namespace_path(name: str) -> str:
     return f"{_NETNS_DIR}/{name}"
 
 
 def exists(name: str) -> bool:
     try:
-        return os.stat(path_of(name)).st_dev == os.stat("/proc/self/ns/net").st_dev
+        return os.stat(get_namespace_path(name)).st_dev == os.stat("/proc/self/ns/net").st_dev
     except FileNotFoundError:
         return False
 
 
-def names_with_prefix(prefix: str) -> tuple[str, ...]:
+def list_namespaces_with_prefix(prefix: str) -> tuple[str, ...]:
     with contextlib.suppress(FileNotFoundError):
         return tuple(sorted(name for name in os.listdir(_NETNS_DIR) if name.startswith(prefix)))
     return ()
 
 
-async def make(name: str) -> str:
+async def ensure_namespace(name: str) -> str:
     """Ensure that a named network namespace exists, and return its path.
 
     The name is also made visible in other mount namespaces. This lets tasks keep using it after the node stops, and
@@ -64,10 +64,10 @@ async def make(name: str) -> str:
     """
     if not exists(name):
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(path_of(name))
-        if not (_has_own_mounts() and await _create_on_host(name)):
+            os.unlink(get_namespace_path(name))
+        if not (_has_own_mount_namespace() and await _create_on_host(name)):
             await run("ip", "netns", "add", name)
-    return path_of(name)
+    return get_namespace_path(name)
 
 
 async def _create_on_host(name: str) -> bool:
@@ -79,16 +79,16 @@ async def _create_on_host(name: str) -> bool:
     try:
         await run(*nsenter, "sh", "-c", _MAKE, "sh", name)
         if not exists(name):
-            with contextlib.suppress(ProgramFailed):
-                await run("mount", "--bind", f"/proc/1/root{path_of(name)}", path_of(name))
+            with contextlib.suppress(SystemCommandFailed):
+                await run("mount", "--bind", f"/proc/1/root{get_namespace_path(name)}", get_namespace_path(name))
         if not exists(name):
             await run(*nsenter, "ip", "netns", "del", name)
-    except ProgramFailed:
+    except SystemCommandFailed:
         return False
     return exists(name)
 
 
-def _has_own_mounts() -> bool:
+def _has_own_mount_namespace() -> bool:
     with contextlib.suppress(OSError):
         return not os.path.samefile(_HOST_MOUNT_NAMESPACE, "/proc/self/ns/mnt")
     return False
@@ -96,14 +96,14 @@ def _has_own_mounts() -> bool:
 
 async def remove(name: str) -> None:
     """Remove a named namespace. Idempotent."""
-    if name in names_with_prefix(name):
+    if name in list_namespaces_with_prefix(name):
         await run("ip", "netns", "del", name)
 
 
-def inside(path: str, function: Callable[[], ResultT]) -> ResultT:
+def call_in_namespace(path: str, function: Callable[[], ResultT]) -> ResultT:
     """Call a function in a namespace and return its result. A socket that it opens stays in that namespace. Blocks."""
 
-    def enter() -> ResultT:
+    def enter_and_call() -> ResultT:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             if _LIBC.setns(descriptor, _NEW_NETWORK) != 0:
@@ -114,9 +114,9 @@ def inside(path: str, function: Callable[[], ResultT]) -> ResultT:
 
     # The thread exits with the pool, so no other code runs in the namespace.
     with ThreadPoolExecutor(1, thread_name_prefix="namespace") as pool:
-        return pool.submit(enter).result()
+        return pool.submit(enter_and_call).result()
 
 
-async def run_inside(path: str, function: Callable[[], ResultT]) -> ResultT:
-    """Run ``inside`` outside the event loop. The call completes even if the caller is canceled."""
-    return await await_completion(asyncio.get_running_loop().run_in_executor(None, inside, path, function))
+async def call_in_namespace_async(path: str, function: Callable[[], ResultT]) -> ResultT:
+    """Run ``call_in_namespace`` outside the event loop. The call completes even if the caller is canceled."""
+    return await await_completion(asyncio.get_running_loop().run_in_executor(None, call_in_namespace, path, function))

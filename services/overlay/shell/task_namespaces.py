@@ -14,9 +14,9 @@ from pathlib import Path
 
 from swarmbus.kit.messages.overlay import JoinNetworks, SubnetPlan
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.runtime.host.resolver import resolver, search_domains
+from swarmbus.kit.runtime.host.resolver import read_search_domains, render_resolv_conf
 from swarmbus.kit.runtime.host.system_commands import run
-from swarmbus.overlay.core.kernel_state import device_of
+from swarmbus.overlay.core.kernel_state import task_device_name
 from swarmbus.overlay.shell import namespaces
 
 FILES = Path("/etc/netns")
@@ -38,28 +38,28 @@ def namespace_name(task: TaskId) -> str:
     return f"{_NAME_PREFIX}{task}"
 
 
-async def tasks_of(overlay_netns: str) -> tuple[TaskId, ...]:
+async def list_attached_tasks(overlay_netns: str) -> tuple[TaskId, ...]:
     """Return the tasks whose namespaces are attached to an overlay namespace."""
-    names = namespaces.names_with_prefix(_NAME_PREFIX)
+    names = namespaces.list_namespaces_with_prefix(_NAME_PREFIX)
     if not names or not namespaces.exists(overlay_netns):
         return ()
-    output = await run("ip", "-o", "link", "show", namespace=namespaces.path_of(overlay_netns))
+    output = await run("ip", "-o", "link", "show", namespace=namespaces.get_namespace_path(overlay_netns))
     tasks = (TaskId(name.removeprefix(_NAME_PREFIX)) for name in names)
-    return tuple(task for task in tasks if f" {device_of(task)}@" in output)
+    return tuple(task for task in tasks if f" {task_device_name(task)}@" in output)
 
 
-async def make(request: JoinNetworks, overlay_netns: str, mtu: int) -> str:
+async def create_task_namespace(request: JoinNetworks, overlay_netns: str, mtu: int) -> str:
     """Create a task's namespace and return its name. Idempotent."""
     name, device, overlay_path = (
         namespace_name(request.task_id),
-        device_of(request.task_id),
-        namespaces.path_of(overlay_netns),
+        task_device_name(request.task_id),
+        namespaces.get_namespace_path(overlay_netns),
     )
-    path = await namespaces.make(name)
+    path = await namespaces.ensure_namespace(name)
     if f" {device}@" not in await run("ip", "-o", "link", "show", namespace=overlay_path):
         commands = f"link add {device} type veth peer name eth0 netns {name}\nlink set {device} mtu {mtu} up\n"
         await run("ip", "-batch", "-", input_text=commands, namespace=overlay_path)
-    attachments = list(_attachments(request))
+    attachments = list(_iter_task_addresses(request))
     routers = {plan.router for _, plan, _ in attachments if ":" in plan.router}
     if routers:
         # Add the router addresses to the task's device. The kernel responds for an IPv6 address only on the device that
@@ -77,8 +77,8 @@ async def make(request: JoinNetworks, overlay_netns: str, mtu: int) -> str:
         if outward:
             lines.append(f"route replace default via {outward[0][1].router} dev eth0 src {outward[0][0]}")
     await run("ip", "-batch", "-", input_text="\n".join(lines) + "\n", namespace=path)
-    await namespaces.run_inside(path, lambda: _ANY_PORT.write_text("0"))
-    await asyncio.to_thread(_write_resolver, FILES / name, attachments[0][1].router, overlay_netns)
+    await namespaces.call_in_namespace_async(path, lambda: _ANY_PORT.write_text("0"))
+    await asyncio.to_thread(_write_resolv_conf, FILES / name, attachments[0][1].router, overlay_netns)
     return name
 
 
@@ -94,21 +94,25 @@ async def remove(task: TaskId) -> tuple[str, ...]:
     return tuple(addresses)
 
 
-async def exited_tasks(overlay_netns: str) -> tuple[TaskId, ...]:
+async def find_exited_tasks(overlay_netns: str) -> tuple[TaskId, ...]:
     """Return the tasks whose namespaces contain no processes. These tasks exited without being cleaned up."""
     return tuple(
-        [each for each in await tasks_of(overlay_netns) if not await run("ip", "netns", "pids", namespace_name(each))]
+        [
+            each
+            for each in await list_attached_tasks(overlay_netns)
+            if not await run("ip", "netns", "pids", namespace_name(each))
+        ]
     )
 
 
 def remove_orphaned_files(overlay_netns: str, files: Path = FILES) -> None:
     """Remove the files of this node's tasks whose namespaces were lost in a host restart. Idempotent."""
     for directory in files.glob(f"{_NAME_PREFIX}*"):
-        if not namespaces.exists(directory.name) and _belongs_to(directory, overlay_netns):
+        if not namespaces.exists(directory.name) and _is_owned_by_overlay(directory, overlay_netns):
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _attachments(request: JoinNetworks) -> Iterator[tuple[str, SubnetPlan, bool]]:
+def _iter_task_addresses(request: JoinNetworks) -> Iterator[tuple[str, SubnetPlan, bool]]:
     """Yield each address of a task, its subnet, and whether its network is internal."""
     for joined in request.networks:
         for address in joined.addresses:
@@ -117,17 +121,19 @@ def _attachments(request: JoinNetworks) -> Iterator[tuple[str, SubnetPlan, bool]
                     yield address, plan, joined.network.internal
 
 
-def _write_resolver(directory: Path, server: str, overlay_netns: str) -> None:
+def _write_resolv_conf(directory: Path, server: str, overlay_netns: str) -> None:
     """Write a task's resolv.conf.
 
     The first line records the overlay namespace's name. It identifies the node that owns the file, because several
     nodes can share a host.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    (directory / _RESOLVER).write_text(f"{_OWNER_PREFIX}{overlay_netns}\n{resolver((server,), search_domains())}")
+    (directory / _RESOLVER).write_text(
+        f"{_OWNER_PREFIX}{overlay_netns}\n{render_resolv_conf((server,), read_search_domains())}"
+    )
 
 
-def _belongs_to(directory: Path, overlay_netns: str) -> bool:
+def _is_owned_by_overlay(directory: Path, overlay_netns: str) -> bool:
     with contextlib.suppress(OSError):
         return (directory / _RESOLVER).read_text(errors="replace").startswith(f"{_OWNER_PREFIX}{overlay_netns}\n")
     return False

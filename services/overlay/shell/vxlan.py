@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed, run
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, run
 from swarmbus.kit.runtime.log import Log
 from swarmbus.overlay.shell import namespaces
 
@@ -26,9 +26,9 @@ class VxlanDevice:
         """The UDP port that receives packets, or 0 while the device is closed."""
         self.name = name
         self._wanted_port = port
-        self._netns_path = namespaces.path_of(netns)
+        self._netns_path = namespaces.get_namespace_path(netns)
 
-    async def adopt(self, mtu: int) -> None:
+    async def adopt_existing_device(self, mtu: int) -> None:
         """Adopt the device of an earlier process, or remove it if it uses another port."""
         devices = json.loads(await run("ip", "-d", "-j", "link", "show", "type", "vxlan", namespace=self._netns_path))
         ports = {each["ifname"]: each["linkinfo"]["info_data"]["port"] for each in devices if each}
@@ -49,12 +49,12 @@ class VxlanDevice:
             if not self.port:
                 # Delete any device that an earlier process created but didn't move to the overlay namespace before it
                 # exited.
-                with contextlib.suppress(ProgramFailed):
+                with contextlib.suppress(SystemCommandFailed):
                     await run("ip", "link", "del", self.name)
                 await run("ip", "link", "add", self.name, "type", "vxlan", "dstport", port, "external", "gpe")
                 await run("ip", "link", "set", self.name, "netns", self._netns_path)
             await run("ip", "link", "set", self.name, "mtu", str(mtu), "up", namespace=self._netns_path)
-        except ProgramFailed as error:
+        except SystemCommandFailed as error:
             Log("plain").warning("failed to set up VXLAN; traffic to other nodes stays encrypted", cause=str(error))
             return
         self.port = self._wanted_port
@@ -64,6 +64,6 @@ class VxlanDevice:
             await run("ip", "link", "del", self.name, namespace=self._netns_path)
         self.port = 0
 
-    def route_args(self, addr: str) -> str:
+    def format_ip_route_args(self, addr: str) -> str:
         """Return the ``ip route`` arguments for a task on the node at this address."""
         return f"encap {'ip6' if ':' in addr else 'ip'} id {VNI} dst {addr} dev {self.name}"

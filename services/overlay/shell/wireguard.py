@@ -37,7 +37,7 @@ With the default buffers, a busy host drops a tenth of the packets.
 Endpoint = tuple[str, int]
 
 
-class Device(Struct):
+class WireGuardDeviceState(Struct):
     private_key: bytes = bytes(32)
     port: int = 0
     ends: dict[bytes, Endpoint] = field(default_factory=dict)
@@ -46,8 +46,8 @@ class Device(Struct):
     """The wall-clock time of each peer's last handshake. Handshakes occur every two minutes while traffic flows."""
 
 
-class Tunnel(Protocol):
-    def read(self) -> Device:
+class WireGuardTunnel(Protocol):
+    def read(self) -> WireGuardDeviceState:
         """Return the device's configuration."""
 
     def configure(self, private_key: bytes, port: int) -> None:
@@ -59,11 +59,11 @@ class Tunnel(Protocol):
         Assigning an address to a peer immediately removes it from its previous peer.
         """
 
-    def drop(self, keys: Iterable[bytes]) -> None:
+    def remove_peers(self, keys: Iterable[bytes]) -> None:
         """Remove peers."""
 
 
-def peers(device: Device, keys: frozenset[bytes]) -> tuple[OverlayPeer, ...]:
+def list_device_peers(device: WireGuardDeviceState, keys: frozenset[bytes]) -> tuple[OverlayPeer, ...]:
     return tuple(
         OverlayPeer(addr=host, port=port, heard_at=device.last_handshake.get(key, 0.0))
         for key, (host, port) in device.ends.items()
@@ -71,7 +71,7 @@ def peers(device: Device, keys: frozenset[bytes]) -> tuple[OverlayPeer, ...]:
     )
 
 
-def _by_key(ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> dict[bytes, list[str]]:
+def _group_allowed_ips_by_peer(ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> dict[bytes, list[str]]:
     found: dict[bytes, list[str]] = {key: [] for key in ends}
     for address, key in allowed.items():
         found.setdefault(key, []).append(address)
@@ -96,14 +96,14 @@ async def wait_until_ready(socket_path: Path) -> None:
             await asyncio.sleep(CHECK_INTERVAL_S)
 
 
-class UserTunnel:
+class UserspaceTunnel:
     """A ``wireguard-go`` device, configured through its control socket."""
 
     def __init__(self, socket_path: Path) -> None:
         self._path = socket_path
 
-    def read(self) -> Device:
-        found, key = Device(), b""
+    def read(self) -> WireGuardDeviceState:
+        found, key = WireGuardDeviceState(), b""
         for name, _, value in (sock.partition("=") for sock in self._request("get=1\n\n")):
             match name:
                 case "private_key":
@@ -125,11 +125,11 @@ class UserTunnel:
 
     def configure(self, private_key: bytes, port: int) -> None:
         self._request(f"set=1\nprivate_key={private_key.hex()}\nlisten_port={port}\n\n")
-        enlarge_buffers(self._path.stem)
+        enlarge_udp_buffers(self._path.stem)
 
     def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> None:
         lines = ["set=1"]
-        for key, addresses in _by_key(ends, allowed).items():
+        for key, addresses in _group_allowed_ips_by_peer(ends, allowed).items():
             lines.append(f"public_key={key.hex()}")
             if key in ends:
                 host, port = ends[key]
@@ -138,9 +138,9 @@ class UserTunnel:
             lines += [f"allowed_ip={address}/{ip_address(address).max_prefixlen}" for address in addresses]
         self._request("\n".join(lines) + "\n\n")
         if ends:
-            enlarge_buffers(self._path.stem)
+            enlarge_udp_buffers(self._path.stem)
 
-    def drop(self, keys: Iterable[bytes]) -> None:
+    def remove_peers(self, keys: Iterable[bytes]) -> None:
         self._request("set=1\n" + "".join(f"public_key={key.hex()}\nremove=true\n" for key in keys) + "\n")
 
     def _request(self, request: str) -> list[str]:
@@ -165,7 +165,7 @@ _SEND_BUFFER_FORCE, _RECEIVE_BUFFER_FORCE = 32, 33
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-def enlarge_buffers(tunnel: str) -> None:
+def enlarge_udp_buffers(tunnel: str) -> None:
     """Enlarge the UDP buffers of ``wireguard-go``, which opens its sockets when the device comes up or gets a port."""
     for process in Path("/proc").glob("[0-9]*"):
         # The process or its socket may have disappeared in the meantime.
@@ -211,44 +211,58 @@ class KernelTunnel:
 
         Each request opens its own socket, because a socket that stayed open would keep a removed namespace alive.
         """
-        self._name = _attribute(_NAME, name.encode() + b"\0")
+        self._name = _pack_netlink_attribute(_NAME, name.encode() + b"\0")
         self._inside = inside
-        reply = self._netlink_request(_CONTROL, 3, _attribute(2, b"wireguard\0"))
-        self._family = struct.unpack_from("H", dict(_attributes(reply[0][4:]))[1])[0]
+        reply = self._netlink_request(_CONTROL, 3, _pack_netlink_attribute(2, b"wireguard\0"))
+        self._family = struct.unpack_from("H", dict(_parse_netlink_attributes(reply[0][4:]))[1])[0]
 
-    def read(self) -> Device:
-        found, key = Device(), b""
+    def read(self) -> WireGuardDeviceState:
+        found, key = WireGuardDeviceState(), b""
         for part in self._netlink_request(self._family, _GET_DEVICE, self._name, _DUMP):
-            for kind, data in _attributes(part[4:]):
+            for kind, data in _parse_netlink_attributes(part[4:]):
                 if kind == _PRIVATE_KEY:
                     found.private_key = data
                 elif kind == _PORT:
                     found.port = struct.unpack("H", data)[0]
                 elif kind == _PEERS:
-                    for _, peer in _attributes(data):
-                        key = _read_peer(found, dict(_attributes(peer)), key)
+                    for _, peer in _parse_netlink_attributes(data):
+                        key = _parse_peer_attributes(found, dict(_parse_netlink_attributes(peer)), key)
         return found
 
     def configure(self, private_key: bytes, port: int) -> None:
-        self._set(_attribute(_PRIVATE_KEY, private_key) + _attribute(_PORT, struct.pack("H", port)))
+        self._set_device_attributes(
+            _pack_netlink_attribute(_PRIVATE_KEY, private_key) + _pack_netlink_attribute(_PORT, struct.pack("H", port))
+        )
 
     def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> None:
-        for key, addresses in _by_key(ends, allowed).items():
-            peer = _attribute(_PEER_KEY, key)
+        for key, addresses in _group_allowed_ips_by_peer(ends, allowed).items():
+            peer = _pack_netlink_attribute(_PEER_KEY, key)
             if key in ends:
-                peer += _attribute(_PEER_END, _pack_end(ends[key]))
-                peer += _attribute(_PEER_KEEPALIVE, struct.pack("H", KEEPALIVE_S))
+                peer += _pack_netlink_attribute(_PEER_END, _pack_endpoint(ends[key]))
+                peer += _pack_netlink_attribute(_PEER_KEEPALIVE, struct.pack("H", KEEPALIVE_S))
             for start in range(0, max(1, len(addresses)), ADDRESSES_PER_MESSAGE):
                 batch = b"".join(
-                    _nested(0, _allowed(each)) for each in addresses[start : start + ADDRESSES_PER_MESSAGE]
+                    _pack_nested_attribute(0, _pack_allowed_ip(each))
+                    for each in addresses[start : start + ADDRESSES_PER_MESSAGE]
                 )
-                self._set(_nested(_PEERS, _nested(0, peer + _nested(_PEER_ALLOWED, batch))))
+                self._set_device_attributes(
+                    _pack_nested_attribute(
+                        _PEERS, _pack_nested_attribute(0, peer + _pack_nested_attribute(_PEER_ALLOWED, batch))
+                    )
+                )
 
-    def drop(self, keys: Iterable[bytes]) -> None:
+    def remove_peers(self, keys: Iterable[bytes]) -> None:
         for key in keys:
-            self._set(_nested(_PEERS, _nested(0, _attribute(_PEER_KEY, key) + _attribute(_PEER_FLAGS, _REMOVE_PEER))))
+            self._set_device_attributes(
+                _pack_nested_attribute(
+                    _PEERS,
+                    _pack_nested_attribute(
+                        0, _pack_netlink_attribute(_PEER_KEY, key) + _pack_netlink_attribute(_PEER_FLAGS, _REMOVE_PEER)
+                    ),
+                )
+            )
 
-    def _set(self, attributes: bytes) -> None:
+    def _set_device_attributes(self, attributes: bytes) -> None:
         self._netlink_request(self._family, _SET_DEVICE, self._name + attributes, _ACK)
 
     def _netlink_request(self, family: int, command: int, body: bytes, flags: int = 0) -> list[bytes]:
@@ -256,10 +270,10 @@ class KernelTunnel:
         with self._inside(lambda: socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _GENERIC)) as sock:
             sock.settimeout(TIMEOUT_S)
             sock.send(struct.pack("IHHII", len(body) + 16, family, _REQUEST | flags, 0, 0) + body)
-            return _read_response(sock, is_multipart=bool(flags))
+            return _read_netlink_response(sock, is_multipart=bool(flags))
 
 
-def _read_response(sock: socket.socket, *, is_multipart: bool) -> list[bytes]:
+def _read_netlink_response(sock: socket.socket, *, is_multipart: bool) -> list[bytes]:
     """Return the messages of a netlink response. A multipart response ends with an explicit marker."""
     response: list[bytes] = []
     while True:
@@ -271,12 +285,12 @@ def _read_response(sock: socket.socket, *, is_multipart: bool) -> list[bytes]:
             if kind in {_ERROR, _DONE}:
                 return response
             response.append(data[16:size])
-            data = data[_aligned(size) :]
+            data = data[_align_to_4_bytes(size) :]
         if not is_multipart:
             return response
 
 
-def _read_peer(found: Device, peer: dict[int, bytes], before: bytes) -> bytes:
+def _parse_peer_attributes(found: WireGuardDeviceState, peer: dict[int, bytes], before: bytes) -> bytes:
     """Add a peer's attributes to ``found``, and return the peer's key.
 
     A peer with many addresses arrives in several parts, and only the first has all attributes. ``before`` is the key
@@ -284,50 +298,50 @@ def _read_peer(found: Device, peer: dict[int, bytes], before: bytes) -> bytes:
     """
     key = peer.get(_PEER_KEY, before)
     if _PEER_END in peer:
-        found.ends[key] = _read_end(peer[_PEER_END])
+        found.ends[key] = _unpack_endpoint(peer[_PEER_END])
     if _PEER_LAST_HANDSHAKE in peer:
         found.last_handshake[key] = float(struct.unpack_from("q", peer[_PEER_LAST_HANDSHAKE])[0])
-    for _, each in _attributes(peer.get(_PEER_ALLOWED, b"")):
-        found.allowed[str(ip_address(dict(_attributes(each))[_ADDRESS]))] = key
+    for _, each in _parse_netlink_attributes(peer.get(_PEER_ALLOWED, b"")):
+        found.allowed[str(ip_address(dict(_parse_netlink_attributes(each))[_ADDRESS]))] = key
     return key
 
 
-def _read_end(data: bytes) -> Endpoint:
+def _unpack_endpoint(data: bytes) -> Endpoint:
     family, port = struct.unpack_from("=H", data)[0], struct.unpack_from("!H", data, 2)[0]
     return str(ip_address(data[4:8] if family == socket.AF_INET else data[8:24])), port
 
 
-def _pack_end(end: Endpoint) -> bytes:
+def _pack_endpoint(end: Endpoint) -> bytes:
     host, port = ip_address(end[0]), struct.pack("!H", end[1])
     if host.version == 4:
         return struct.pack("=H", socket.AF_INET) + port + host.packed + bytes(8)
     return struct.pack("=H", socket.AF_INET6) + port + bytes(4) + host.packed + bytes(4)
 
 
-def _allowed(text: str) -> bytes:
+def _pack_allowed_ip(text: str) -> bytes:
     address = ip_address(text)
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     return (
-        _attribute(_FAMILY, struct.pack("H", family))
-        + _attribute(_ADDRESS, address.packed)
-        + _attribute(_PREFIX, bytes([address.max_prefixlen]))
+        _pack_netlink_attribute(_FAMILY, struct.pack("H", family))
+        + _pack_netlink_attribute(_ADDRESS, address.packed)
+        + _pack_netlink_attribute(_PREFIX, bytes([address.max_prefixlen]))
     )
 
 
-def _attribute(kind: int, data: bytes) -> bytes:
+def _pack_netlink_attribute(kind: int, data: bytes) -> bytes:
     return struct.pack("HH", len(data) + 4, kind) + data + bytes(-len(data) % 4)
 
 
-def _nested(kind: int, data: bytes) -> bytes:
-    return _attribute(kind | _NESTED, data)
+def _pack_nested_attribute(kind: int, data: bytes) -> bytes:
+    return _pack_netlink_attribute(kind | _NESTED, data)
 
 
-def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+def _parse_netlink_attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     while len(data) >= 4:
         size, kind = struct.unpack_from("HH", data)
         yield kind & _KIND, data[4:size]
-        data = data[_aligned(size) :]
+        data = data[_align_to_4_bytes(size) :]
 
 
-def _aligned(size: int) -> int:
+def _align_to_4_bytes(size: int) -> int:
     return (size + 3) & ~3

@@ -28,7 +28,7 @@ class AdaptiveTimeout(Struct):
     _needed_at: float = 0.0
     """The time at which a delay last required the current factor, or at which the factor was last halved."""
 
-    def note(self, delay_s: float, now: float) -> None:
+    def record_scheduling_delay(self, delay_s: float, now: float) -> None:
         """Record an observed scheduling delay, however small, and adjust the factor.
 
         A delay longer than the maximum election timeout counts as an outage and is ignored, because no allowed timeout

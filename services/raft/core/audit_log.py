@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from swarmbus.kit.state.audit import AuditRecord, Block
+from swarmbus.kit.state.audit import AuditBlock, AuditRecord
 
 BYTES_MAX = 16 << 20
 """The maximum total size of the compressed blocks. The oldest blocks are dropped first."""
@@ -25,24 +25,24 @@ LOOSE_MAX = 2_000
 
 
 class FrozenAuditLog(NamedTuple):
-    blocks: tuple[Block, ...] = ()
+    blocks: tuple[AuditBlock, ...] = ()
     loose: tuple[AuditRecord, ...] = ()
 
 
 class AuditLog:
     """The audit log in memory: the compressed blocks, and the newer records that aren't compressed yet."""
 
-    def __init__(self, blocks: Iterable[Block] = (), *, bytes_max: int = BYTES_MAX) -> None:
+    def __init__(self, blocks: Iterable[AuditBlock] = (), *, bytes_max: int = BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._blocks: deque[Block] = deque()
+        self._blocks: deque[AuditBlock] = deque()
         self.bytes = 0
         """The total size of the compressed blocks, in bytes."""
         self._loose: list[AuditRecord] = []
         self._changes = 0
-        self._keep(blocks)
+        self._append_and_evict_blocks(blocks)
 
     @property
-    def is_due(self) -> bool:
+    def needs_compression(self) -> bool:
         """Whether enough uncompressed records have accumulated to compress them into blocks."""
         return self._changes >= LOOSE_MAX
 
@@ -53,20 +53,20 @@ class AuditLog:
     def freeze(self) -> FrozenAuditLog:
         return FrozenAuditLog(tuple(self._blocks), tuple(self._loose))
 
-    def pack(self, records: Sequence[AuditRecord], blocks: Iterable[Block]) -> None:
+    def replace_records_with_blocks(self, records: Sequence[AuditRecord], blocks: Iterable[AuditBlock]) -> None:
         """Replace ``records``, which must be the oldest uncompressed records, with the blocks built from them."""
         assert not records or self._loose[len(records) - 1] is records[-1], "packing must not run concurrently"
         del self._loose[: len(records)]
         self._changes -= sum([len(record.touched) for record in records])
-        self._keep(blocks)
+        self._append_and_evict_blocks(blocks)
 
-    def _keep(self, blocks: Iterable[Block]) -> None:
+    def _append_and_evict_blocks(self, blocks: Iterable[AuditBlock]) -> None:
         for block in blocks:
             self._blocks.append(block)
-            self.bytes += _size(block)
+            self.bytes += _block_size_bytes(block)
         while self.bytes > self._bytes_max and len(self._blocks) > 1:
-            self.bytes -= _size(self._blocks.popleft())
+            self.bytes -= _block_size_bytes(self._blocks.popleft())
 
 
-def _size(block: Block) -> int:
+def _block_size_bytes(block: AuditBlock) -> int:
     return len(block.data) + len(block.marks)

@@ -19,7 +19,7 @@ For comparison, clients retry for 10 seconds when there is no leader.
 """
 
 
-class CatchUp(Struct):
+class CatchUpTracker(Struct):
     """One member's catch-up progress since it started."""
 
     leader_contact_at: float
@@ -32,13 +32,13 @@ class CatchUp(Struct):
     """
     _goal: int = 0
 
-    def note_leader(self, term: int, commit_index: int, now: float) -> None:
+    def record_leader_commit_index(self, term: int, commit_index: int, now: float) -> None:
         """Record a message from the leader. The first commit index in each term becomes the index to catch up to."""
         self.leader_contact_at = now
         if term != self._term:
             self._term, self._goal = term, commit_index
 
-    def note_applied(self, term: int | None, index: int) -> None:
+    def record_applied_entry(self, term: int | None, index: int) -> None:
         """Record the term and index of the last applied entry, and check whether the member has caught up."""
         if term == self._term and index >= self._goal:
             self.is_complete = True

@@ -14,7 +14,7 @@ import msgspec
 from swarmbus.kit.state.transaction import Transaction
 from swarmbus.raft.core.entries import NO_OP, Entry
 from swarmbus.raft.core.members import MembershipChange
-from swarmbus.raft.core.schema_compatibility import outdated
+from swarmbus.raft.core.schema_compatibility import make_outdated_version_error
 
 TRANSACTIONS = b"\x10"
 MEMBERSHIP = b"\x11"
@@ -36,17 +36,17 @@ def encode_membership(change: MembershipChange) -> bytes:
     return MEMBERSHIP + _encoder.encode(change)
 
 
-def transactions_of(entry: Entry) -> Transactions:
+def decode_transactions(entry: Entry) -> Transactions:
     """Return the transactions of an entry, or an empty tuple for another kind of entry."""
     if entry.command[:1] != TRANSACTIONS:
         return ()
     try:
         return _transactions.decode(memoryview(entry.command)[1:])
     except msgspec.MsgspecError as error:
-        raise outdated(f"entry {entry.index} of the Raft log", str(error)) from None
+        raise make_outdated_version_error(f"entry {entry.index} of the Raft log", str(error)) from None
 
 
-def membership_of(entry: Entry) -> MembershipChange | None:
+def decode_membership_change(entry: Entry) -> MembershipChange | None:
     """Return the membership change of an entry, or None for another kind of entry.
 
     This is called for every entry that is added to the log, so no member accepts an entry of an unknown kind.
@@ -54,9 +54,11 @@ def membership_of(entry: Entry) -> MembershipChange | None:
     kind = entry.command[:1]
     if kind != MEMBERSHIP:
         if kind not in KINDS:
-            raise outdated(f"entry {entry.index} of the Raft log", f"the entry has the unknown type {kind.hex()}")
+            raise make_outdated_version_error(
+                f"entry {entry.index} of the Raft log", f"the entry has the unknown type {kind.hex()}"
+            )
         return None
     try:
         return _membership.decode(memoryview(entry.command)[1:])
     except msgspec.MsgspecError as error:
-        raise outdated(f"entry {entry.index} of the Raft log", str(error)) from None
+        raise make_outdated_version_error(f"entry {entry.index} of the Raft log", str(error)) from None

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Set
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.members import majority
+from swarmbus.raft.core.members import quorum_size
 
 HISTORY_ENTRIES = 4096
 """The number of recent log entries whose state versions are kept for comparison.
@@ -29,17 +29,17 @@ class DivergenceCheck:
         self._last = 0
         self._reported: dict[NodeId, tuple[int, int]] = {}
 
-    def note(self, index: int, version: int) -> None:
+    def record_local_version(self, index: int, version: int) -> None:
         """Record the state version after an entry was applied locally."""
         if index != self._last + 1:
             self._versions.clear()
         self._versions.append(version)
         self._last = index
 
-    def note_peer(self, peer: NodeId, index: int, version: int) -> None:
+    def record_peer_version(self, peer: NodeId, index: int, version: int) -> None:
         self._reported[peer] = (index, version)
 
-    def applied_by(self, peer: NodeId) -> int:
+    def get_peer_applied_index(self, peer: NodeId) -> int:
         """Return the applied index that a peer last reported."""
         return self._reported.get(peer, (0, 0))[0]
 
@@ -51,15 +51,15 @@ class DivergenceCheck:
         same, others = {me}, {}
         for peer in sorted(members - {me}):
             index, version = self._reported.get(peer, (0, 0))
-            mine = self._version_at(index)
+            mine = self._get_version_at_index(index)
             if mine == version:
                 same.add(peer)
             elif mine is not None:
                 others[peer] = f"entry {index} produced version {mine} on this member but version {version} on {peer}"
-        needed = majority(len(members))
+        needed = quorum_size(len(members))
         has_diverged = len(others) >= needed or (leader in others and len(same) < needed)
         return "; ".join(others.values()) if has_diverged else ""
 
-    def _version_at(self, index: int) -> int | None:
+    def _get_version_at_index(self, index: int) -> int | None:
         back = self._last - index
         return self._versions[-1 - back] if 0 <= back < len(self._versions) else None

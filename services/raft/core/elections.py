@@ -4,7 +4,7 @@
   would vote for it.
 - Leader stickiness: a member that had contact with a leader within the shortest election timeout rejects both votes and
   pre-votes, except during a leadership transfer.
-- Each voter is counted only once. ``Ballot`` decides which votes are sufficient.
+- Each voter is counted only once. ``VoteTally`` decides which votes are sufficient.
 
 A split vote costs another election timeout. To avoid one, a member that just granted a pre-vote lets that candidate try
 first. If two members request pre-votes from each other, the one with the greater ID waits.
@@ -18,7 +18,7 @@ from msgspec import Struct, field
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.core.messages import PreVoteRequest, VoteRequest
-from swarmbus.raft.core.stale_state_detection import Ballot, ReportedState
+from swarmbus.raft.core.stale_state_detection import ReportedState, VoteTally
 
 STICKINESS = 0.9
 """The fraction of the shortest election timeout during which a member rejects candidates after contact with a leader."""
@@ -26,7 +26,7 @@ DEFERRAL = 0.4
 """The fraction of the shortest election timeout during which a member doesn't campaign after granting a pre-vote."""
 
 
-class LocalState(Struct, frozen=True, kw_only=True):
+class VoterState(Struct, frozen=True, kw_only=True):
     """The local Raft state against which a member evaluates a vote or pre-vote request."""
 
     term: int
@@ -35,7 +35,7 @@ class LocalState(Struct, frozen=True, kw_only=True):
     leads: bool
 
 
-class Elections(Struct):
+class ElectionTracker(Struct):
     shortest_timeout_s: float
     leader_contact_at: float = float("-inf")
     """The time of the leader's last message.
@@ -59,7 +59,7 @@ class Elections(Struct):
         """Return whether the last contact with a leader is recent enough to reject other candidates."""
         return now - self.leader_contact_at < self.shortest_timeout_s * STICKINESS
 
-    def start_pre_vote(self, now: float, local: LocalState) -> PreVoteRequest | None:
+    def start_pre_vote(self, now: float, local: VoterState) -> PreVoteRequest | None:
         """Return the pre-vote request to broadcast, or None while responses to the previous one may still arrive."""
         if now - self._requested_at < self.shortest_timeout_s / 2:
             return None
@@ -83,14 +83,14 @@ class Elections(Struct):
 
         A win clears the granted pre-votes, so that the next election requires a new pre-vote.
         """
-        won = me in members and Ballot(me, {**self._grants, me: mine}).elects(members)
+        won = me in members and VoteTally(me, {**self._grants, me: mine}).wins_election(members)
         if won:
             self._grants = {}
             self._requested_at = float("-inf")
         return won
 
     def grants_pre_vote(
-        self, candidate: NodeId, me: NodeId, request: PreVoteRequest, local: LocalState, now: float
+        self, candidate: NodeId, me: NodeId, request: PreVoteRequest, local: VoterState, now: float
     ) -> bool:
         """Return whether this member would vote for the candidate.
 
@@ -103,11 +103,11 @@ class Elections(Struct):
             self._defer_until = now + self.shortest_timeout_s * DEFERRAL
         return granted
 
-    def is_deferring(self, now: float) -> bool:
+    def is_deferring_to_candidate(self, now: float) -> bool:
         """Return whether this member is waiting for a candidate to which it granted a pre-vote."""
         return now < self._defer_until
 
-    def accepts_vote_request(self, request: VoteRequest, local: LocalState, now: float) -> bool:
+    def accepts_vote_request(self, request: VoteRequest, local: VoterState, now: float) -> bool:
         """Return whether to pass a vote request to pysyncobj.
 
         Requests are filtered here because pysyncobj would unconditionally adopt the request's term.
@@ -130,7 +130,7 @@ class Elections(Struct):
         No voter is returned until there are enough votes to win the election, and each voter is returned only once.
         """
         self._votes[voter] = memory
-        if not Ballot(me, {**self._votes, me: mine}).elects(members):
+        if not VoteTally(me, {**self._votes, me: mine}).wins_election(members):
             return []
         counted = sorted(self._votes.keys() - self._counted)
         self._counted.update(counted)

@@ -21,7 +21,7 @@ class Entry(NamedTuple):
     term: int
 
 
-class Entries:
+class InMemoryLog:
     def __init__(self) -> None:
         self.items: list[Entry] = []
         self.bytes = 0
@@ -30,12 +30,12 @@ class Entries:
         return len(self.items)
 
     @property
-    def first(self) -> int:
+    def first_index(self) -> int:
         """The index of the oldest retained entry, or 0 if the log is empty."""
         return self.items[0].index if self.items else 0
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         """The index of the newest entry, or 0 if the log is empty."""
         return self.items[-1].index if self.items else 0
 
@@ -46,50 +46,50 @@ class Entries:
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if the entry isn't retained."""
-        if not self.items or not self.first <= index <= self.last:
+        if not self.items or not self.first_index <= index <= self.last_index:
             return None
-        return self.items[index - self.first].term
+        return self.items[index - self.first_index].term
 
-    def between(self, first: int, last: int) -> list[Entry]:
+    def get_range(self, first: int, last: int) -> list[Entry]:
         """Return the retained entries from ``first`` to ``last``, inclusive."""
         if not self.items:
             return []
-        start = max(first, self.first) - self.first
-        return self.items[start : max(start, last - self.first + 1)]
+        start = max(first, self.first_index) - self.first_index
+        return self.items[start : max(start, last - self.first_index + 1)]
 
     def append(self, entry: Entry) -> None:
-        assert not self.items or entry.index == self.last + 1, f"entry {entry.index} after {self.last}"
+        assert not self.items or entry.index == self.last_index + 1, f"entry {entry.index} after {self.last_index}"
         self.items.append(entry)
         self.bytes += len(entry.command)
 
-    def cut_from(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         """Remove the entry at ``index`` and all later entries."""
-        if self.items and index <= self.last:
-            self._remove(slice(max(0, index - self.first), None))
+        if self.items and index <= self.last_index:
+            self._remove_slice(slice(max(0, index - self.first_index), None))
 
     def drop_before(self, index: int) -> None:
         """Remove the entries before ``index``. The last entry is always retained."""
         if self.items:
-            self._remove(slice(0, max(0, min(index, self.last) - self.first)))
+            self._remove_slice(slice(0, max(0, min(index, self.last_index) - self.first_index)))
 
-    def tail(self, end: int, count: int, bytes_max: int) -> int:
+    def find_tail_start_index(self, end: int, count: int, bytes_max: int) -> int:
         """Return the index of the first of the ``count`` entries before ``end``.
 
         Fewer entries are included if their total size would exceed ``bytes_max``.
         """
         index, held = end, 0
-        while index > self.first and end - index < count:
-            held += len(self.items[index - 1 - self.first].command)
+        while index > self.first_index and end - index < count:
+            held += len(self.items[index - 1 - self.first_index].command)
             if held > bytes_max:
                 break
             index -= 1
         return index
 
-    def reset_to(self, index: int, term: int) -> None:
+    def reset_to_snapshot(self, index: int, term: int) -> None:
         """Replace the log with a placeholder for the last entry of an installed snapshot."""
         self.items = [Entry(NO_OP, index, term)]
         self.bytes = len(NO_OP)
 
-    def _remove(self, part: slice) -> None:
+    def _remove_slice(self, part: slice) -> None:
         self.bytes -= sum(len(entry.command) for entry in self.items[part])
         del self.items[part]

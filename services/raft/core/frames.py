@@ -29,7 +29,7 @@ class Frame(NamedTuple):
     """The offset after the frame."""
 
 
-class Scan(NamedTuple):
+class FrameScanResult(NamedTuple):
     frames: list[Frame]
     end: int
     """The offset after the last frame of the contiguous readable sequence."""
@@ -39,13 +39,13 @@ class Scan(NamedTuple):
     """
 
 
-def pack(sequence: int, payload: bytes) -> bytes:
+def pack_frame(sequence: int, payload: bytes) -> bytes:
     assert len(payload) <= PAYLOAD_BYTES_MAX, f"a frame of {len(payload)} bytes"
     header = _HEADER.pack(MAGIC, len(payload), sequence, zlib.crc32(payload))
     return b"".join((header, _CRC.pack(zlib.crc32(header)), payload))
 
 
-def claimed_length(header: bytes) -> int | None:
+def parse_payload_length(header: bytes) -> int | None:
     """Return the payload length in a header, or None if the header is invalid."""
     if len(header) < HEADER_BYTES:
         return None
@@ -53,7 +53,7 @@ def claimed_length(header: bytes) -> int | None:
     return int(length) if magic == MAGIC and length <= PAYLOAD_BYTES_MAX else None
 
 
-def read(data: memoryview, offset: int) -> Frame | None:
+def read_frame(data: memoryview, offset: int) -> Frame | None:
     """Return the frame at an offset, or None if there is no complete, valid frame."""
     body = offset + HEADER_BYTES
     if body > len(data):
@@ -68,20 +68,20 @@ def read(data: memoryview, offset: int) -> Frame | None:
     return Frame(sequence, payload, body + length) if zlib.crc32(payload) == crc else None
 
 
-def scan(data: bytes, offset: int, sequence: int) -> Scan:
+def scan_frames(data: bytes, offset: int, sequence: int) -> FrameScanResult:
     """Read consecutive frames, starting with number ``sequence``, until the data ends or a frame is invalid."""
     view = memoryview(data)
     frames: list[Frame] = []
-    while (frame := read(view, offset)) is not None and frame.sequence == sequence:
+    while (frame := read_frame(view, offset)) is not None and frame.sequence == sequence:
         frames.append(frame)
         offset, sequence = frame.end, sequence + 1
     has_later_frame = any(frame.sequence >= sequence for frame in _find_frames(data, view, offset))
-    return Scan(frames, offset, has_later_frame)
+    return FrameScanResult(frames, offset, has_later_frame)
 
 
 def _find_frames(data: bytes, view: memoryview, offset: int) -> Iterator[Frame]:
     while (offset := data.find(MAGIC, offset)) >= 0:
-        frame = read(view, offset)
+        frame = read_frame(view, offset)
         if frame is not None:
             yield frame
         offset += 1

@@ -53,7 +53,7 @@ class MemberRecord(Value, frozen=True, kw_only=True):
         return ManagerPeer(node_id=self.node_id, addr=self.remote_addr, certificate=self.certificate)
 
 
-class ChangeKind(StrEnum):
+class MembershipChangeKind(StrEnum):
     ADD = "add"
     UPDATE = "update"
     REMOVE = "remove"
@@ -62,11 +62,11 @@ class ChangeKind(StrEnum):
 
 
 class MembershipChange(Value, frozen=True, kw_only=True):
-    kind: ChangeKind
+    kind: MembershipChangeKind
     member: MemberRecord
 
 
-class Configuration(Value, frozen=True, kw_only=True):
+class MembershipConfiguration(Value, frozen=True, kw_only=True):
     members: dict[NodeId, MemberRecord] = {}
     removed: dict[NodeId, MemberRecord] = {}
 
@@ -74,40 +74,44 @@ class Configuration(Value, frozen=True, kw_only=True):
     def ids(self) -> frozenset[NodeId]:
         return frozenset(self.members)
 
-    def after(self, change: MembershipChange) -> Configuration:
+    def with_change(self, change: MembershipChange) -> MembershipConfiguration:
         """Return the configuration after a change. A redundant change produces an equal configuration."""
         members, removed = dict(self.members), dict(self.removed)
         node_id = change.member.node_id
         match change.kind:
-            case ChangeKind.ADD:
+            case MembershipChangeKind.ADD:
                 members[node_id] = change.member
                 removed.pop(node_id, None)
-            case ChangeKind.UPDATE:
+            case MembershipChangeKind.UPDATE:
                 if node_id in members:
                     members[node_id] = change.member
-            case ChangeKind.REMOVE:
+            case MembershipChangeKind.REMOVE:
                 gone = members.pop(node_id, None)
                 if gone is not None:
-                    removed[node_id] = _as_removed(gone, may_return=True)
-            case ChangeKind.ONLY:
+                    removed[node_id] = _make_removed_member_record(gone, may_return=True)
+            case MembershipChangeKind.ONLY:
                 removed.update(
-                    {other: _as_removed(each, may_return=False) for other, each in members.items() if other != node_id}
+                    {
+                        other: _make_removed_member_record(each, may_return=False)
+                        for other, each in members.items()
+                        if other != node_id
+                    }
                 )
                 members = {node_id: change.member}
                 removed.pop(node_id, None)
         while len(removed) > REMOVED_MAX:
             del removed[next(iter(removed))]
-        return Configuration(members=members, removed=removed)
+        return MembershipConfiguration(members=members, removed=removed)
 
 
-class Membership:
+class MembershipHistory:
     """Tracks the Raft membership configuration as the log grows, is truncated, and is compacted."""
 
-    def __init__(self, base: Configuration, base_index: int) -> None:
+    def __init__(self, base: MembershipConfiguration, base_index: int) -> None:
         self._base = base
         self._base_index = base_index
         self._changes: list[tuple[int, MembershipChange]] = []
-        self._set_latest(base)
+        self._set_latest_configuration(base)
 
     @property
     def last_index(self) -> int:
@@ -119,28 +123,28 @@ class Membership:
         if index > self._base_index:
             assert index > self.last_index, f"membership entry {index} after {self.last_index}"
             self._changes.append((index, change))
-            self._set_latest(self.latest.after(change))
+            self._set_latest_configuration(self.latest.with_change(change))
 
-    def cut_from(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         while self._changes and self._changes[-1][0] >= index:
             self._changes.pop()
-        self._set_latest(self.at(self.last_index))
+        self._set_latest_configuration(self.at(self.last_index))
 
-    def at(self, index: int) -> Configuration:
+    def at(self, index: int) -> MembershipConfiguration:
         """Return the membership configuration at a log index, which must not precede that of the base configuration."""
         configuration = self._base
         for at, change in self._changes:
             if at > index:
                 break
-            configuration = configuration.after(change)
+            configuration = configuration.with_change(change)
         return configuration
 
-    def _set_latest(self, configuration: Configuration) -> None:
+    def _set_latest_configuration(self, configuration: MembershipConfiguration) -> None:
         self.latest = configuration
         self.ids = configuration.ids
         """The IDs of the current members, cached because each iteration of the Raft loop reads them several times."""
 
-    def rebase(self, index: int) -> None:
+    def compact_through(self, index: int) -> None:
         """Make the configuration at ``index`` the new base, and discard the changes up to it."""
         if index > self._base_index:
             self._base = self.at(index)
@@ -148,18 +152,18 @@ class Membership:
             self._changes = [(at, change) for at, change in self._changes if at > index]
 
 
-def _as_removed(record: MemberRecord, *, may_return: bool) -> MemberRecord:
+def _make_removed_member_record(record: MemberRecord, *, may_return: bool) -> MemberRecord:
     return replace(record, vocabulary=b"", may_return=may_return)
 
 
-def majority(members: int) -> int:
+def quorum_size(members: int) -> int:
     return members // 2 + 1
 
 
-def may_remove(members: frozenset[NodeId], reachable: frozenset[NodeId], leaving: NodeId) -> bool:
+def can_remove_member(members: frozenset[NodeId], reachable: frozenset[NodeId], leaving: NodeId) -> bool:
     """Return whether the remaining members still have a reachable quorum, as SwarmKit's CanRemoveMember does.
 
     The last member can't be removed.
     """
     rest = members - {leaving}
-    return bool(rest) and len(rest & reachable) >= majority(len(rest))
+    return bool(rest) and len(rest & reachable) >= quorum_size(len(rest))

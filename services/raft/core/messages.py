@@ -195,5 +195,5 @@ def decode(data: bytes) -> AnyMessage:
     return _decoder.decode(data)
 
 
-def as_entries(message: Append) -> list[Entry]:
+def extract_log_entries(message: Append) -> list[Entry]:
     return [Entry._make(item) for item in message.entries]

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.entries import Entries
+from swarmbus.raft.core.entries import InMemoryLog
 from swarmbus.raft.core.messages import Ack, AnyMessage, Append
 
 
-class SentWindow:
+class InflightEntries:
     """Tracks the entries already sent to a peer, so that they aren't resent after every acknowledgment.
 
     On each acknowledgment, pysyncobj resends all later entries, including those still in flight. In measurements, this
@@ -35,7 +35,7 @@ class SentWindow:
         """Assume that the peer received none of the sent entries, so that they are sent again."""
         self._term = 0
 
-    def trim(self, append: Append, log: Entries, now: float) -> Append | None:
+    def drop_already_sent_entries(self, append: Append, log: InMemoryLog, now: float) -> Append | None:
         """Return the part of an append that this peer lacks, or None if it lacks nothing and no heartbeat is due."""
         prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
         if self._term == append.term:
@@ -69,20 +69,20 @@ Post = Callable[[NodeId, AnyMessage], bool]
 
 
 class Outbox:
-    def __init__(self, log: Entries, post: Post, *, heartbeat_s: float) -> None:
+    def __init__(self, log: InMemoryLog, post: Post, *, heartbeat_s: float) -> None:
         self._log = log
         self._post = post
         self._heartbeat_s = heartbeat_s
-        self._windows: dict[NodeId, SentWindow] = {}
+        self._windows: dict[NodeId, InflightEntries] = {}
         self._held: list[tuple[NodeId, AnyMessage]] = []
         self._acks: dict[NodeId, Ack] = {}
 
-    def append(self, peer: NodeId, append: Append, now: float) -> bool:
+    def send_append(self, peer: NodeId, append: Append, now: float) -> bool:
         """Send the unsent part of an append. Return False if the link rejected it."""
         window = self._windows.get(peer)
         if window is None:
-            window = self._windows[peer] = SentWindow(self._heartbeat_s * 0.9)
-        trimmed = window.trim(append, self._log, now)
+            window = self._windows[peer] = InflightEntries(self._heartbeat_s * 0.9)
+        trimmed = window.drop_already_sent_entries(append, self._log, now)
         if trimmed is None:
             return True
         if self._post(peer, trimmed):
@@ -90,7 +90,7 @@ class Outbox:
         window.reset()
         return False
 
-    def hold(self, peer: NodeId, message: AnyMessage) -> None:
+    def hold_until_log_synced(self, peer: NodeId, message: AnyMessage) -> None:
         """Hold a message until the log is synced to disk.
 
         Of the successful acknowledgments for a peer, only the one with the highest term and index is sent.
@@ -109,6 +109,6 @@ class Outbox:
         for peer, message in (*held, *acks.items()):
             self._post(peer, message)
 
-    def reset(self, peer: NodeId) -> None:
+    def reset_inflight(self, peer: NodeId) -> None:
         """Assume that all in-flight messages to this peer are lost."""
         self._windows.pop(peer, None)

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import Reachability
-from swarmbus.raft.core.members import Configuration
+from swarmbus.raft.core.members import MembershipConfiguration
 from swarmbus.raft.core.messages import Hello
 from swarmbus.raft.core.stale_state_detection import ReportedState
 
@@ -24,7 +24,7 @@ therefore comes from a live process on a host that was paused.
 """
 
 
-class _Run(Struct):
+class _PeerProcess(Struct):
     """One process of a member."""
 
     first_at: float
@@ -32,7 +32,7 @@ class _Run(Struct):
     lag: float
     """The smallest observed offset between the process's reported clock and the local clock."""
 
-    def sent_at(self, hello: Hello, now: float) -> float:
+    def estimate_hello_send_time(self, hello: Hello, now: float) -> float:
         """Return the time at which a Hello was sent, on the local clock.
 
         If the Hello has no timestamp, return ``now``.
@@ -44,11 +44,11 @@ class _Run(Struct):
         return now if lag - self.lag > DELAY_MAX_S else hello.sent_at + self.lag
 
 
-class _Peer(Struct):
+class _PeerState(Struct):
     last_contact_at: float
     incarnation: str = ""
     run: str = ""
-    runs: dict[str, _Run] = {}
+    runs: dict[str, _PeerProcess] = {}
     duplicate_at: float = float("-inf")
     """The time of the last message from a process that kept running after a newer process started as the same member."""
     supports_idle: bool = False
@@ -59,15 +59,15 @@ class _Peer(Struct):
     """
 
 
-class Peers:
+class PeerTracker:
     def __init__(self, *, silent_after_s: float) -> None:
         self._silent_after_s = silent_after_s
-        self._peers: dict[NodeId, _Peer] = {}
+        self._peers: dict[NodeId, _PeerState] = {}
 
-    def note_contact(self, node_id: NodeId, now: float) -> None:
+    def record_contact(self, node_id: NodeId, now: float) -> None:
         peer = self._peers.get(node_id)
         if peer is None:
-            self._peers[node_id] = _Peer(last_contact_at=now)
+            self._peers[node_id] = _PeerState(last_contact_at=now)
         else:
             peer.last_contact_at = now
 
@@ -80,13 +80,13 @@ class Peers:
         peer = self._peers.get(node_id)
         return "" if peer is None else peer.incarnation
 
-    def note_hello(self, node_id: NodeId, hello: Hello, now: float) -> bool:
+    def record_hello(self, node_id: NodeId, hello: Hello, now: float) -> bool:
         """Record a Hello, and return whether it comes from a different process or log directory than the previous one."""
-        self.note_contact(node_id, now)
+        self.record_contact(node_id, now)
         peer = self._peers[node_id]
         fresh = (peer.incarnation, peer.run) != (hello.incarnation, hello.run)
-        run = peer.runs.setdefault(hello.run, _Run(now, now - hello.sent_at))
-        sent_at = run.sent_at(hello, now)
+        run = peer.runs.setdefault(hello.run, _PeerProcess(now, now - hello.sent_at))
+        sent_at = run.estimate_hello_send_time(hello, now)
         if any(run.first_at < other.first_at < sent_at for other in peer.runs.values()):
             peer.duplicate_at = now
         if len(peer.runs) > RUNS_MAX:
@@ -95,7 +95,7 @@ class Peers:
         peer.memory = hello.memory
         return fresh
 
-    def has_duplicate(self, node_id: NodeId, now: float) -> bool:
+    def has_duplicate_member(self, node_id: NodeId, now: float) -> bool:
         """Return whether two hosts are running as the same member.
 
         Two live processes imply two hosts, because on one host the old process exits before a new one replaces it.
@@ -103,15 +103,15 @@ class Peers:
         peer = self._peers.get(node_id)
         return peer is not None and now - peer.duplicate_at < DUPLICATE_TIMEOUT_S
 
-    def memories(self) -> list[tuple[NodeId, str, ReportedState]]:
+    def list_reported_states(self) -> list[tuple[NodeId, str, ReportedState]]:
         """Return the node ID, log directory ID, and latest ``ReportedState`` of each peer that has sent one."""
         known = sorted(self._peers.items())
         return [(node_id, peer.incarnation, peer.memory) for node_id, peer in known if peer.memory is not None]
 
-    def doubt(self, node_id: NodeId, *, is_doubted: bool) -> None:
+    def set_suspected_stale(self, node_id: NodeId, *, is_doubted: bool) -> None:
         self._peers[node_id].is_doubted = is_doubted
 
-    def is_doubted(self, node_id: NodeId) -> bool:
+    def is_suspected_stale(self, node_id: NodeId) -> bool:
         peer = self._peers.get(node_id)
         return peer is not None and peer.is_doubted
 
@@ -125,7 +125,7 @@ class Peers:
         if node_id in self._peers:
             self._peers[node_id].supports_idle = False
 
-    def supports_idle(self, node_id: NodeId) -> bool:
+    def supports_idle_heartbeats(self, node_id: NodeId) -> bool:
         """Return whether a peer supports the idle periods that a leader announces."""
         return node_id in self._peers and self._peers[node_id].supports_idle
 
@@ -135,7 +135,7 @@ class Peers:
             return Reachability.UNKNOWN
         return Reachability.REACHABLE if now - peer.last_contact_at < self._silent_after_s else Reachability.UNREACHABLE
 
-    def is_recorded_member(self, node_id: NodeId, configuration: Configuration) -> bool:
+    def is_recorded_member(self, node_id: NodeId, configuration: MembershipConfiguration) -> bool:
         """Return whether a sender matches its membership record, in both its node ID and its log directory ID."""
         record = configuration.members.get(node_id)
         if record is None:

@@ -23,7 +23,7 @@ _OP_BYTES = 48
 """The approximate size of an operation, excluding its object."""
 
 
-def size_of(transaction: Transaction) -> int:
+def estimate_transaction_size(transaction: Transaction) -> int:
     size = len(transaction.client)
     for op in transaction.ops:
         size += _OP_BYTES + len(op.id) + len(op.object)

@@ -19,13 +19,13 @@ from collections.abc import Callable
 from msgspec import Struct, field
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.members import majority
+from swarmbus.raft.core.members import quorum_size
 
 ReadCallback = Callable[[int | None], None]
 """Receives the read index, or None if leadership wasn't confirmed."""
 
 
-class _Round(Struct):
+class _ReadIndexRound(Struct):
     number: int
     term: int
     started_at: float
@@ -48,11 +48,11 @@ class ReadIndex:
         self._retry_s = retry_s
         self._pinged_at = 0.0
         self._waiting: list[ReadCallback] = []
-        self._rounds: dict[int, _Round] = {}
+        self._rounds: dict[int, _ReadIndexRound] = {}
         self._number = 0
 
     @property
-    def busy(self) -> bool:
+    def has_pending_reads(self) -> bool:
         return bool(self._waiting or self._rounds)
 
     @property
@@ -60,43 +60,43 @@ class ReadIndex:
         """Whether any round is waiting for responses."""
         return bool(self._rounds)
 
-    def add(self, callback: ReadCallback) -> None:
+    def enqueue_read(self, callback: ReadCallback) -> None:
         self._waiting.append(callback)
 
     def start_round(self, leading: LeaderState, now: float) -> int | None:
         """Start a round for the waiting reads. Return the round number to ping with, or None if no ping is needed."""
         callbacks, self._waiting = self._waiting, []
         if leading.term is None:
-            _complete_all(callbacks, None)
+            _run_read_callbacks(callbacks, None)
             return None
         if callbacks:
             self._number += 1
-            self._rounds[self._number] = _Round(self._number, leading.term, now, callbacks)
+            self._rounds[self._number] = _ReadIndexRound(self._number, leading.term, now, callbacks)
         elif not self._rounds or now - self._pinged_at < self._retry_s:
             return None
         self._pinged_at = now
         return self._number
 
-    def confirm(self, member: NodeId, term: int, number: int) -> None:
+    def record_ping_response(self, member: NodeId, term: int, number: int) -> None:
         """Record a member's response to a ping, for all rounds that had started when the ping was sent."""
         for round_ in self._rounds.values():
             if round_.number <= number and round_.term == term:
                 round_.confirmed_by.add(member)
 
-    def settle(self, leading: LeaderState, members: frozenset[NodeId], now: float) -> None:
+    def complete_finished_rounds(self, leading: LeaderState, members: frozenset[NodeId], now: float) -> None:
         """Complete every round that is confirmed, has lost its leadership, or has timed out."""
         for round_ in list(self._rounds.values()):
             if leading.term != round_.term or now - round_.started_at > self._timeout_s:
                 del self._rounds[round_.number]
-                _complete_all(round_.callbacks, None)
-            elif self._confirmed(round_, members) and leading.commit_term == leading.term:
+                _run_read_callbacks(round_.callbacks, None)
+            elif self._is_confirmed_by_quorum(round_, members) and leading.commit_term == leading.term:
                 del self._rounds[round_.number]
-                _complete_all(round_.callbacks, leading.commit_index)
+                _run_read_callbacks(round_.callbacks, leading.commit_index)
 
-    def _confirmed(self, round_: _Round, members: frozenset[NodeId]) -> bool:
-        return len((round_.confirmed_by | {self._me}) & members) >= majority(len(members))
+    def _is_confirmed_by_quorum(self, round_: _ReadIndexRound, members: frozenset[NodeId]) -> bool:
+        return len((round_.confirmed_by | {self._me}) & members) >= quorum_size(len(members))
 
 
-def _complete_all(callbacks: list[ReadCallback], index: int | None) -> None:
+def _run_read_callbacks(callbacks: list[ReadCallback], index: int | None) -> None:
     for callback in callbacks:
         callback(index)

@@ -14,8 +14,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from swarmbus.kit.errors import DataLoss
-from swarmbus.raft.core.entries import Entries, Entry
-from swarmbus.raft.core.messages import Append, as_entries
+from swarmbus.raft.core.entries import Entry, InMemoryLog
+from swarmbus.raft.core.messages import Append, extract_log_entries
 
 QUORUM_REVERTED_MESSAGE = (
     "entry {} is committed on this manager, but the other managers continued without it: most of them were "
@@ -27,7 +27,7 @@ them.
 """
 
 
-class Repaired(Struct, frozen=True, kw_only=True):
+class SanitizedAppend(Struct, frozen=True, kw_only=True):
     """An append that is safe to pass to pysyncobj."""
 
     prev_index: int
@@ -38,11 +38,11 @@ class Repaired(Struct, frozen=True, kw_only=True):
     """If set, the highest index to acknowledge. Later entries stay in the log, but may not match the leader's."""
 
 
-def repair(log: Entries, commit_index: int, append: Append) -> Repaired:
+def sanitize_append(log: InMemoryLog, commit_index: int, append: Append) -> SanitizedAppend:
     """Return the append without the entries that the log already has. ``commit_index`` is the receiver's."""
-    entries = as_entries(append)
+    entries = extract_log_entries(append)
     if log.term_at(append.prev_index) != append.prev_term:
-        return Repaired(
+        return SanitizedAppend(
             prev_index=append.prev_index,
             prev_term=append.prev_term,
             entries=entries,
@@ -53,23 +53,23 @@ def repair(log: Entries, commit_index: int, append: Append) -> Repaired:
         known += 1
     verified = append.prev_index + known
     rest = entries[known:]
-    if not rest and verified < log.last:
-        return Repaired(
-            prev_index=log.last,
+    if not rest and verified < log.last_index:
+        return SanitizedAppend(
+            prev_index=log.last_index,
             prev_term=log.last_term,
             entries=[],
             commit_index=min(append.commit_index, verified),
             verified=verified,
         )
-    if rest and verified < min(commit_index, log.last):
+    if rest and verified < min(commit_index, log.last_index):
         raise DataLoss(QUORUM_REVERTED_MESSAGE.format(verified + 1))
     verified_term = log.term_at(verified)
     assert verified_term is not None
-    return Repaired(prev_index=verified, prev_term=verified_term, entries=rest, commit_index=append.commit_index)
+    return SanitizedAppend(prev_index=verified, prev_term=verified_term, entries=rest, commit_index=append.commit_index)
 
 
-def resume_at(log: Entries, commit_index: int, wanted: int) -> int:
+def compute_resume_index(log: InMemoryLog, commit_index: int, wanted: int) -> int:
     """Return the index at which the leader should resume after a rejection: the first uncommitted entry."""
-    if wanted > log.last:
+    if wanted > log.last_index:
         return wanted
-    return min(wanted, max(commit_index, log.first) + 1)
+    return min(wanted, max(commit_index, log.first_index) + 1)

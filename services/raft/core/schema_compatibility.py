@@ -21,10 +21,10 @@ from msgspec import inspect
 
 from swarmbus.kit.errors import Outdated
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.state.packed import CreatedTasks, PackedTasks, StatusColumns, UpdatedTasks, decode_packed
+from swarmbus.kit.state.packed import CreatedTasks, PackedTasks, StatusColumns, UpdatedTasks, decode_packed_tasks
 from swarmbus.kit.state.tables import TYPES, decode_object
-from swarmbus.kit.state.transaction import Action, Change, ConflictReason, Op, Transaction, TxConflict
-from swarmbus.raft.core.members import Configuration
+from swarmbus.kit.state.transaction import Action, ConflictReason, Op, StoredObjectChange, Transaction, TxConflict
+from swarmbus.raft.core.members import MembershipConfiguration
 
 BYTES_MAX = 1 << 20
 """The maximum size of a decompressed vocabulary (the list of schema names). This release's is about 10 kB."""
@@ -45,7 +45,7 @@ msgspec's ``rename`` option.
 
 
 @cache
-def own_vocabulary() -> Vocabulary:
+def collect_supported_schema_names() -> Vocabulary:
     terms: set[str] = set()
     known: set[type] = set()
     waiting: list[object] = list(inspect.multi_type_info((Transaction, PackedTasks, *TYPES.values())))
@@ -54,7 +54,7 @@ def own_vocabulary() -> Vocabulary:
         if isinstance(kind, inspect.StructType):
             if kind.cls not in known:
                 known.add(kind.cls)
-                name = _name(kind.cls)
+                name = _type_schema_name(kind.cls)
                 terms.add(name)
                 for field in kind.fields:
                     terms.add(f"{name}.{field.encode_name}")
@@ -62,7 +62,7 @@ def own_vocabulary() -> Vocabulary:
                     if field.default_factory not in _LEFT_OUT:
                         terms.add(_default_value_term(field.encode_name, field.default_factory()))
         elif isinstance(kind, inspect.EnumType):
-            terms.update(map(_enum_term, kind.cls))
+            terms.update(map(_enum_schema_name, kind.cls))
         elif isinstance(kind, inspect.Type):
             for name in kind.__struct_fields__:
                 part = getattr(kind, name)
@@ -70,40 +70,40 @@ def own_vocabulary() -> Vocabulary:
     return frozenset(terms)
 
 
-def pack(terms: Vocabulary) -> bytes:
+def compress_schema_names(terms: Vocabulary) -> bytes:
     return zlib.compress("\n".join(sorted(terms)).encode())
 
 
 @cache
-def unpack(data: bytes) -> Vocabulary:
+def decompress_schema_names(data: bytes) -> Vocabulary:
     return frozenset(zlib.decompressobj().decompress(data, BYTES_MAX).decode().split("\n"))
 
 
-def outdated(where: str, reason: str) -> Outdated:
+def make_outdated_version_error(where: str, reason: str) -> Outdated:
     return Outdated(
         f"{where} was written by a newer version of swarmbus, and this version can't read it: {reason}. Nothing was "
         "changed. Install the version that the other managers run, and start this node again"
     )
 
 
-class Versions:
+class SchemaCompatibility:
     """Compares the schema names that this member supports (its vocabulary) with those of the other members."""
 
     def __init__(self) -> None:
         self._known_elsewhere: Vocabulary = frozenset()
-        self._last_configuration: Configuration | None = None
+        self._last_configuration: MembershipConfiguration | None = None
         self._older_members: tuple[tuple[NodeId, Vocabulary], ...] = ()
         """The members that run an older release, each with the schema names that it doesn't support."""
 
     @property
-    def is_behind(self) -> bool:
+    def is_local_schema_outdated(self) -> bool:
         """Whether any member has ever supported schema names that this release lacks.
 
         If so, all applied data must be checked.
         """
         return bool(self._known_elsewhere)
 
-    def update_members(self, configuration: Configuration) -> None:
+    def update_members(self, configuration: MembershipConfiguration) -> None:
         """Record the schema names that each member supports. Does nothing if the membership is unchanged."""
         if configuration is self._last_configuration:
             return
@@ -111,23 +111,23 @@ class Versions:
         older_members = []
         for node_id, record in configuration.members.items():
             if record.vocabulary:
-                theirs, ours = unpack(record.vocabulary), own_vocabulary()
+                theirs, ours = decompress_schema_names(record.vocabulary), collect_supported_schema_names()
                 self._known_elsewhere |= theirs - ours
                 if not ours <= theirs:
                     older_members.append((node_id, ours - theirs))
         self._older_members = tuple(older_members)
 
-    def find_conflict(self, transaction: Transaction) -> TxConflict | None:
+    def check_members_support(self, transaction: Transaction) -> TxConflict | None:
         """Return a conflict if a member doesn't support the transaction."""
         for node_id, lacking in self._older_members:
             for op in transaction.ops:
-                term = next((term for term in required_terms(op) if term in lacking), None)
+                term = next((term for term in required_schema_names(op) if term in lacking), None)
                 if term is not None:
                     message = f"manager {node_id} runs an older version, which does not know {term!r}: upgrade it first, or remove it"
                     return TxConflict(reason=ConflictReason.TOO_NEW, table=op.table, id=op.id, message=message)
         return None
 
-    def check(self, where: str, items: Iterable[Op | Change]) -> None:
+    def check_changes_storable(self, where: str, items: Iterable[Op | StoredObjectChange]) -> None:
         """Verify that this build can store these changes without losing data. Raises Outdated."""
         for item in items:
             if item.action is Action.REMOVE:
@@ -136,14 +136,16 @@ class Versions:
             try:
                 reencoded = msgspec.msgpack.encode(_read(item))
             except (msgspec.DecodeError, RecursionError) as error:
-                raise outdated(location, str(error)) from None
-            for path, value in _dropped_fields(msgspec.msgpack.decode(item.object), msgspec.msgpack.decode(reencoded)):
+                raise make_outdated_version_error(location, str(error)) from None
+            for path, value in _find_dropped_fields(
+                msgspec.msgpack.decode(item.object), msgspec.msgpack.decode(reencoded)
+            ):
                 if _default_value_term(path.rpartition(".")[2], value) not in self._known_elsewhere:
-                    raise outdated(location, f"this release has no field {path}")
+                    raise make_outdated_version_error(location, f"this release has no field {path}")
 
 
-def _read(item: Op | Change) -> msgspec.Struct:
-    return decode_packed(item.object) if item.action is Action.TASKS else decode_object(item.table, item.object)
+def _read(item: Op | StoredObjectChange) -> msgspec.Struct:
+    return decode_packed_tasks(item.object) if item.action is Action.TASKS else decode_object(item.table, item.object)
 
 
 def _default_value_term(field: str, value: object) -> str:
@@ -151,7 +153,7 @@ def _default_value_term(field: str, value: object) -> str:
     return f"{field} is {msgspec.json.encode(value).decode()}"
 
 
-def _dropped_fields(original: object, reencoded: object, path: str = "") -> Iterator[tuple[str, object]]:
+def _find_dropped_fields(original: object, reencoded: object, path: str = "") -> Iterator[tuple[str, object]]:
     """Yield the path and value of each field that re-encoding dropped.
 
     Extra items at the end of an array are ignored, because arrays also contain fields with default values.
@@ -162,59 +164,59 @@ def _dropped_fields(original: object, reencoded: object, path: str = "") -> Iter
             if name not in reencoded:
                 yield field_path, value
             else:
-                yield from _dropped_fields(value, reencoded[name], field_path)
+                yield from _find_dropped_fields(value, reencoded[name], field_path)
     elif isinstance(original, list) and isinstance(reencoded, list):
         for one, other in zip(original, reencoded, strict=False):
-            yield from _dropped_fields(one, other, path)
+            yield from _find_dropped_fields(one, other, path)
 
 
-def required_terms(op: Op) -> Iterator[str]:
+def required_schema_names(op: Op) -> Iterator[str]:
     """Yield the schema names that a release must support to apply an operation."""
-    yield from _value_terms(op)
+    yield from _iter_value_schema_names(op)
     if op.object:
         # Skip a malformed object here. It is rejected when the operation is applied.
         with suppress(msgspec.DecodeError, RecursionError):
-            yield from _value_terms(_read(op))
+            yield from _iter_value_schema_names(_read(op))
 
 
-def _value_terms(value: object) -> Iterator[str]:
+def _iter_value_schema_names(value: object) -> Iterator[str]:
     """Yield the schema names (types, fields, and enum values) that a value uses.
 
     Fields with default values are skipped.
     """
     if isinstance(value, msgspec.Struct):
-        yield _name(type(value))
-        for name, term, default in _fields(type(value)):
+        yield _type_schema_name(type(value))
+        for name, term, default in _get_struct_fields(type(value)):
             part = getattr(value, name)
             if part != default:
                 yield term
-                yield from _value_terms(part)
+                yield from _iter_value_schema_names(part)
     elif isinstance(value, Enum):
-        yield _enum_term(value)
+        yield _enum_schema_name(value)
     elif isinstance(value, dict):
         for each in (*value, *value.values()):
-            yield from _value_terms(each)
+            yield from _iter_value_schema_names(each)
     elif isinstance(value, tuple):
         for each in value:
-            yield from _value_terms(each)
+            yield from _iter_value_schema_names(each)
 
 
 @cache
-def _fields(kind: type[msgspec.Struct]) -> tuple[tuple[str, str, object], ...]:
+def _get_struct_fields(kind: type[msgspec.Struct]) -> tuple[tuple[str, str, object], ...]:
     """Return the attribute name, schema name, and default value of each field of a struct."""
     return tuple(
         (
             field.name,
-            f"{_name(kind)}.{field.encode_name}",
+            f"{_type_schema_name(kind)}.{field.encode_name}",
             field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory(),
         )
         for field in msgspec.structs.fields(kind)
     )
 
 
-def _enum_term(value: Enum) -> str:
-    return f"{_name(type(value))} {value.value}"
+def _enum_schema_name(value: Enum) -> str:
+    return f"{_type_schema_name(type(value))} {value.value}"
 
 
-def _name(kind: type) -> str:
+def _type_schema_name(kind: type) -> str:
     return _FIRST_NAMES.get(kind, kind.__name__)

@@ -9,48 +9,48 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from swarmbus.kit.state.audit import Block
+from swarmbus.kit.state.audit import AuditBlock
 from swarmbus.kit.state.sessions import ClientSession
-from swarmbus.kit.state.state import FrozenState, State
-from swarmbus.kit.state.transaction import Change
-from swarmbus.raft.core.members import Configuration
-from swarmbus.raft.core.schema_compatibility import Versions, outdated
+from swarmbus.kit.state.state import StateSnapshot, StoreState
+from swarmbus.kit.state.transaction import StoredObjectChange
+from swarmbus.raft.core.members import MembershipConfiguration
+from swarmbus.raft.core.schema_compatibility import SchemaCompatibility, make_outdated_version_error
 
 PART_BYTES = 192 << 10
 """Target size of a batch of objects, chosen so that a part fits in a stream's flow control window."""
 _CHANGE_BYTES = 80
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True):
+class SnapshotPart(msgspec.Struct, array_like=True, frozen=True):
     """Base class of a snapshot's parts."""
 
 
-class Head(Part, tag=1, frozen=True):
+class Head(SnapshotPart, tag=1, frozen=True):
     """The last log entry in the snapshot, and the membership at that entry."""
 
     index: int
     term: int
     version: int
-    configuration: Configuration
+    configuration: MembershipConfiguration
 
 
-class Objects(Part, tag=2, frozen=True):
-    changes: tuple[Change, ...]
+class Objects(SnapshotPart, tag=2, frozen=True):
+    changes: tuple[StoredObjectChange, ...]
 
 
-class AuditPart(Part, tag=5, frozen=True):
+class AuditPart(SnapshotPart, tag=5, frozen=True):
     """A block of the audit log. Blocks are in order, and precede the objects."""
 
-    block: Block
+    block: AuditBlock
 
 
-class Sessions(Part, tag=3, frozen=True):
+class Sessions(SnapshotPart, tag=3, frozen=True):
     """One client's cached transaction results."""
 
     session: ClientSession
 
 
-class End(Part, tag=4, frozen=True):
+class End(SnapshotPart, tag=4, frozen=True):
     """The number of objects and sessions in the snapshot."""
 
     objects: int
@@ -63,15 +63,15 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[AnyPart] = msgspec.msgpack.Decoder(AnyPart)
 
 
-class BrokenSnapshot(Exception):
+class CorruptSnapshotError(Exception):
     """The parts don't form a complete snapshot."""
 
 
-def encode_parts(head: Head, frozen: FrozenState, audit: Iterable[Block] = ()) -> Iterator[bytes]:
+def encode_parts(head: Head, frozen: StateSnapshot, audit: Iterable[AuditBlock] = ()) -> Iterator[bytes]:
     yield _encoder.encode(head)
     for block in audit:
         yield _encoder.encode(AuditPart(block))
-    batch: list[Change] = []
+    batch: list[StoredObjectChange] = []
     size = objects = 0
     for change in frozen.changes():
         batch.append(change)
@@ -87,28 +87,28 @@ def encode_parts(head: Head, frozen: FrozenState, audit: Iterable[Block] = ()) -
     yield _encoder.encode(End(objects, len(frozen.sessions)))
 
 
-class Assembly:
+class SnapshotAssembler:
     """Rebuilds the cluster state from the payloads of a snapshot, which must be added in order."""
 
     def __init__(self) -> None:
         self.head: Head | None = None
-        self.state = State()
-        self.audit: list[Block] = []
+        self.state = StoreState()
+        self.audit: list[AuditBlock] = []
         self.whole = False
-        self._versions = Versions()
+        self._versions = SchemaCompatibility()
         self._objects = 0
         self._sessions: list[ClientSession] = []
 
-    def add(self, payload: bytes) -> None:
+    def add_payload(self, payload: bytes) -> None:
         """Add the next payload; raises BrokenSnapshot, or Outdated when a newer version wrote it."""
         try:
             part = _decoder.decode(payload)
         except msgspec.MsgspecError as error:
-            if self._versions.is_behind:
-                raise outdated("the snapshot", str(error)) from None
-            raise BrokenSnapshot(str(error)) from error
+            if self._versions.is_local_schema_outdated:
+                raise make_outdated_version_error("the snapshot", str(error)) from None
+            raise CorruptSnapshotError(str(error)) from error
         if self.whole or isinstance(part, Head) != (self.head is None):
-            raise BrokenSnapshot(f"the Raft snapshot has an unexpected {type(part).__name__} part")
+            raise CorruptSnapshotError(f"the Raft snapshot has an unexpected {type(part).__name__} part")
         match part:
             case Head():
                 self.head = part
@@ -116,9 +116,9 @@ class Assembly:
             case AuditPart():
                 self.audit.append(part.block)
             case Objects():
-                if self._versions.is_behind:
-                    self._versions.check("the snapshot", part.changes)
-                self.state.absorb(0, part.changes, 0.0)
+                if self._versions.is_local_schema_outdated:
+                    self._versions.check_changes_storable("the snapshot", part.changes)
+                self.state.apply_committed_changes(0, part.changes, 0.0)
                 self._objects += len(part.changes)
             case Sessions():
                 self._sessions.append(part.session)
@@ -128,10 +128,10 @@ class Assembly:
     def _finish(self, end: End) -> None:
         assert self.head is not None
         if (end.objects, end.sessions) != (self._objects, len(self._sessions)):
-            raise BrokenSnapshot(
+            raise CorruptSnapshotError(
                 "the Raft snapshot's contents don't match its trailer: "
                 f"{self._objects} objects instead of {end.objects}"
             )
-        self.state.absorb(self.head.version, (), 0.0)
+        self.state.apply_committed_changes(self.head.version, (), 0.0)
         self.state.sessions.load(tuple(self._sessions))
         self.whole = True

@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.members import majority
+from swarmbus.raft.core.members import quorum_size
 
 PEERS_MAX = 64
 """The maximum number of peers with handshake counters. Only non-members are evicted, least recently contacted first."""
@@ -57,7 +57,7 @@ class ReportedState(Struct, array_like=True, frozen=True):
     """Whether the member was found to have stale state and hasn't caught up yet."""
 
 
-def knows_more(theirs: ReportedState, them: str, mine: ReportedState, me: str) -> bool:
+def peer_reports_data_loss(theirs: ReportedState, them: str, mine: ReportedState, me: str) -> bool:
     """Return whether a peer's report shows that member ``me`` has lost data that it acknowledged.
 
     ``them`` and ``me`` are incarnations (log directory IDs), and ``theirs`` and ``mine`` are their reported states.
@@ -99,7 +99,7 @@ class HandshakeCounters:
         """
         mine = self._counters.pop(them, HandshakeCounter())
         theirs = reported.meetings.get(self.me, HandshakeCounter())
-        if not self.is_older and knows_more(reported, them, ReportedState({them: mine}, last), self.me):
+        if not self.is_older and peer_reports_data_loss(reported, them, ReportedState({them: mine}, last), self.me):
             self.is_older = self.must_be_written = True
         written, seen = mine.written, max(mine.seen, theirs.written)
         if not self.is_older:
@@ -113,11 +113,11 @@ class HandshakeCounters:
         for them in non_members[: max(0, len(self._counters) - PEERS_MAX)]:
             del self._counters[them]
 
-    def note_disconnect(self, them: str) -> None:
+    def record_disconnect(self, them: str) -> None:
         """Record a disconnect, so that the peer's next message counts as a handshake."""
         self._counted_at.pop(them, None)
 
-    def catch_up(self, reports: Mapping[str, ReportedState]) -> None:
+    def mark_caught_up(self, reports: Mapping[str, ReportedState]) -> None:
         """Clear the stale flag after this member has caught up, and adopt the handshake counts that its peers recorded
         for it.
         """
@@ -129,11 +129,11 @@ class HandshakeCounters:
             )
             self._counters[them] = HandshakeCounter(max(mine.written, theirs.seen), mine.seen, mine.reached)
 
-    def to_write(self) -> dict[str, HandshakeCounter]:
-        """Return the counters to store. Call ``note_written`` after they are on disk."""
+    def get_counters_to_persist(self) -> dict[str, HandshakeCounter]:
+        """Return the counters to store. Call ``mark_persisted`` after they are on disk."""
         return self._counters
 
-    def note_written(self) -> None:
+    def mark_persisted(self) -> None:
         self._written = {them: counter.written for them, counter in self._counters.items()}
         self.must_be_written = False
 
@@ -145,12 +145,12 @@ class HandshakeCounters:
         }
         return ReportedState(durable, last, applied, self.is_older)
 
-    def has_update_for(self, them: str, reported: ReportedState) -> bool:
+    def has_update_for_peer(self, them: str, reported: ReportedState) -> bool:
         """Return whether a peer has yet to receive the latest handshake count that this member has stored."""
         return reported.meetings.get(self.me, HandshakeCounter()).seen < self._written.get(them, 0)
 
 
-class Ballot(Struct, frozen=True):
+class VoteTally(Struct, frozen=True):
     """The votes for a candidate.
 
     Each has the voter's reported state, or None if the voter's release has no handshake counters.
@@ -159,21 +159,21 @@ class Ballot(Struct, frozen=True):
     me: NodeId
     votes: Mapping[NodeId, ReportedState | None]
 
-    def elects(self, members: Mapping[NodeId, str]) -> bool:
+    def wins_election(self, members: Mapping[NodeId, str]) -> bool:
         """Return whether these votes elect the candidate. ``members`` maps node IDs to log directory IDs.
 
         The candidate needs either the votes of all members, or a quorum of votes from members without stale state. In
         the second case, the candidate itself must not be stale.
         """
-        if self.is_everybodys(members):
+        if self.is_unanimous(members):
             return True
-        current = self._current_voters(members)
-        return self.me in current and len(current) >= majority(len(members))
+        current = self._find_non_stale_voters(members)
+        return self.me in current and len(current) >= quorum_size(len(members))
 
-    def is_everybodys(self, members: Mapping[NodeId, str]) -> bool:
+    def is_unanimous(self, members: Mapping[NodeId, str]) -> bool:
         return members.keys() <= self.votes.keys()
 
-    def _current_voters(self, members: Mapping[NodeId, str]) -> set[NodeId]:
+    def _find_non_stale_voters(self, members: Mapping[NodeId, str]) -> set[NodeId]:
         """Return the voters that aren't stale according to any other voter."""
         reported = {voter: memory for voter, memory in self.votes.items() if voter in members}
         return {
@@ -183,7 +183,7 @@ class Ballot(Struct, frozen=True):
             or not (
                 memory.is_older
                 or any(
-                    theirs is not None and knows_more(theirs, members[them], memory, members[voter])
+                    theirs is not None and peer_reports_data_loss(theirs, members[them], memory, members[voter])
                     for them, theirs in reported.items()
                     if them != voter
                 )

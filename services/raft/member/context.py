@@ -10,18 +10,18 @@ from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.raft.core import messages
 from swarmbus.raft.core.adaptive_timeout import AdaptiveTimeout
-from swarmbus.raft.core.catch_up import CatchUp
+from swarmbus.raft.core.catch_up import CatchUpTracker
 from swarmbus.raft.core.divergence_check import DivergenceCheck
-from swarmbus.raft.core.elections import Elections, LocalState
+from swarmbus.raft.core.elections import ElectionTracker, VoterState
 from swarmbus.raft.core.members import MemberRecord
 from swarmbus.raft.core.messages import AnyMessage
 from swarmbus.raft.core.outbox import Outbox
-from swarmbus.raft.core.peers import Peers
+from swarmbus.raft.core.peers import PeerTracker
 from swarmbus.raft.core.stale_state_detection import LogPosition, ReportedState
-from swarmbus.raft.core.state_machine import Machine
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
 from swarmbus.raft.member.handshake_counters import CounterFile
 from swarmbus.raft.member.log import Log
-from swarmbus.raft.member.pysyncobj_adapter import Consensus, Owner, Timing
+from swarmbus.raft.member.pysyncobj_adapter import Consensus, ConsensusCallbacks, RaftTimeouts
 
 DISCONNECT_ELAPSED_FRACTION = 0.5
 """When the connection to the leader closes, this fraction of the minimum election timeout is treated as already
@@ -43,11 +43,11 @@ class MemberContext:
         run: str,
         counter_file: CounterFile,
         log: Log,
-        machine: Machine,
-        timing: Timing,
+        machine: ReplicatedStateMachine,
+        timing: RaftTimeouts,
         clock: Clock,
         post: Post,
-        owner: Owner,
+        owner: ConsensusCallbacks,
     ) -> None:
         self.record = record
         self.me = record.node_id
@@ -57,8 +57,8 @@ class MemberContext:
         self.machine = machine
         self.timing = timing
         self.clock = clock
-        self.peers = Peers(silent_after_s=timing.silent_after_s)
-        self.elections = Elections(shortest_timeout_s=timing.election_timeout_min_s)
+        self.peers = PeerTracker(silent_after_s=timing.silent_after_s)
+        self.elections = ElectionTracker(shortest_timeout_s=timing.election_timeout_min_s)
         self._adaptive_timeout = AdaptiveTimeout(timing.election_timeout_min_s)
         self._base_timing = timing
         self._factor = 1.0
@@ -68,7 +68,7 @@ class MemberContext:
         self._addressed: set[NodeId] = set()
         """Peers that were sent a message since the last round of hello messages."""
         self.agreement = DivergenceCheck()
-        self.catch_up_state = CatchUp(clock.monotonic())
+        self.catch_up_state = CatchUpTracker(clock.monotonic())
         self.outbox = Outbox(log.entries, self.send_now, heartbeat_s=timing.heartbeat_s)
         self.expelled = False
         """Whether a peer reported that this member was removed from the cluster. The next message from a leader clears
@@ -79,9 +79,9 @@ class MemberContext:
         self._post = post
         self.consensus = Consensus(me=self.me, members=log.membership.ids, log=log, timing=timing, owner=owner)
         if machine.applied_index:
-            self.consensus.reset_to(machine.applied_index)
+            self.consensus.reset_to_snapshot(machine.applied_index)
         else:
-            machine.applied_index = log.entries.first
+            machine.applied_index = log.entries.first_index
         log.sync()
 
     def change_incarnation(self, record: MemberRecord) -> None:
@@ -90,17 +90,17 @@ class MemberContext:
         The log is kept.
         """
         self.record = record
-        self.counter_file.change_incarnation(record.incarnation)
+        self.counter_file.reset_for_new_incarnation(record.incarnation)
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member considers itself the leader."""
-        return self.consensus.leads
+        return self.consensus.is_leader
 
     @property
     def leader(self) -> NodeId | None:
         """The known leader, or None if it hasn't sent a message for twice the maximum election timeout."""
-        if self.leads:
+        if self.is_leader:
             return self.me
         silent_s = self.clock.monotonic() - self.elections.leader_contact_at
         return self.consensus.leader if silent_s < 2 * self.timing.election_timeout_max_s else None
@@ -111,7 +111,7 @@ class MemberContext:
         return self.log.membership.ids
 
     @property
-    def others(self) -> list[NodeId]:
+    def other_member_ids(self) -> list[NodeId]:
         return sorted(self.member_ids - {self.me})
 
     @property
@@ -121,24 +121,24 @@ class MemberContext:
         return mine is not None and mine.incarnation == self.record.incarnation
 
     @property
-    def incarnations(self) -> dict[NodeId, str]:
+    def incarnation_ids_by_node(self) -> dict[NodeId, str]:
         """The incarnation (log directory ID) of each member, by node ID."""
         return {node_id: record.incarnation for node_id, record in self.log.membership.latest.members.items()}
 
     @property
-    def is_older(self) -> bool:
+    def is_stale(self) -> bool:
         """Whether this member is stale: it has lost data that it acknowledged."""
         return self.counter_file.counters.is_older
 
     @property
-    def memory(self) -> ReportedState:
+    def reported_state(self) -> ReportedState:
         """The handshake counters and log positions that this member reports to its peers, for stale state detection."""
         entries, applied = self.log.entries, self.machine.applied_index
-        return self.counter_file.counters.memory(self.log_end, (entries.term_at(applied) or 0, applied))
+        return self.counter_file.counters.memory(self.last_log_position, (entries.term_at(applied) or 0, applied))
 
     @property
-    def log_end(self) -> LogPosition:
-        return self.log.entries.last_term, self.log.entries.last
+    def last_log_position(self) -> LogPosition:
+        return self.log.entries.last_term, self.log.entries.last_index
 
     @property
     def term(self) -> int:
@@ -152,39 +152,41 @@ class MemberContext:
     def ready(self) -> bool:
         """Whether this member is the leader, has committed an entry in its term, and has applied all committed entries."""
         committed = self.log.entries.term_at(self.commit_index)
-        return self.leads and committed == self.term and self.machine.applied_index == self.commit_index
+        return self.is_leader and committed == self.term and self.machine.applied_index == self.commit_index
 
     @property
     def state_name(self) -> str:
         """The member's status: ``follower``, ``candidate``, ``leader``, ``joining``, ``older`` (stale), or ``removed``."""
-        if self.leads:
+        if self.is_leader:
             return "leader"
         gone = self.log.membership.latest.removed.get(self.me)
         if self.expelled or (gone is not None and gone.incarnation == self.record.incarnation):
             return "removed"
         if not self.is_member:
             return "joining"
-        if self.is_older:
+        if self.is_stale:
             return "older"
         return "follower" if self.consensus.leader is not None else "candidate"
 
     @property
-    def voter_state(self) -> LocalState:
+    def voter_state(self) -> VoterState:
         entries = self.log.entries
-        return LocalState(term=self.term, last_index=entries.last, last_term=entries.last_term, leads=self.leads)
+        return VoterState(
+            term=self.term, last_index=entries.last_index, last_term=entries.last_term, leads=self.is_leader
+        )
 
-    def note_delay(self, delay_s: float) -> None:
+    def record_scheduling_delay(self, delay_s: float) -> None:
         """Record a scheduling delay of this process, or a gap between messages from a live leader."""
-        self._adaptive_timeout.note(delay_s, self.clock.monotonic())
+        self._adaptive_timeout.record_scheduling_delay(delay_s, self.clock.monotonic())
         self._adjust_timeouts()
 
-    def _miss_leader(self) -> None:
+    def _on_leader_disconnected(self) -> None:
         """Shorten the election timer. The connection to the leader closed, so its process has probably exited."""
         silent_s = self._base_timing.election_timeout_min_s * DISCONNECT_ELAPSED_FRACTION
         too_late_s = self.elections.leader_contact_at - (self.clock.monotonic() - silent_s)
         if too_late_s > 0:
             self.elections.leader_contact_at -= too_late_s
-            self.consensus.wait_longer(-too_late_s)
+            self.consensus.postpone_election(-too_late_s)
 
     def _adjust_timeouts(self) -> None:
         """Apply the load-based timeout multiplier, but only while this member is the leader or is connected to the
@@ -193,19 +195,21 @@ class MemberContext:
         Longer timeouts don't delay the detection of a crashed leader, because its connection closes immediately.
         """
         leader = self.consensus.leader
-        factor = self._adaptive_timeout.factor if leader == self.me or (leader and self.linked(leader)) else 1.0
+        factor = (
+            self._adaptive_timeout.factor if leader == self.me or (leader and self.is_connected_to(leader)) else 1.0
+        )
         if factor != self._factor:
-            self.timing = self._base_timing.stretched(factor)
+            self.timing = self._base_timing.with_scaled_timeouts(factor)
             self.elections.shortest_timeout_s = self.timing.election_timeout_min_s
             self.consensus.update_timing(
                 self.timing, since=self.elections.leader_contact_at, change=factor / self._factor
             )
             self._factor = factor
 
-    def linked(self, node_id: NodeId) -> bool:
+    def is_connected_to(self, node_id: NodeId) -> bool:
         return node_id in self._linked_at
 
-    def reachable(self, node_id: NodeId) -> bool:
+    def is_reachable(self, node_id: NodeId) -> bool:
         """Return whether a member is responding. Always true for this member."""
         now = self.clock.monotonic()
         return node_id == self.me or self.peers.reachability(node_id, now) is Reachability.REACHABLE
@@ -213,8 +217,8 @@ class MemberContext:
     def counts(self, node_id: NodeId) -> bool:
         """Return whether a member is responding and can acknowledge entries, which requires a current and intact log."""
         is_same = self.peers.is_recorded_member(node_id, self.log.membership.latest)
-        is_whole = not (self.peers.has_stale_state(node_id) or self.peers.is_doubted(node_id))
-        return is_same and is_whole and self.reachable(node_id)
+        is_whole = not (self.peers.has_stale_state(node_id) or self.peers.is_suspected_stale(node_id))
+        return is_same and is_whole and self.is_reachable(node_id)
 
     def send_now(self, peer: NodeId, message: AnyMessage) -> bool:
         """Send a message immediately. The message must not depend on state that isn't synced to disk yet."""
@@ -223,7 +227,7 @@ class MemberContext:
             self._addressed.add(peer)
         return is_taken
 
-    def greet(self, peer: NodeId, *, wants_reply: bool = False) -> None:
+    def send_hello(self, peer: NodeId, *, wants_reply: bool = False) -> None:
         """Send a hello message with this member's identity, progress, and handshake counters."""
         applied, version = self.machine.applied_index, self.machine.state.version
         hello = messages.Hello(
@@ -232,16 +236,16 @@ class MemberContext:
             applied,
             version,
             supports_idle=True,
-            memory=self.memory,
+            memory=self.reported_state,
             wants_reply=wants_reply,
             is_member=self.is_member,
             sent_at=self.clock.monotonic(),
         )
         self.send_now(peer, hello)
 
-    def not_leader(self, *, maybe_executed: bool = False) -> Unavailable:
+    def make_not_leader_error(self, *, maybe_executed: bool = False) -> Unavailable:
         """Return an error that redirects the caller to the leader."""
-        leader = self.leader if not self.leads else None
+        leader = self.leader if not self.is_leader else None
         record = self.log.membership.latest.members.get(leader) if leader else None
         message = (
             f"this manager is not the leader; the leader is {leader}" if leader else "there is no leader at the moment"

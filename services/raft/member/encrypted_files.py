@@ -39,7 +39,7 @@ class Preamble(NamedTuple):
     salt: bytes
 
 
-class Cipher:
+class FileCipher:
     """Encrypts and decrypts the payloads of one file."""
 
     def __init__(self, data_key: bytes, salt: bytes) -> None:
@@ -47,7 +47,7 @@ class Cipher:
         self._aead = AESGCM(key)
 
     def encrypt_frame(self, sequence: int, payload: bytes) -> bytes:
-        return frames.pack(sequence, self._aead.encrypt(_NONCE.pack(0, sequence), payload, None))
+        return frames.pack_frame(sequence, self._aead.encrypt(_NONCE.pack(0, sequence), payload, None))
 
     def can_decrypt(self, frame: frames.Frame) -> bool:
         try:
@@ -65,16 +65,16 @@ class Cipher:
             ) from None
 
 
-def key_of(data_keys: Sequence[bytes], salt: bytes, frame: frames.Frame | None) -> bytes:
+def find_decryption_key(data_keys: Sequence[bytes], salt: bytes, frame: frames.Frame | None) -> bytes:
     """Return the data key that decrypts a file's first frame, or the newest key if none does."""
     if len(data_keys) > 1 and frame is not None:
         for data_key in data_keys:
-            if Cipher(data_key, salt).can_decrypt(frame):
+            if FileCipher(data_key, salt).can_decrypt(frame):
                 return data_key
     return data_keys[0]
 
 
-def preamble(value: Preamble) -> bytes:
+def encode_preamble(value: Preamble) -> bytes:
     body = _PREAMBLE.pack(_MAGIC, *value)
     return body + _CRC.pack(zlib.crc32(body))
 
@@ -93,14 +93,14 @@ def read_payloads(path: Path, data_keys: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the payloads of a completed file. Raises DataLoss at the first invalid frame."""
     with path.open("rb") as file:
         head = read_preamble(file.read(PREAMBLE_BYTES), path)
-        cipher: Cipher | None = None
+        cipher: FileCipher | None = None
         sequence = head.first_sequence
         while header := file.read(frames.HEADER_BYTES):
-            length = frames.claimed_length(header)
+            length = frames.parse_payload_length(header)
             data = memoryview(header + (file.read(length) if length is not None else b""))
-            frame = frames.read(data, 0)
+            frame = frames.read_frame(data, 0)
             if frame is None or frame.sequence != sequence:
                 raise DataLoss(f"{path} is damaged in frame {sequence}; {RECOVERY_HINT}")
-            cipher = cipher or Cipher(key_of(data_keys, head.salt, frame), head.salt)
+            cipher = cipher or FileCipher(find_decryption_key(data_keys, head.salt, frame), head.salt)
             yield cipher.open(frame, path)
             sequence += 1

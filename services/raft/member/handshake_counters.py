@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.kit.runtime.files import REAL_DISK, Disk
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
 from swarmbus.raft.core.stale_state_detection import HandshakeCounter, HandshakeCounters
 
 NAME = "meetings"
@@ -30,7 +30,7 @@ class StoredCounters(msgspec.Struct, frozen=True):
 class CounterFile:
     """Loads and stores a member's handshake counters."""
 
-    def __init__(self, directory: Path, incarnation: str, disk: Disk = REAL_DISK) -> None:
+    def __init__(self, directory: Path, incarnation: str, disk: DurableFileSystem = REAL_DISK) -> None:
         """Load the counters. A missing or invalid file counts as empty, and peers then detect that the member is stale."""
         self._path = directory / NAME
         self._disk = disk
@@ -42,7 +42,7 @@ class CounterFile:
         if stored.incarnation == incarnation:
             self.counters = HandshakeCounters(incarnation, stored.meetings, is_older=stored.is_older)
 
-    def change_incarnation(self, incarnation: str) -> None:
+    def reset_for_new_incarnation(self, incarnation: str) -> None:
         """Reset the handshake counters, because the member has a new incarnation (log directory ID)."""
         self.counters = HandshakeCounters(incarnation)
 
@@ -50,6 +50,6 @@ class CounterFile:
         """Write the counters to disk before they are sent. Raises OSError if the write fails."""
         counters = self.counters
         if counters.must_be_written:
-            stored = StoredCounters(counters.me, counters.to_write(), counters.is_older)
+            stored = StoredCounters(counters.me, counters.get_counters_to_persist(), counters.is_older)
             self._disk.write_atomic(self._path, msgspec.json.encode(stored))
-            counters.note_written()
+            counters.mark_persisted()

@@ -23,20 +23,20 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log as Report
 from swarmbus.raft.core import messages
-from swarmbus.raft.core.commands import membership_of, transactions_of
-from swarmbus.raft.core.members import ChangeKind, MemberRecord
+from swarmbus.raft.core.commands import decode_membership_change, decode_transactions
+from swarmbus.raft.core.members import MemberRecord, MembershipChangeKind
 from swarmbus.raft.core.messages import AnyMessage
-from swarmbus.raft.core.schema_compatibility import Versions
-from swarmbus.raft.core.snapshot import Assembly, Head
+from swarmbus.raft.core.schema_compatibility import SchemaCompatibility
+from swarmbus.raft.core.snapshot import Head, SnapshotAssembler
 from swarmbus.raft.core.stale_state_detection import HANDSHAKE_INTERVAL_S
-from swarmbus.raft.core.state_machine import Machine
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
 from swarmbus.raft.member.context import MemberContext, Post
 from swarmbus.raft.member.handshake_counters import CounterFile
 from swarmbus.raft.member.log import Log
-from swarmbus.raft.member.proposing import Proposing
-from swarmbus.raft.member.pysyncobj_adapter import Timing
-from swarmbus.raft.member.reading import Reading, ReadMessage
-from swarmbus.raft.member.receiving import Receiving
+from swarmbus.raft.member.proposing import ProposalHandler
+from swarmbus.raft.member.pysyncobj_adapter import RaftTimeouts
+from swarmbus.raft.member.reading import LinearizableReadHandler, ReadMessage
+from swarmbus.raft.member.receiving import IncomingMessageHandler
 from swarmbus.raft.member.stale_state_recovery import StaleStateRecovery
 
 APPLIED_ENTRIES_MAX = 200
@@ -63,8 +63,8 @@ class Member(MemberContext):
         run: str,
         counter_file: CounterFile,
         log: Log,
-        machine: Machine,
-        timing: Timing,
+        machine: ReplicatedStateMachine,
+        timing: RaftTimeouts,
         clock: Clock,
         post: Post,
     ) -> None:
@@ -72,7 +72,7 @@ class Member(MemberContext):
         """Joining nodes that receive the log but can't vote."""
         self.installed_index = 0
         """Index of the last snapshot that came from a leader."""
-        self.versions = Versions()
+        self.versions = SchemaCompatibility()
         super().__init__(
             record=record,
             run=run,
@@ -84,10 +84,10 @@ class Member(MemberContext):
             post=post,
             owner=self,
         )
-        self.reading = Reading(self)
-        self.proposing = Proposing(self, self.versions)
+        self.reading = LinearizableReadHandler(self)
+        self.proposing = ProposalHandler(self, self.versions)
         self.stale_recovery = StaleStateRecovery(self)
-        self.receiving = Receiving(self, self.reading, self.stale_recovery, self.observers)
+        self.receiving = IncomingMessageHandler(self, self.reading, self.stale_recovery, self.observers)
         self._report = Report("member")
         self._inbox: list[tuple[NodeId, AnyMessage]] = []
         self._paused: set[NodeId] = set()
@@ -108,7 +108,7 @@ class Member(MemberContext):
         return self._led, self._known_leader, self.consensus.raftCurrentTerm, self.ready, self.log.membership.latest
 
     @property
-    def is_current(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Whether this member has applied everything that a leader reported as committed."""
         return self.catch_up_state.is_complete
 
@@ -116,30 +116,30 @@ class Member(MemberContext):
     def may_be_read(self) -> bool:
         """Whether the state can be served: it is current, or it is the best available because no leader is reachable."""
         has_all = self.machine.state.version > 0 and self.machine.applied_index >= self.commit_index
-        return self.is_current or (has_all and self.catch_up_state.is_leaderless(self.clock.monotonic()))
+        return self.is_caught_up or (has_all and self.catch_up_state.is_leaderless(self.clock.monotonic()))
 
     @property
-    def busy(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether there is enough pending work to run the next turn without waiting for the timer."""
-        alone = self.leads and len(self.member_ids) == 1 and self.commit_index < self.log.entries.last
+        alone = self.is_leader and len(self.member_ids) == 1 and self.commit_index < self.log.entries.last_index
         behind = self.machine.applied_index < int(self.consensus.raftLastApplied)
         return alone or behind or self.proposing.can_append
 
     @property
-    def due(self) -> float:
+    def next_deadline(self) -> float:
         """The time at which the next turn has work to do, unless a message arrives first. An earlier turn would change
         nothing.
 
         While any operation is in progress, this is 0, so that every timer tick runs a turn.
         """
         in_progress = (
-            self.busy
+            self.has_pending_work
             or self.observers
-            or self.proposing.is_transferring
-            or self.reading.waits
+            or self.proposing.is_transferring_leadership
+            or self.reading.has_pending_reads
             or self.counter_file.counters.must_be_written
         )
-        return 0.0 if in_progress else self.consensus.due
+        return 0.0 if in_progress else self.consensus.next_deadline
 
     # -- one iteration of the member's loop
 
@@ -154,13 +154,13 @@ class Member(MemberContext):
         except msgspec.MsgspecError as error:
             self._report.warning("failed to decode raft message", peer=sender, reason=str(error))
             return False
-        if isinstance(message, ReadMessage) or not (self._inbox or self._is_awaited(message)):
+        if isinstance(message, ReadMessage) or not (self._inbox or self._needs_immediate_processing(message)):
             self.receiving.receive(sender, message, self.clock.monotonic())
-            return self.consensus.owes_commit
+            return self.consensus.must_send_commit_index
         self._inbox.append((sender, message))
         return True
 
-    def _is_awaited(self, message: AnyMessage) -> bool:
+    def _needs_immediate_processing(self, message: AnyMessage) -> bool:
         if isinstance(message, messages.Ack) and message.success and message.term == self.term:
             return message.next_index > self.commit_index + 1
         return not isinstance(message, messages.Hello)
@@ -169,99 +169,99 @@ class Member(MemberContext):
         """Do all pending work. Raises OSError if a disk write fails, and the member must then exit."""
         now = self.clock.monotonic()
         for peer in sorted(self._paused):
-            if self.linked(peer):
-                self.consensus.connected(peer)
+            if self.is_connected_to(peer):
+                self.consensus.on_peer_connected(peer)
         self._paused.clear()
         inbox, self._inbox = self._inbox, []
         for sender, message in inbox:
             self.receiving.receive(sender, message, now)
-        self._make_durable()  # Sync received entries first, because the leader is waiting for their acknowledgment.
+        self._sync_and_flush_outbox()  # Sync received entries first, because the leader is waiting for their acknowledgment.
         self.proposing.turn(now)
         self.consensus.doTick(0)
         self.elections.transfer = False
-        self._apply()  # Apply before the next sync, so that replies to clients don't wait for other clients' writes.
-        self._make_durable()
+        self._apply_committed_entries()  # Apply before the next sync, so that replies to clients don't wait for other clients' writes.
+        self._sync_and_flush_outbox()
         self.reading.turn(now)
-        self._note_role()
+        self._update_role_and_catch_up()
 
-    def _make_durable(self) -> None:
+    def _sync_and_flush_outbox(self) -> None:
         self.log.sync()
-        if self.is_older:
-            self.stale_recovery.catch_up()
+        if self.is_stale:
+            self.stale_recovery.clear_stale_flag_if_caught_up()
         if self.counter_file.counters.must_be_written:
-            self._sync_counters()
+            self._sync_handshake_counters()
         self.outbox.flush()
 
-    def _sync_counters(self) -> None:
+    def _sync_handshake_counters(self) -> None:
         """Sync the handshake counters, and send them to the peers that don't have them."""
         self.counter_file.sync()
-        for peer, incarnation, reported in self.peers.memories():
-            if self.linked(peer) and self.counter_file.counters.has_update_for(incarnation, reported):
-                self.greet(peer)
+        for peer, incarnation, reported in self.peers.list_reported_states():
+            if self.is_connected_to(peer) and self.counter_file.counters.has_update_for_peer(incarnation, reported):
+                self.send_hello(peer)
 
-    def _apply(self) -> None:
+    def _apply_committed_entries(self) -> None:
         """Apply a limited batch of committed entries, so that a long log doesn't delay messages."""
         self.versions.update_members(self.log.membership.latest)
         first, size = self.machine.applied_index + 1, 0
         committed = int(self.consensus.raftLastApplied)
-        for entry in self.log.entries.between(first, min(committed, first + APPLIED_ENTRIES_MAX - 1)):
+        for entry in self.log.entries.get_range(first, min(committed, first + APPLIED_ENTRIES_MAX - 1)):
             if size >= APPLIED_BYTES_MAX:
                 return
             size += len(entry.command)
-            if self.versions.is_behind:
-                for transaction in transactions_of(entry):
-                    self.versions.check(f"entry {entry.index} of the Raft log", transaction.ops)
+            if self.versions.is_local_schema_outdated:
+                for transaction in decode_transactions(entry):
+                    self.versions.check_changes_storable(f"entry {entry.index} of the Raft log", transaction.ops)
             outcomes = self.machine.apply(entry)
-            self.agreement.note(entry.index, self.machine.state.version)
+            self.agreement.record_local_version(entry.index, self.machine.state.version)
             self.proposing.deliver_outcomes(outcomes)
-            change = membership_of(entry)
+            change = decode_membership_change(entry)
             if change is not None:
-                self.proposing.applied_change(change)
-                if change.kind is ChangeKind.REMOVE and self.leads:
+                self.proposing.on_membership_change_applied(change)
+                if change.kind is MembershipChangeKind.REMOVE and self.is_leader:
                     self.receiving.on_unknown_peer(change.member.node_id, "it was removed")
 
-    def _note_role(self) -> None:
-        if not self.is_current and not self.is_older:
+    def _update_role_and_catch_up(self) -> None:
+        if not self.is_caught_up and not self.is_stale:
             if self.ready:
-                self.catch_up_state.note_leader(self.term, self.commit_index, self.clock.monotonic())
+                self.catch_up_state.record_leader_commit_index(self.term, self.commit_index, self.clock.monotonic())
             applied = self.machine.applied_index
-            self.catch_up_state.note_applied(self.log.entries.term_at(applied), applied)
-        if self._led and not self.leads:
+            self.catch_up_state.record_applied_entry(self.log.entries.term_at(applied), applied)
+        if self._led and not self.is_leader:
             self._report.info("lost leadership", term=self.term)
-            self.proposing.step_down()
+            self.proposing.on_leadership_lost()
             for node_id in list(self.observers):
                 self.drop_observer(node_id)
-        if self.leads and not self._led:
+        if self.is_leader and not self._led:
             self.stale_recovery.led_in = self.term
             self._report.info("became leader", term=self.term)
-        self._led = self.leads
+        self._led = self.is_leader
         if self.consensus.leader != self._known_leader:
             self._known_leader = self.consensus.leader
-            self.reading.lose_leader()
+            self.reading.on_leader_lost()
             self._report.info("leader changed", leader=self._known_leader, term=self.term)
 
     # -- connections to peers
 
-    def link_up(self, peer: NodeId) -> None:
+    def on_peer_connected(self, peer: NodeId) -> None:
         self._linked_at[peer] = self.clock.monotonic()
-        self.outbox.reset(peer)
+        self.outbox.reset_inflight(peer)
         self.consensus.send_heartbeat_soon()
-        self.introduce(peer)
+        self.send_introduction(peer)
         if peer in self.observers or peer in self.member_ids:
-            self.consensus.connected(peer)
+            self.consensus.on_peer_connected(peer)
 
-    def link_down(self, peer: NodeId) -> None:
+    def on_peer_disconnected(self, peer: NodeId) -> None:
         self._linked_at.pop(peer, None)
-        self.counter_file.counters.note_disconnect(self.peers.incarnation(peer))
-        self.outbox.reset(peer)
+        self.counter_file.counters.record_disconnect(self.peers.incarnation(peer))
+        self.outbox.reset_inflight(peer)
         self.peers.note_link_lost(peer)
-        self.consensus.disconnected(peer)
+        self.consensus.on_peer_disconnected(peer)
         if peer == self._known_leader:
-            self.reading.lose_leader()
-            self._miss_leader()
+            self.reading.on_leader_lost()
+            self._on_leader_disconnected()
         self._adjust_timeouts()
 
-    def silent_links(self) -> list[NodeId]:
+    def find_unresponsive_peers(self) -> list[NodeId]:
         """Return the peers that appear connected but haven't sent a message within the timeout."""
         now = self.clock.monotonic()
         return [
@@ -270,8 +270,8 @@ class Member(MemberContext):
             if now - max(since, self.peers.last_contact_at(peer)) > self.timing.silent_after_s
         ]
 
-    def introduce(self, peer: NodeId) -> None:
-        self.greet(peer)
+    def send_introduction(self, peer: NodeId) -> None:
+        self.send_hello(peer)
         self.send_now(peer, messages.Introduction(self.record))
 
     def keep_in_touch(self, peers: Iterable[NodeId]) -> None:
@@ -284,46 +284,46 @@ class Member(MemberContext):
         has_update = reached != self._greeted_with or now - self._greeted_all_at >= HANDSHAKE_INTERVAL_S
         for peer in peers:
             if has_update or peer not in self._addressed:
-                self.greet(peer)
+                self.send_hello(peer)
         if has_update:
             self._greeted_with, self._greeted_all_at = reached, now
         self._addressed.clear()
 
-    def check_agreement(self) -> None:
+    def check_state_divergence(self) -> None:
         """Raise DataLoss, which stops this member, if its state has diverged from the others."""
         objection = self.agreement.describe_divergence(self.me, self.leader, self.member_ids)
         if objection:
             raise DataLoss(f"this manager's state differs from that of the other managers: {objection}. {REJOIN_HINT}")
-        if self.stale_recovery.superseded_error:
-            raise DataLoss(self.stale_recovery.superseded_error)
+        if self.stale_recovery.stale_store_instructions:
+            raise DataLoss(self.stale_recovery.stale_store_instructions)
 
     # -- joining nodes and snapshots
 
-    def observe(self, record: MemberRecord) -> None:
+    def add_observer(self, record: MemberRecord) -> None:
         """Replicate the log to a joining node that can't vote yet."""
-        if self.leads and record.node_id not in self.member_ids:
+        if self.is_leader and record.node_id not in self.member_ids:
             self.observers[record.node_id] = record
-            self.consensus.observe(record.node_id)
+            self.consensus.add_observer(record.node_id)
 
     def drop_observer(self, node_id: NodeId) -> None:
         if self.observers.pop(node_id, None) is not None:
             self.consensus.drop_observer(node_id)
 
-    def lag(self, node_id: NodeId) -> int:
+    def get_replication_lag(self, node_id: NodeId) -> int:
         """Return the number of committed entries that a peer lacks."""
         return max(0, self.commit_index - self.consensus.match_index(node_id))
 
     def has_caught_up(self, node_id: NodeId, index: int) -> bool:
         """Return whether a peer's log has reached ``index`` and is close enough to the leader's to catch up quickly."""
-        return self.consensus.match_index(node_id) >= index and self.lag(node_id) <= CAUGHT_UP_ENTRIES
+        return self.consensus.match_index(node_id) >= index and self.get_replication_lag(node_id) <= CAUGHT_UP_ENTRIES
 
-    def head(self) -> Head:
+    def build_snapshot_header(self) -> Head:
         index = self.machine.applied_index
         term = self.log.entries.term_at(index)
         assert term is not None
         return Head(index, term, self.machine.state.version, self.log.membership.at(index))
 
-    def install(self, assembly: Assembly) -> bool:
+    def install(self, assembly: SnapshotAssembler) -> bool:
         """Install a snapshot's state.
 
         Return False, and do nothing, if the log already covers the snapshot (hazard H11).
@@ -334,9 +334,9 @@ class Member(MemberContext):
         if covered or head.index <= max(self.commit_index, self.machine.applied_index):
             return False
         self.installed_index = head.index
-        self.log.reset_to(head.index, head.term, head.configuration)
-        self.machine.reset_to(head.index, assembly.state, assembly.audit)
-        self.consensus.reset_to(head.index)
+        self.log.reset_to_snapshot(head.index, head.term, head.configuration)
+        self.machine.reset_to_snapshot(head.index, assembly.state, assembly.audit)
+        self.consensus.reset_to_snapshot(head.index)
         self.consensus.refresh_members()
         return True
 
@@ -348,20 +348,22 @@ class Member(MemberContext):
         Request them if necessary.
         """
         now = self.clock.monotonic()
-        waits = self.elections.is_deferring(now) or self.elections.has_recent_leader(now)
+        waits = self.elections.is_deferring_to_candidate(now) or self.elections.has_recent_leader(now)
         if not self.is_member or (waits and not self.elections.transfer):
             return False
-        if self.elections.transfer or self.elections.won_pre_vote(self.me, self.memory, self.incarnations):
+        if self.elections.transfer or self.elections.won_pre_vote(
+            self.me, self.reported_state, self.incarnation_ids_by_node
+        ):
             self.elections.start_election()
             return True
         request = self.elections.start_pre_vote(now, self.voter_state)
         if request is not None:
-            for peer in self.others:
-                self.outbox.hold(peer, request)
+            for peer in self.other_member_ids:
+                self.outbox.hold_until_log_synced(peer, request)
         return False
 
-    def heeds_rests(self, node_id: NodeId) -> bool:
-        return self.peers.supports_idle(node_id)
+    def supports_idle_heartbeats(self, node_id: NodeId) -> bool:
+        return self.peers.supports_idle_heartbeats(node_id)
 
     def now(self) -> float:
         return self.clock.monotonic()
@@ -371,17 +373,17 @@ class Member(MemberContext):
             case "append_entries" if "prevLogIdx" in message:
                 return self._send_append(node_id, message)
             case "append_entries":
-                return self._send_behind(node_id, message["term"])
+                return self._send_snapshot_required(node_id, message["term"])
             case "next_node_idx":
-                self.outbox.hold(node_id, self.receiving.build_ack(message))
+                self.outbox.hold_until_log_synced(node_id, self.receiving.build_ack(message))
             case "request_vote":
                 last_index, last_term = message["last_log_index"], message["last_log_term"]
                 transfer = self.elections.transfer
                 request = messages.VoteRequest(message["term"], last_index, last_term, transfer, weighs=True)
-                self.outbox.hold(node_id, request)
+                self.outbox.hold_until_log_synced(node_id, request)
             case "response_vote":
-                self.stale_recovery.note_vote(message["term"])
-                self.outbox.hold(node_id, messages.Vote(message["term"], self.memory))
+                self.stale_recovery.record_vote_while_stale(message["term"])
+                self.outbox.hold_until_log_synced(node_id, messages.Vote(message["term"], self.reported_state))
             case other:
                 raise AssertionError(f"pysyncobj sent an unexpected message: {other}")
         return True
@@ -397,19 +399,19 @@ class Member(MemberContext):
             rest_ms=round(self.consensus.rest_s * 1000),
             is_unanimous=self.elections.is_unanimous(self.me, self.member_ids),
         )
-        return self.outbox.append(peer, append, self.clock.monotonic())
+        return self.outbox.send_append(peer, append, self.clock.monotonic())
 
-    def _send_behind(self, peer: NodeId, term: int) -> bool:
+    def _send_snapshot_required(self, peer: NodeId, term: int) -> bool:
         """Notify a peer that it must fetch the snapshot.
 
         The peer is reported to pysyncobj as disconnected until the next turn (hazard H13).
         """
         now = self.clock.monotonic()
         self._paused.add(peer)
-        self.consensus.disconnected(peer)
-        self.outbox.reset(peer)
+        self.consensus.on_peer_disconnected(peer)
+        self.outbox.reset_inflight(peer)
         if now - self._lag_notified_at.get(peer, float("-inf")) < self.timing.heartbeat_s * 0.9:
             return True
         self._lag_notified_at[peer] = now
         is_everybodys = self.elections.is_unanimous(self.me, self.member_ids)
-        return self.send_now(peer, messages.SnapshotRequired(term, self.log.entries.first, is_everybodys))
+        return self.send_now(peer, messages.SnapshotRequired(term, self.log.entries.first_index, is_everybodys))

@@ -5,7 +5,7 @@ wraps the log), networking (``_Transport`` passes messages to the member), apply
 membership, and decision to start an election.
 
 pysyncobj has no hooks for some of these, so this module depends on the private names of one exact version.
-``check_library`` rejects any other version, and detects missing names.
+``check_pysyncobj_version`` rejects any other version, and detects missing names.
 
 The library never gets to use pickle: no command type that it unpickles enters the log, and its own snapshots and
 membership changes are disabled.
@@ -33,7 +33,7 @@ from pysyncobj.version import VERSION
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.raft.core.entries import Entry
-from swarmbus.raft.core.members import majority
+from swarmbus.raft.core.members import quorum_size
 from swarmbus.raft.member.log import Log
 
 # Restore inet_ntop, because importing pysyncobj replaces it with a version that works only on Windows.
@@ -93,7 +93,7 @@ IDLE_HEARTBEAT_FACTOR = 8
 """An idle leader's heartbeat interval is this many times the normal interval."""
 
 
-class Timing(Struct, frozen=True, kw_only=True):
+class RaftTimeouts(Struct, frozen=True, kw_only=True):
     """The library's timeouts and the intervals that are derived from them, in seconds."""
 
     election_timeout_min_s: float
@@ -101,10 +101,10 @@ class Timing(Struct, frozen=True, kw_only=True):
     heartbeat_s: float
     quorum_timeout_s: float
 
-    def stretched(self, factor: float) -> Timing:
+    def with_scaled_timeouts(self, factor: float) -> RaftTimeouts:
         """Return a copy whose election and quorum timeouts are extended by a factor."""
         longest_s = self.election_timeout_max_s * factor
-        return Timing(
+        return RaftTimeouts(
             election_timeout_min_s=self.election_timeout_min_s * factor,
             election_timeout_max_s=longest_s,
             heartbeat_s=self.heartbeat_s,
@@ -112,22 +112,22 @@ class Timing(Struct, frozen=True, kw_only=True):
         )
 
     @property
-    def rest_s(self) -> float:
+    def idle_heartbeat_interval_s(self) -> float:
         """The heartbeat interval of an idle leader."""
         return self.heartbeat_s * IDLE_HEARTBEAT_FACTOR
 
     @property
-    def greeting_s(self) -> float:
+    def hello_interval_s(self) -> float:
         """The interval at which idle members exchange hello messages to verify their links."""
         return max(GREETING_S, self.heartbeat_s)
 
     @property
     def silent_after_s(self) -> float:
         """After this long without a message, a member counts as unreachable and its link is reconnected."""
-        return self.greeting_s * SILENT_GREETINGS
+        return self.hello_interval_s * SILENT_GREETINGS
 
 
-class Owner(Protocol):
+class ConsensusCallbacks(Protocol):
     """The callbacks that the library needs from the member that owns it."""
 
     def may_campaign(self) -> bool:
@@ -136,10 +136,10 @@ class Owner(Protocol):
     def send(self, node_id: NodeId, message: dict[str, Any]) -> bool:
         """Send a message to a peer."""
 
-    def linked(self, node_id: NodeId) -> bool:
+    def is_connected_to(self, node_id: NodeId) -> bool:
         """Return whether the link to a peer is up."""
 
-    def heeds_rests(self, node_id: NodeId) -> bool:
+    def supports_idle_heartbeats(self, node_id: NodeId) -> bool:
         """Return whether a peer extends its election timeout when the leader announces an idle interval."""
 
     def now(self) -> float:
@@ -161,23 +161,23 @@ class Node(LibraryNode):  # type: ignore[misc]
 
 
 @lru_cache(maxsize=NODES_MAX)
-def node_of(node_id: NodeId) -> Node:
+def get_library_node(node_id: NodeId) -> Node:
     """Return the cached ``Node`` for a member, because the library looks members up many times in each loop iteration."""
     return Node(node_id)
 
 
-class LibraryMismatch(AssertionError):
+class PysyncobjVersionError(AssertionError):
     """The installed pysyncobj isn't the version that this adapter was written for."""
 
 
-def check_library(version: str = VERSION) -> None:
+def check_pysyncobj_version(version: str = VERSION) -> None:
     """Reject any pysyncobj version except the pinned one, or a pinned one that lacks a required private name."""
     if version != PINNED:
-        raise LibraryMismatch(f"pysyncobj {version} is installed, but the store requires exactly {PINNED}")
+        raise PysyncobjVersionError(f"pysyncobj {version} is installed, but the store requires exactly {PINNED}")
     wanted = ((SyncObj, METHODS), (Transport, CALLBACKS))
     missing = [name for owner, names in wanted for name in names if not callable(getattr(owner, name, None))]
     if missing:
-        raise LibraryMismatch(
+        raise PysyncobjVersionError(
             f"the installed pysyncobj library is missing the required attributes {', '.join(missing)}"
         )
 
@@ -187,12 +187,14 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
 
     _SyncObj__raftElectionDeadline: float
 
-    def __init__(self, *, me: NodeId, members: Iterable[NodeId], log: Log, timing: Timing, owner: Owner) -> None:
-        check_library()
+    def __init__(
+        self, *, me: NodeId, members: Iterable[NodeId], log: Log, timing: RaftTimeouts, owner: ConsensusCallbacks
+    ) -> None:
+        check_pysyncobj_version()
         self._log = log
         self._owner = owner
         self._journal = _Journal(log)
-        self._no_snapshots = _NoSnapshots()
+        self._no_snapshots = _NullSnapshotSerializer()
         self._commands: list[bytes] = []
         self._counted: frozenset[NodeId] | None = None
         """The members that the library currently counts toward a quorum, as last copied from the log's membership."""
@@ -202,14 +204,20 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         self.rest_s = 0.0
         """How long the leader stays idle after the message that it is sending. 0 while any work is in progress."""
 
-        def transport(_library: SyncObj, self_node: Node, others: Iterable[Node]) -> Transport:
+        def create_transport(_library: SyncObj, self_node: Node, others: Iterable[Node]) -> Transport:
             self.transport = _Transport(self, self_node, others, owner)
             return self.transport
 
-        others = [node_of(other) for other in sorted(members) if other != me]
-        super().__init__(node_of(me), others, _configuration(timing), nodeClass=node_of, transportClass=transport)
+        others = [get_library_node(other) for other in sorted(members) if other != me]
+        super().__init__(
+            get_library_node(me),
+            others,
+            _build_pysyncobj_config(timing),
+            nodeClass=get_library_node,
+            transportClass=create_transport,
+        )
         self._check_overrides()
-        self._poller = _NoPoller()
+        self._poller = _NullPoller()
 
     # -- replacements for the library's components
 
@@ -222,7 +230,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         """Ignore the library's own journal."""
 
     @property
-    def _SyncObj__serializer(self) -> _NoSnapshots:  # noqa: N802
+    def _SyncObj__serializer(self) -> _NullSnapshotSerializer:  # noqa: N802
         return self._no_snapshots
 
     @_SyncObj__serializer.setter
@@ -244,7 +252,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
             return
         commands, self._commands = self._commands, []
         for command in commands:
-            self._log.append(Entry(command, self._log.entries.last + 1, self.raftCurrentTerm))
+            self._log.append(Entry(command, self._log.entries.last_index + 1, self.raftCurrentTerm))
         if commands:
             self.refresh_members()
         if commands or self._must_send_commit():
@@ -254,18 +262,18 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         """Send entries, and switch to the idle heartbeat interval if every peer is up to date."""
-        self.rest_s = self._base_timing.rest_s if self._is_quiet() else 0.0
+        self.rest_s = self._base_timing.idle_heartbeat_interval_s if self._is_cluster_idle() else 0.0
         self.conf.appendEntriesPeriod = self.rest_s or self._base_timing.heartbeat_s
         super()._SyncObj__sendAppendEntries()
 
-    def _is_quiet(self) -> bool:
+    def _is_cluster_idle(self) -> bool:
         """Return whether the entire log is committed, and all reachable peers have it and support idle intervals."""
-        last = self._log.entries.last
+        last = self._log.entries.last_index
         return (
             self.raftCommitIndex == last
             and not self.readonlyNodes
             and all(
-                self._SyncObj__raftMatchIndex[node] == last and self._owner.heeds_rests(NodeId(node.id))
+                self._SyncObj__raftMatchIndex[node] == last and self._owner.supports_idle_heartbeats(NodeId(node.id))
                 for node in self._SyncObj__otherNodes & self._SyncObj__connectedNodes
             )
         )
@@ -285,7 +293,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
     # -- methods that the member calls
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return bool(self._isLeader())
 
     @property
@@ -294,7 +302,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         node = self._getLeader()
         return None if node is None else NodeId(node.id)
 
-    def put(self, command: bytes) -> None:
+    def enqueue_command(self, command: bytes) -> None:
         """Queue a command for the next tick. It's discarded if this member isn't the leader by then."""
         assert len(command) < MESSAGE_BYTES, f"a command of {len(command)} bytes"
         self._commands.append(command)
@@ -303,11 +311,11 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         self._commands.clear()
 
     def receive(self, node_id: NodeId, message: dict[str, Any]) -> None:
-        self.transport._onMessageReceived(node_of(node_id), message)
-        if self.rest_s and message["type"] == "next_node_idx" and self.leads:
+        self.transport._onMessageReceived(get_library_node(node_id), message)
+        if self.rest_s and message["type"] == "next_node_idx" and self.is_leader:
             # Credit the idle period to the follower's last response time, because a follower only responds to
             # heartbeats.
-            self._SyncObj__lastResponseTime[node_of(node_id)] += self.rest_s
+            self._SyncObj__lastResponseTime[get_library_node(node_id)] += self.rest_s
         self.refresh_members()
 
     def adopt_term(self, node_id: NodeId, term: int) -> None:
@@ -329,46 +337,46 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         for node_id in sorted(wanted - counted - {NodeId(self.selfNode.id)}):
             self.drop_observer(node_id)
             self._SyncObj__doChangeCluster(["add", node_id])
-            if self._owner.linked(node_id):
-                self.connected(node_id)
+            if self._owner.is_connected_to(node_id):
+                self.on_peer_connected(node_id)
 
-    def connected(self, node_id: NodeId) -> None:
-        self.transport._onNodeConnected(node_of(node_id))
+    def on_peer_connected(self, node_id: NodeId) -> None:
+        self.transport._onNodeConnected(get_library_node(node_id))
 
-    def disconnected(self, node_id: NodeId) -> None:
-        self.transport._onNodeDisconnected(node_of(node_id))
+    def on_peer_disconnected(self, node_id: NodeId) -> None:
+        self.transport._onNodeDisconnected(get_library_node(node_id))
 
-    def observe(self, node_id: NodeId) -> None:
+    def add_observer(self, node_id: NodeId) -> None:
         """Replicate the log to a non-voting node."""
-        self.transport._onReadonlyNodeConnected(node_of(node_id))
-        if not self._owner.linked(node_id):
-            self.disconnected(node_id)
+        self.transport._onReadonlyNodeConnected(get_library_node(node_id))
+        if not self._owner.is_connected_to(node_id):
+            self.on_peer_disconnected(node_id)
 
     def drop_observer(self, node_id: NodeId) -> None:
-        if node_of(node_id) in self.readonlyNodes:
-            self.transport._onReadonlyNodeDisconnected(node_of(node_id))
+        if get_library_node(node_id) in self.readonlyNodes:
+            self.transport._onReadonlyNodeDisconnected(get_library_node(node_id))
 
-    def follows(self, node_id: NodeId) -> bool:
+    def is_tracking_follower(self, node_id: NodeId) -> bool:
         """Return whether the leader tracks this peer's log."""
-        return node_of(node_id) in self._SyncObj__raftMatchIndex
+        return get_library_node(node_id) in self._SyncObj__raftMatchIndex
 
     def match_index(self, node_id: NodeId) -> int:
         """Return the highest index that is known to match on a peer, or 0 for an unknown peer."""
-        return int(self._SyncObj__raftMatchIndex.get(node_of(node_id), 0))
+        return int(self._SyncObj__raftMatchIndex.get(get_library_node(node_id), 0))
 
-    def reset_to(self, index: int) -> None:
+    def reset_to_snapshot(self, index: int) -> None:
         """Continue from the index of an installed snapshot."""
         self._SyncObj__raftLastApplied = index
         self._SyncObj__raftCommitIndex = max(index, self.raftCommitIndex)
 
     @property
-    def due(self) -> float:
+    def next_deadline(self) -> float:
         """The time at which the next tick has work to do, unless a message arrives first.
 
         For a follower, this is the election deadline. For a leader, it's the next heartbeat or the quorum timeout. A
         single member sends no heartbeats.
         """
-        if not self.leads:
+        if not self.is_leader:
             return float(self._SyncObj__raftElectionDeadline)
         others = self._SyncObj__otherNodes
         if not others:
@@ -376,19 +384,21 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         if self.raftCommitIndex != self._commit_sent:
             return 0.0
         response_times = sorted((self._SyncObj__lastResponseTime[node] for node in others), reverse=True)
-        silent_at = response_times[majority(len(others) + 1) - 2] + self.conf.leaderFallbackTimeout - ROUNDING_MARGIN_S
+        silent_at = (
+            response_times[quorum_size(len(others) + 1) - 2] + self.conf.leaderFallbackTimeout - ROUNDING_MARGIN_S
+        )
         return float(min(self._SyncObj__newAppendEntriesTime, silent_at))
 
     @property
-    def owes_commit(self) -> bool:
+    def must_send_commit_index(self) -> bool:
         """Whether the leader must send its new commit index now, because a client of a follower is waiting for it."""
-        return self._commit_due == 0 and self.leads and self.raftCommitIndex != self._commit_sent
+        return self._commit_due == 0 and self.is_leader and self.raftCommitIndex != self._commit_sent
 
     def send_commit_soon(self) -> None:
         """Send the commit index on the next tick, because a client of a follower is waiting for it."""
         self._commit_due = 0.0
 
-    def update_timing(self, timing: Timing, *, since: float, change: float) -> None:
+    def update_timing(self, timing: RaftTimeouts, *, since: float, change: float) -> None:
         """Apply new timeouts. Longer ones take effect with the leader's next message, and shorter ones immediately.
 
         ``since`` is the time of the leader's last message, and ``change`` is the ratio of the new timeouts to the old
@@ -405,30 +415,30 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         """Send a heartbeat on the next tick, because a follower might have missed the last one."""
         self._SyncObj__newAppendEntriesTime = 0.0
 
-    def wait_longer(self, rest_s: float) -> None:
+    def postpone_election(self, rest_s: float) -> None:
         """Postpone the election deadline, unless an immediate election was requested."""
         if self._SyncObj__raftElectionDeadline:
             self._SyncObj__raftElectionDeadline += rest_s
 
-    def campaign_soon(self) -> None:
+    def expire_election_timer(self) -> None:
         """Expire the election timer now."""
         self._SyncObj__raftElectionDeadline = 0
 
     def _check_overrides(self) -> None:
         missing = [name for name in ATTRIBUTES if not hasattr(self, name)]
         if missing:
-            raise LibraryMismatch(
+            raise PysyncobjVersionError(
                 f"the installed pysyncobj library is missing the required attributes {', '.join(missing)}"
             )
         shadowed = [name for name in ("_SyncObj__raftLog", "_SyncObj__serializer") if name in vars(self)]
         if shadowed or len(self._log.entries) == 0:
-            raise LibraryMismatch("pysyncobj does not use the Raft log implementation that swarmbus provided")
+            raise PysyncobjVersionError("pysyncobj does not use the Raft log implementation that swarmbus provided")
 
 
 class _Transport(Transport):  # type: ignore[misc]
     """Passes outgoing messages to the owner. The owner calls the ``_on…`` methods for incoming messages."""
 
-    def __init__(self, library: SyncObj, self_node: Node, others: Iterable[Node], owner: Owner) -> None:
+    def __init__(self, library: SyncObj, self_node: Node, others: Iterable[Node], owner: ConsensusCallbacks) -> None:
         super().__init__(library, self_node, others)
         self._owner = owner
 
@@ -460,7 +470,7 @@ class _Journal(Journal):  # type: ignore[misc]
         raise AssertionError("the pysyncobj library is not allowed to clear the Raft log")
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
-        self._log.cut_from(self._items.first + entryFrom)
+        self._log.truncate_from(self._items.first_index + entryFrom)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
         raise AssertionError("the pysyncobj library is not allowed to compact the Raft log")
@@ -490,14 +500,14 @@ class _Journal(Journal):  # type: ignore[misc]
         return self._log.vote
 
 
-class _NoPoller:
+class _NullPoller:
     """A disabled poller, because the library has no sockets."""
 
     def poll(self, _timeout: float) -> None:
         """Do nothing."""
 
 
-class _NoSnapshots:
+class _NullSnapshotSerializer:
     """A disabled snapshot serializer, which is always busy and never has data to send."""
 
     def checkSerializing(self) -> tuple[int, None]:  # noqa: N802
@@ -510,7 +520,7 @@ class _NoSnapshots:
         return None
 
 
-def _configuration(timing: Timing) -> SyncObjConf:
+def _build_pysyncobj_config(timing: RaftTimeouts) -> SyncObjConf:
     return SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=True,

@@ -16,7 +16,7 @@ READ_TIMEOUT_S = 2.0
 ReadMessage = messages.ReadPing | messages.ReadPong | messages.ReadIndexRequest | messages.ReadIndexReply
 
 
-class Reading:
+class LinearizableReadHandler:
     def __init__(self, member: MemberContext) -> None:
         self._member = member
         self._index = ReadIndex(member.me, timeout_s=READ_TIMEOUT_S, retry_s=member.timing.heartbeat_s)
@@ -25,16 +25,16 @@ class Reading:
         self._last_request_id = 0
 
     @property
-    def waits(self) -> bool:
+    def has_pending_reads(self) -> bool:
         """True while a read is waiting for a response from the other members or the leader."""
-        return self._index.busy or bool(self._requests)
+        return self._index.has_pending_reads or bool(self._requests)
 
-    def find_index(self, callback: ReadCallback) -> None:
+    def request_read_index(self, callback: ReadCallback) -> None:
         """Call ``callback`` with the log index to apply before a read is linearizable, or with None if no leader
         confirms one.
         """
         leader = self._member.leader
-        if self._member.leads:
+        if self._member.is_leader:
             self._confirm_leadership(callback)
         elif leader is not None:
             self._last_request_id += 1
@@ -44,7 +44,7 @@ class Reading:
         else:
             callback(None)
 
-    def lose_leader(self) -> None:
+    def on_leader_lost(self) -> None:
         """Fail the pending requests, because the leader stepped down or is unreachable."""
         for request_id in list(self._requests):
             self._complete_request(request_id, None)
@@ -53,11 +53,11 @@ class Reading:
         member = self._member
         match message:
             case messages.ReadPing():
-                if message.term == member.term and not member.leads and not member.is_older:
+                if message.term == member.term and not member.is_leader and not member.is_stale:
                     member.send_now(sender, messages.ReadPong(message.term, message.round))
             case messages.ReadPong():
-                self._index.confirm(sender, message.term, message.round)
-                self._index.settle(self._leading, member.member_ids, now)
+                self._index.record_ping_response(sender, message.term, message.round)
+                self._index.complete_finished_rounds(self._leader_state, member.member_ids, now)
                 if not self._index.awaits_responses:
                     self.turn(now)
             case messages.ReadIndexRequest():
@@ -75,37 +75,37 @@ class Reading:
             if now - requested_at > READ_TIMEOUT_S
         ]:
             self._complete_request(request_id, None)
-        if not self._index.busy:
+        if not self._index.has_pending_reads:
             return
         member = self._member
-        number = self._index.start_round(self._leading, now)
+        number = self._index.start_round(self._leader_state, now)
         if number is not None:
-            for peer in member.others:
+            for peer in member.other_member_ids:
                 member.send_now(peer, messages.ReadPing(member.term, number))
-        self._index.settle(self._leading, member.member_ids, now)
+        self._index.complete_finished_rounds(self._leader_state, member.member_ids, now)
 
     @property
-    def _leading(self) -> LeaderState:
+    def _leader_state(self) -> LeaderState:
         member = self._member
         return LeaderState(
-            term=member.term if member.leads else None,
+            term=member.term if member.is_leader else None,
             commit_index=member.commit_index,
             commit_term=member.log.entries.term_at(member.commit_index),
         )
 
     def _handle_index_request(self, sender: NodeId, request_id: int) -> None:
-        def callback(index: int | None) -> None:
+        def send_read_index_reply(index: int | None) -> None:
             self._member.send_now(sender, messages.ReadIndexReply(request_id, index or 0))
             self._member.consensus.send_commit_soon()
 
-        if self._member.leads:
-            self._confirm_leadership(callback)
+        if self._member.is_leader:
+            self._confirm_leadership(send_read_index_reply)
         else:
-            callback(None)
+            send_read_index_reply(None)
 
     def _confirm_leadership(self, callback: ReadCallback) -> None:
-        in_progress = self._index.busy
-        self._index.add(callback)
+        in_progress = self._index.has_pending_reads
+        self._index.enqueue_read(callback)
         if not in_progress:
             self.turn(self._member.clock.monotonic())
 

@@ -2,7 +2,7 @@
 
 This module works around the following known hazards of the library, which the README lists:
 
-- H1: acknowledged entries can be truncated (see ``core.repair``).
+- H1: acknowledged entries can be truncated (see ``core.sanitize_append``).
 - H4: acknowledgments don't include a term.
 - H10: a voter can be counted more than once.
 - H14: there is no pre-vote or leader stickiness.
@@ -17,25 +17,25 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.core import messages
 from swarmbus.raft.core.members import MemberRecord
 from swarmbus.raft.core.messages import AnyMessage
-from swarmbus.raft.core.repair import repair, resume_at
+from swarmbus.raft.core.repair import compute_resume_index, sanitize_append
 from swarmbus.raft.member.context import MemberContext
-from swarmbus.raft.member.reading import Reading
+from swarmbus.raft.member.reading import LinearizableReadHandler
 from swarmbus.raft.member.stale_state_recovery import StaleStateRecovery
 
 
-class Receiving:
+class IncomingMessageHandler:
     def __init__(
         self,
         member: MemberContext,
-        reading: Reading,
+        reading: LinearizableReadHandler,
         stale_state: StaleStateRecovery,
         observers: dict[NodeId, MemberRecord],
     ) -> None:
-        self.on_unknown_peer: Callable[[NodeId, str], None] = _ignore
+        self.on_unknown_peer: Callable[[NodeId, str], None] = _noop_callback
         """Called with a sender that isn't a member and the reason, so that it can be rejected."""
-        self.on_behind: Callable[[NodeId, int], None] = _ignore
+        self.on_behind: Callable[[NodeId, int], None] = _noop_callback
         """Called when the leader directs this member to fetch its snapshot."""
-        self.on_introduced: Callable[[MemberRecord], None] = _ignore
+        self.on_introduced: Callable[[MemberRecord], None] = _noop_callback
         """Called with the record of a peer that introduces itself.
 
         Its address is needed for replies while this member has no member list.
@@ -50,33 +50,36 @@ class Receiving:
         """Handle a message from an authenticated sender."""
         member = self._member
         if isinstance(message, messages.Hello):
-            if member.peers.note_hello(sender, message, now):
-                member.outbox.reset(sender)
+            if member.peers.record_hello(sender, message, now):
+                member.outbox.reset_inflight(sender)
                 # Request a reply to detect duplicates: if the peer's previous process also responds, it's still running
                 # on another host.
-                member.greet(sender, wants_reply=True)
-            member.agreement.note_peer(sender, message.applied_index, message.version)
+                member.send_hello(sender, wants_reply=True)
+            member.agreement.record_peer_version(sender, message.applied_index, message.version)
             self._stale_state.receive_hello(sender, message, now)
             return
-        member.peers.note_contact(sender, now)
+        member.peers.record_contact(sender, now)
         if isinstance(message, messages.Introduction):
             member.consensus.send_heartbeat_soon()
-            if message.member.node_id == sender and not self._was_removed(sender):
+            if message.member.node_id == sender and not self._was_sender_removed(sender):
                 self.on_introduced(message.member)
             return
-        if not (self._stale_state.trusts(sender, message) and self._admits(sender, message, now)):
+        if not (
+            self._stale_state.should_accept_message(sender, message)
+            and self._should_accept_message(sender, message, now)
+        ):
             return
         match message:
             case messages.Append():
-                self._append(sender, message, now)
+                self._handle_append_entries(sender, message, now)
             case messages.Ack():
-                self._ack(sender, message)
+                self._handle_append_ack(sender, message)
             case messages.SnapshotRequired():
-                self._behind(sender, message, now)
+                self._handle_snapshot_required(sender, message, now)
             case messages.ReadPing() | messages.ReadPong() | messages.ReadIndexRequest() | messages.ReadIndexReply():
                 self._reading.receive(sender, message, now)
             case _:
-                self._election(sender, message, now)
+                self._handle_election_message(sender, message, now)
 
     def build_ack(self, message: dict[str, Any]) -> messages.Ack:
         """Build the acknowledgment that pysyncobj requested.
@@ -88,10 +91,10 @@ class Receiving:
         if message["success"] and self._verified is not None:
             next_index = min(next_index, self._verified + 1)
         if message["reset"]:
-            next_index = resume_at(member.log.entries, member.commit_index, next_index)
+            next_index = compute_resume_index(member.log.entries, member.commit_index, next_index)
         return messages.Ack(member.term, next_index, message["reset"], message["success"])
 
-    def _admits(self, sender: NodeId, message: AnyMessage, now: float) -> bool:
+    def _should_accept_message(self, sender: NodeId, message: AnyMessage, now: float) -> bool:
         """Return whether to accept a message from a sender.
 
         Accepted senders are members, joining nodes that receive the log, and unknown peers that might be the leader.
@@ -108,8 +111,8 @@ class Receiving:
             return True
         may_lead = isinstance(message, messages.Append | messages.SnapshotRequired)
         may_run = isinstance(message, messages.VoteRequest | messages.PreVoteRequest) and member.is_member
-        if (may_lead or may_run) and not self._was_removed(sender):
-            has_no_leader = not member.leads and not member.elections.has_recent_leader(now)
+        if (may_lead or may_run) and not self._was_sender_removed(sender):
+            has_no_leader = not member.is_leader and not member.elections.has_recent_leader(now)
             if has_no_leader or not member.is_member or member.consensus.leader == sender:
                 return True
         if member.is_member:
@@ -117,7 +120,7 @@ class Receiving:
             self.on_unknown_peer(sender, "it has lost its log" if known else "it is not a member")
         return False
 
-    def _was_removed(self, sender: NodeId) -> bool:
+    def _was_sender_removed(self, sender: NodeId) -> bool:
         """Return whether the sender was removed with its current log directory ID.
 
         A member that rejoins has a new one.
@@ -125,21 +128,21 @@ class Receiving:
         gone = self._member.log.membership.latest.removed.get(sender)
         return gone is not None and self._member.peers.incarnation(sender) in ("", gone.incarnation)
 
-    def _append(self, sender: NodeId, append: messages.Append, now: float) -> None:
+    def _handle_append_entries(self, sender: NodeId, append: messages.Append, now: float) -> None:
         member = self._member
         if append.term < member.term:
-            member.outbox.hold(sender, messages.Ack(member.term, 0, False, False))
+            member.outbox.hold_until_log_synced(sender, messages.Ack(member.term, 0, False, False))
             return
         if sender == member.consensus.leader:
-            member.note_delay(now - member.elections.leader_contact_at)
-        rest_s = append.rest_ms / 1000 if member.linked(sender) else 0.0
+            member.record_scheduling_delay(now - member.elections.leader_contact_at)
+        rest_s = append.rest_ms / 1000 if member.is_connected_to(sender) else 0.0
         member.elections.leader_contact_at = now + rest_s
         member.expelled = False
-        if not self._stale_state.may_follow(append):
+        if not self._stale_state.can_acknowledge_leader(append):
             self._accept_leader(sender, append.term)
             return
-        member.catch_up_state.note_leader(append.term, append.commit_index, now)
-        repaired = repair(member.log.entries, member.commit_index, append)
+        member.catch_up_state.record_leader_commit_index(append.term, append.commit_index, now)
+        repaired = sanitize_append(member.log.entries, member.commit_index, append)
         self._verified = repaired.verified
         member.consensus.receive(
             sender,
@@ -153,21 +156,21 @@ class Receiving:
             },
         )
         self._verified = None
-        member.consensus.wait_longer(rest_s)
+        member.consensus.postpone_election(rest_s)
 
-    def _ack(self, sender: NodeId, ack: messages.Ack) -> None:
+    def _handle_append_ack(self, sender: NodeId, ack: messages.Ack) -> None:
         member = self._member
         if ack.term > member.term and (sender in member.member_ids or sender in self._observers):
             # Adopt the peer's higher term, because the peer rejects entries until this member has reached that term.
             member.consensus.adopt_term(sender, ack.term)
-        if ack.term != member.term or not member.consensus.follows(sender):
+        if ack.term != member.term or not member.consensus.is_tracking_follower(sender):
             return
         next_index = ack.next_index
         if ack.reset:
-            member.outbox.reset(sender)
+            member.outbox.reset_inflight(sender)
             # Limit the index to this log's end, because a peer that was the leader earlier can have additional
             # uncommitted entries.
-            next_index = min(next_index, member.log.entries.last + 1)
+            next_index = min(next_index, member.log.entries.last_index + 1)
         member.consensus.receive(
             sender,
             {
@@ -178,16 +181,18 @@ class Receiving:
             },
         )
 
-    def _behind(self, sender: NodeId, behind: messages.SnapshotRequired, now: float) -> None:
+    def _handle_snapshot_required(self, sender: NodeId, behind: messages.SnapshotRequired, now: float) -> None:
         member = self._member
         if behind.term < member.term:
-            member.outbox.hold(sender, messages.Ack(member.term, 0, False, False))
+            member.outbox.hold_until_log_synced(sender, messages.Ack(member.term, 0, False, False))
             return
         member.elections.leader_contact_at = now
         self._accept_leader(sender, behind.term)
-        if not self._stale_state.may_follow(behind):
+        if not self._stale_state.can_acknowledge_leader(behind):
             return
-        member.outbox.hold(sender, messages.Ack(member.term, member.log.entries.last + 1, True, False))
+        member.outbox.hold_until_log_synced(
+            sender, messages.Ack(member.term, member.log.entries.last_index + 1, True, False)
+        )
         if member.commit_index < behind.snapshot_index:
             self.on_behind(sender, behind.snapshot_index)
 
@@ -196,46 +201,48 @@ class Receiving:
         heartbeat = {"type": "append_entries", "term": term, "commit_index": 0, "serialized": None}
         self._member.consensus.receive(sender, heartbeat)
 
-    def _election(self, sender: NodeId, message: AnyMessage, now: float) -> None:
+    def _handle_election_message(self, sender: NodeId, message: AnyMessage, now: float) -> None:
         member = self._member
         match message:
             case messages.PreVoteRequest():
                 if self._stale_state.may_vote(weighs=message.weighs):
-                    self._pre_vote_request(sender, message, now)
+                    self._handle_pre_vote_request(sender, message, now)
             case messages.PreVote():
                 member.elections.count_pre_vote(sender, message.round, message.memory)
             case messages.VoteRequest():
                 is_considered = member.elections.accepts_vote_request(message, member.voter_state, now)
                 if is_considered and self._stale_state.may_vote(weighs=message.weighs):
-                    self._vote_request(sender, message)
+                    self._handle_vote_request(sender, message)
             case messages.Vote():
                 self._count_vote(sender, message)
             case messages.TimeoutNow():
-                may_lead = member.is_member and not member.is_older
+                may_lead = member.is_member and not member.is_stale
                 if may_lead and message.term == member.term and sender == member.consensus.leader:
                     member.elections.transfer = True
                     member.consensus.receive(sender, {"type": "timeout_now", "term": message.term})
             case _:
                 raise AssertionError(f"no handler for the Raft message {message}")
 
-    def _pre_vote_request(self, sender: NodeId, request: messages.PreVoteRequest, now: float) -> None:
+    def _handle_pre_vote_request(self, sender: NodeId, request: messages.PreVoteRequest, now: float) -> None:
         member = self._member
         if request.term <= member.term:
             # Reply with the current term. Otherwise, the sender would keep requesting pre-votes for a past term,
             # although it might be the only member that can win.
-            member.outbox.hold(sender, messages.Ack(member.term, 0, False, False))
+            member.outbox.hold_until_log_synced(sender, messages.Ack(member.term, 0, False, False))
         elif member.elections.grants_pre_vote(sender, member.me, request, member.voter_state, now):
-            member.outbox.hold(sender, messages.PreVote(request.round, member.memory))
+            member.outbox.hold_until_log_synced(sender, messages.PreVote(request.round, member.reported_state))
 
     def _count_vote(self, sender: NodeId, vote: messages.Vote) -> None:
         member = self._member
         if vote.term != member.term:
             return
-        votes = member.elections.count_vote(sender, vote.memory, member.me, member.memory, member.incarnations)
+        votes = member.elections.count_vote(
+            sender, vote.memory, member.me, member.reported_state, member.incarnation_ids_by_node
+        )
         for voter in votes:
             member.consensus.receive(voter, {"type": "response_vote", "term": vote.term})
 
-    def _vote_request(self, sender: NodeId, request: messages.VoteRequest) -> None:
+    def _handle_vote_request(self, sender: NodeId, request: messages.VoteRequest) -> None:
         self._member.consensus.receive(
             sender,
             {
@@ -247,5 +254,5 @@ class Receiving:
         )
 
 
-def _ignore(*_args: object) -> None:
+def _noop_callback(*_args: object) -> None:
     """Do nothing. This is the default callback."""

@@ -23,7 +23,7 @@ from swarmbus.raft.core.messages import (
     Vote,
     VoteRequest,
 )
-from swarmbus.raft.core.stale_state_detection import knows_more
+from swarmbus.raft.core.stale_state_detection import peer_reports_data_loss
 from swarmbus.raft.member.context import MemberContext
 
 REMEDY = (
@@ -64,28 +64,30 @@ class StaleStateRecovery:
         A peer that this member's log lists as removed is ignored, because forcing a new cluster deliberately discards
         that peer's state.
         """
-        self._report_duplicate(sender, now)
+        self._report_duplicate_member(sender, now)
         member, peer_memory = self._member, hello.memory
         gone = member.log.membership.latest.removed.get(sender)
         if peer_memory is None or not hello.incarnation or (gone is not None and gone.incarnation == hello.incarnation):
             return
-        was_older, mine = member.is_older, member.record.incarnation
-        is_doubted = knows_more(member.memory, mine, peer_memory, hello.incarnation)
-        member.peers.doubt(sender, is_doubted=is_doubted)
+        was_older, mine = member.is_stale, member.record.incarnation
+        is_doubted = peer_reports_data_loss(member.reported_state, mine, peer_memory, hello.incarnation)
+        member.peers.set_suspected_stale(sender, is_doubted=is_doubted)
         joins_single_manager = not hello.is_member and member.member_ids == {member.me}
-        if joins_single_manager and knows_more(peer_memory, hello.incarnation, member.memory, mine):
+        if joins_single_manager and peer_reports_data_loss(peer_memory, hello.incarnation, member.reported_state, mine):
             self.ahead.add(sender)
             return
         self.ahead.discard(sender)
-        members = member.incarnations.values()
-        member.counter_file.counters.count_handshake(hello.incarnation, peer_memory, member.log_end, now, members)
+        members = member.incarnation_ids_by_node.values()
+        member.counter_file.counters.count_handshake(
+            hello.incarnation, peer_memory, member.last_log_position, now, members
+        )
         if hello.wants_reply or (is_doubted and not peer_memory.is_older):
-            member.greet(sender, wants_reply=is_doubted and not hello.wants_reply)
-        if member.is_older and not was_older:
+            member.send_hello(sender, wants_reply=is_doubted and not hello.wants_reply)
+        if member.is_stale and not was_older:
             self._report.error("this manager has stale Raft state", known_by=sender, remedy=REMEDY)
             if member.member_ids == {member.me}:
                 self._superseded_by = sender
-            if member.leads:
+            if member.is_leader:
                 member.consensus.adopt_term(sender, member.term + 1)
             self._cut_own_entries()
         if peer_memory.is_older and sender not in self._reported_stale:
@@ -101,26 +103,28 @@ class StaleStateRecovery:
         may already have different entries with the same term and index, and Raft would wrongly treat them as identical.
         """
         member = self._member
-        first, last = member.commit_index + 1, member.log.entries.last
+        first, last = member.commit_index + 1, member.log.entries.last_index
         own = (index for index in range(first, last + 1) if member.log.entries.term_at(index) == self.led_in)
-        member.log.cut_from(next(own, last + 1))
+        member.log.truncate_from(next(own, last + 1))
         member.consensus.refresh_members()
 
-    def _report_duplicate(self, sender: NodeId, now: float) -> None:
-        if not self._member.peers.has_duplicate(sender, now):
+    def _report_duplicate_member(self, sender: NodeId, now: float) -> None:
+        if not self._member.peers.has_duplicate_member(sender, now):
             self._reported_duplicates.discard(sender)
         elif sender not in self._reported_duplicates:
             self._reported_duplicates.add(sender)
             self._report.error("two hosts are running as the same manager", peer=sender, remedy=DUPLICATE_NODE_HINT)
 
-    def trusts(self, sender: NodeId, message: AnyMessage) -> bool:
+    def should_accept_message(self, sender: NodeId, message: AnyMessage) -> bool:
         """Return whether to accept a message, given that its sender might have stale state.
 
-        From such a sender, election messages are accepted, because ``Ballot`` checks them separately. Acknowledgments
+        From such a sender, election messages are accepted, because ``VoteTally`` checks them separately. Acknowledgments
         are accepted only by a unanimously elected leader, which needs them.
         """
         member = self._member
-        if not member.peers.is_doubted(sender) or isinstance(message, PreVote | PreVoteRequest | Vote | VoteRequest):
+        if not member.peers.is_suspected_stale(sender) or isinstance(
+            message, PreVote | PreVoteRequest | Vote | VoteRequest
+        ):
             return True
         return isinstance(message, Ack) and member.elections.is_unanimous(member.me, member.member_ids)
 
@@ -130,32 +134,32 @@ class StaleStateRecovery:
         ``weighs`` is whether the candidate checks its voters for stale state. A stale member can vote only for a
         candidate that does.
         """
-        return weighs or not self._member.is_older
+        return weighs or not self._member.is_stale
 
-    def note_vote(self, term: int) -> None:
+    def record_vote_while_stale(self, term: int) -> None:
         """Record the term of a vote that this member cast while its state was stale."""
-        if self._member.is_older:
+        if self._member.is_stale:
             self._voted_in = term
 
-    def may_follow(self, message: Append | SnapshotRequired) -> bool:
+    def can_acknowledge_leader(self, message: Append | SnapshotRequired) -> bool:
         """Return whether this member can acknowledge a leader's message.
 
         A stale member can do so only if the leader was elected unanimously. In addition, this member must have cast its
         vote after it detected its stale state.
         """
-        return not self._member.is_older or (message.is_unanimous and message.term == self._voted_in)
+        return not self._member.is_stale or (message.is_unanimous and message.term == self._voted_in)
 
     @property
-    def superseded_error(self) -> str:
+    def stale_store_instructions(self) -> str:
         """Recovery instructions for a stale store that dates from when this member was the only manager.
 
         Empty unless that is the case and another manager has a newer store.
         """
-        if self._member.is_older and self._member.member_ids == {self._member.me}:
+        if self._member.is_stale and self._member.member_ids == {self._member.me}:
             return f"{SINGLE_MANAGER_MESSAGE} {REJOIN_HINT.format(self._superseded_by or 'another manager')}"
         return ""
 
-    def catch_up(self) -> None:
+    def clear_stale_flag_if_caught_up(self) -> None:
         """Clear the stale flag once this member's log has an entry from a unanimously elected leader.
 
         Such a leader's log contains everything that any member had. The flag is never cleared, even after a restart, if
@@ -164,9 +168,9 @@ class StaleStateRecovery:
         member = self._member
         if member.member_ids == {member.me}:
             return
-        leads_all = member.leads and member.elections.is_unanimous(member.me, member.member_ids)
+        leads_all = member.is_leader and member.elections.is_unanimous(member.me, member.member_ids)
         if member.log.entries.last_term == member.term and (leads_all or self._voted_in == member.term):
-            member.counter_file.counters.catch_up(
-                {incarnation: peer_memory for _, incarnation, peer_memory in member.peers.memories()}
+            member.counter_file.counters.mark_caught_up(
+                {incarnation: peer_memory for _, incarnation, peer_memory in member.peers.list_reported_states()}
             )
             self._report.info("this manager has caught up", term=member.term)

@@ -8,37 +8,37 @@ from pathlib import Path
 
 from swarmbus.kit.bus.api import Caller, Context, Listener
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import DataLoss, SwarmError, Unauthenticated
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import consensus, store
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.runtime.files import REAL_DISK, Disk, FileLock, make_directory
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem, FileLock, make_directory
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.core.members import MemberRecord
-from swarmbus.raft.core.schema_compatibility import Vocabulary, own_vocabulary
+from swarmbus.raft.core.schema_compatibility import Vocabulary, collect_supported_schema_names
 from swarmbus.raft.member.handshake_counters import CounterFile
 from swarmbus.raft.member.member import Member
-from swarmbus.raft.member.pysyncobj_adapter import Timing
-from swarmbus.raft.shell.compaction import Compaction
-from swarmbus.raft.shell.keys import FileKey, keep_sealed
-from swarmbus.raft.shell.links import CERTIFICATE_GRACE_S, Links
-from swarmbus.raft.shell.membership import Roster
+from swarmbus.raft.member.pysyncobj_adapter import RaftTimeouts
+from swarmbus.raft.shell.compaction import LogCompactor
+from swarmbus.raft.shell.keys import DataKeyFile, sync_key_file_with_autolock
+from swarmbus.raft.shell.links import CERTIFICATE_GRACE_S, PeerConnections
+from swarmbus.raft.shell.membership import MembershipController
 from swarmbus.raft.shell.recovery import (
     FORCED,
-    Incarnation,
+    IncarnationId,
     Recovered,
-    allow_force,
     bootstrap_cluster,
     force_new_cluster,
     lost_log_message,
-    recover,
+    rearm_force_new_cluster,
+    recover_raft_state,
 )
-from swarmbus.raft.shell.registration import Registration, own_record
+from swarmbus.raft.shell.registration import MemberRegistration, build_local_member_record
 from swarmbus.raft.shell.run_loop import Driver
 from swarmbus.raft.shell.service import StoreService
 from swarmbus.raft.shell.transfer import SnapshotTransfer
@@ -55,10 +55,15 @@ REJECTION_LINK_S = 10.0
 
 class RaftApp:
     def __init__(
-        self, settings: RaftSettings, runtime: Runtime, *, disk: Disk = REAL_DISK, vocabulary: Vocabulary | None = None
+        self,
+        settings: RaftSettings,
+        runtime: AppDependencies,
+        *,
+        disk: DurableFileSystem = REAL_DISK,
+        vocabulary: Vocabulary | None = None,
     ) -> None:
         self._disk = disk
-        self._vocabulary = own_vocabulary() if vocabulary is None else vocabulary
+        self._vocabulary = collect_supported_schema_names() if vocabulary is None else vocabulary
         self._settings = settings
         self._runtime = runtime
         self._log = Log("raft")
@@ -77,35 +82,37 @@ class RaftApp:
     async def start(self) -> None:
         make_directory(self._directory)
         self._lock.acquire()
-        entropy = partial(self._runtime.ids.secret, "raft")
+        entropy = partial(self._runtime.ids.generate_secret, "raft")
         unlock_keys = self._runtime.node.facts.unlock_keys
-        keys = self._keys = FileKey(self._directory / DATA_KEY_FILE, entropy, self._disk, unlock_keys=unlock_keys)
-        recovered = self._recovered = recover(self._directory, keys, entropy, self._disk)
-        incarnation = Incarnation(self._directory, recovered.log, self._runtime.node.facts.node_id, entropy)
-        record = self._own_record(incarnation)
-        self._settle_members(recovered, incarnation, record)
+        keys = self._keys = DataKeyFile(self._directory / DATA_KEY_FILE, entropy, self._disk, unlock_keys=unlock_keys)
+        recovered = self._recovered = recover_raft_state(self._directory, keys, entropy, self._disk)
+        incarnation = IncarnationId(self._directory, recovered.log, self._runtime.node.facts.node_id, entropy)
+        record = self._build_local_member_record(incarnation)
+        self._bootstrap_or_force_cluster(recovered, incarnation, record)
         incarnation.store(self._disk)
-        self._build(recovered, incarnation, record)
+        self._build_components(recovered, incarnation, record)
         await self._listen()
         self._tasks.spawn("turns", self.driver.run())
-        self._tasks.spawn("links", self._maintain_links())
+        self._tasks.spawn("links", self._maintain_peer_connections())
         self._tasks.spawn("hello", self._send_hellos())
         self._tasks.spawn("snapshots", self._compaction.run())
         self._tasks.spawn("fetch", self._transfer.run())
-        self._tasks.spawn("own record", self._registration.watch_facts())
+        self._tasks.spawn("own record", self._registration.keep_member_record_updated())
         self._tasks.spawn("registration", self._registration.run())
-        self._tasks.spawn("lock", keep_sealed(keys, self.snapshots, self.driver, self._runtime.node))
-        self._log.info("Raft store started", members=len(self.member.member_ids), index=recovered.log.entries.last)
+        self._tasks.spawn("lock", sync_key_file_with_autolock(keys, self.snapshots, self.driver, self._runtime.node))
+        self._log.info(
+            "Raft store started", members=len(self.member.member_ids), index=recovered.log.entries.last_index
+        )
 
     async def serve(self) -> None:
         raise await self._tasks.failed()
 
     async def stop(self) -> None:
         """Transfer leadership if there is another member, and then close."""
-        if self._listeners and self.driver.runs and self.member.leads and len(self.member.member_ids) > 1:
+        if self._listeners and self.driver.is_running and self.member.is_leader and len(self.member.member_ids) > 1:
             try:
                 async with asyncio.timeout(TRANSFER_TIMEOUT_S):
-                    await self.roster.transfer(None)
+                    await self.roster.transfer_leadership_and_wait(None)
             except (SwarmError, TimeoutError) as error:
                 self._log.info("failed to transfer leadership", reason=str(error))
         for listener in self._listeners:
@@ -119,19 +126,21 @@ class RaftApp:
 
     # -- constructing the components
 
-    def _own_record(self, incarnation: Incarnation) -> MemberRecord:
-        return own_record(
+    def _build_local_member_record(self, incarnation: IncarnationId) -> MemberRecord:
+        return build_local_member_record(
             self._runtime.node.facts,
             incarnation=incarnation.value,
             listen_remote_api=self._settings.listen_remote_api,
             vocabulary=self._vocabulary,
         )
 
-    def _settle_members(self, recovered: Recovered, incarnation: Incarnation, record: MemberRecord) -> None:
+    def _bootstrap_or_force_cluster(
+        self, recovered: Recovered, incarnation: IncarnationId, record: MemberRecord
+    ) -> None:
         """Bootstrap a cluster or force a new one, if requested. A joining node only waits for the log."""
         force = self._settings.force_new_cluster
         if not force:
-            allow_force(self._directory)
+            rearm_force_new_cluster(self._directory)
         others = [peer for peer in self._runtime.node.facts.managers if peer.node_id != record.node_id]
         fresh = not len(recovered.log.entries) and not recovered.snapshot_index
         if incarnation.log_is_lost and (fresh if force else not others):
@@ -150,12 +159,12 @@ class RaftApp:
                 remedy = f"to force one again, stop the node, remove {self._directory / FORCED} and start it"
                 self._log.warning("ignoring --force-new-cluster because it was already applied", remedy=remedy)
 
-    def _build(self, recovered: Recovered, incarnation: Incarnation, record: MemberRecord) -> None:
+    def _build_components(self, recovered: Recovered, incarnation: IncarnationId, record: MemberRecord) -> None:
         settings = self._settings
-        timing = Timing(
+        timing = RaftTimeouts(
             election_timeout_min_s=settings.election_timeout_s,
             election_timeout_max_s=settings.election_timeout_s * 2,
-            heartbeat_s=settings.heartbeat_s,
+            heartbeat_s=settings.effective_heartbeat_interval_s,
             quorum_timeout_s=max(settings.quorum_timeout_s, settings.election_timeout_s * 2),
         )
         self.member = Member(
@@ -166,31 +175,34 @@ class RaftApp:
             machine=recovered.machine,
             timing=timing,
             clock=self._runtime.clock,
-            post=self._post,
+            post=self._send_to_peer,
         )
-        self.driver = Driver(self.member, heartbeat_s=settings.heartbeat_s)
-        self._links = Links(
+        self.driver = Driver(self.member, heartbeat_s=settings.effective_heartbeat_interval_s)
+        self._links = PeerConnections(
             self._runtime.bus,
             self._tasks,
-            on_up=self._link_up,
-            on_down=self._link_down,
-            other_addresses=self._alternate_addresses,
+            on_up=self._on_peer_connected,
+            on_down=self._on_peer_disconnected,
+            other_addresses=self._get_alternate_peer_addresses,
         )
-        self.roster = Roster(
-            self.driver, self._links, join_timeout_s=settings.join_timeout_s, refresh_links=self._refresh_links
+        self.roster = MembershipController(
+            self.driver,
+            self._links,
+            join_timeout_s=settings.join_timeout_s,
+            refresh_links=self._refresh_peer_connections,
         )
-        self._registration = Registration(
+        self._registration = MemberRegistration(
             self._runtime,
             self.driver,
             self.roster,
             self._links,
-            record=partial(self._own_record, incarnation),
+            record=partial(self._build_local_member_record, incarnation),
             introduced=lambda: tuple(self._introduced.values()),
             change_incarnation=partial(incarnation.change, self._disk),
         )
         self.snapshots = recovered.snapshots
         self._transfer = SnapshotTransfer(self.driver, self._links, self.snapshots)
-        self._compaction = Compaction(
+        self._compaction = LogCompactor(
             self.driver,
             self.snapshots,
             self._keys,
@@ -199,25 +211,25 @@ class RaftApp:
             log_needed_from=self._transfer.log_needed_from,
         )
         self.member.receiving.on_behind = self._transfer.request_fetch
-        self.member.receiving.on_unknown_peer = self._reject
-        self.member.receiving.on_introduced = self._introduce
+        self.member.receiving.on_unknown_peer = self._send_rejection
+        self.member.receiving.on_introduced = self._on_peer_introduced
         if self.member.member_ids == {self.member.me}:
-            self.member.consensus.campaign_soon()
+            self.member.consensus.expire_election_timer()
 
     async def _listen(self) -> None:
         inside = Table(trusted=True)
         service = StoreService(self.driver, self.roster, self._runtime.clock)
         service.register(inside)
         watchdog = DispatcherWatchdog(self.driver, self._runtime.clock, timeout_s=self._settings.dispatcher_silence_s)
-        inside.on_cast(store.ALIVE, watchdog.receive_alive)
+        inside.on_cast(store.ALIVE, watchdog.record_heartbeat)
         self._tasks.spawn("watchdog", watchdog.watch())
         self._tasks.spawn("audit log", service.audit.run())
         self._tasks.spawn("version times", service.version_times.run())
         among_members = Table()
-        among_members.on_cast(consensus.RAFT, self._receive)
+        among_members.on_cast(consensus.RAFT, self._handle_raft_message)
         among_members.on_cast(consensus.NOT_A_MEMBER, self._receive_rejection)
         among_members.on_feed(consensus.SNAPSHOT, self._transfer.serve)
-        bus, listen = self._runtime.bus, self._settings.listen
+        bus, listen = self._runtime.bus, self._settings.listen_address
         port = await bus.listen_remote(listen.host, listen.port, among_members, grace_s=CERTIFICATE_GRACE_S)
         self._listeners.append(port)
         self._tasks.spawn("revocations", self._reject_removed_nodes(port))
@@ -225,9 +237,9 @@ class RaftApp:
 
     # -- peers
 
-    def _receive(self, context: Context, message: consensus.RaftMessage) -> None:
+    def _handle_raft_message(self, context: Context, message: consensus.RaftMessage) -> None:
         if self._is_demoted(context.peer):
-            self._reject(NodeId(context.peer.node_id), "it is not a manager")
+            self._send_rejection(NodeId(context.peer.node_id), "it is not a manager")
         elif self.member.receive(NodeId(context.peer.node_id), message.message):
             self.driver.wake()
         else:
@@ -273,29 +285,29 @@ class RaftApp:
         """
         await self._runtime.node.report_managers(tuple(self._registration.other_managers(by_log=True)))
 
-    def _post(self, peer: NodeId, data: bytes) -> bool:
+    def _send_to_peer(self, peer: NodeId, data: bytes) -> bool:
         return self._links.send(peer, data)
 
-    def _link_up(self, peer: NodeId) -> None:
-        self.member.link_up(peer)
+    def _on_peer_connected(self, peer: NodeId) -> None:
+        self.member.on_peer_connected(peer)
         self.driver.wake()
 
-    def _link_down(self, peer: NodeId) -> None:
-        self.member.link_down(peer)
+    def _on_peer_disconnected(self, peer: NodeId) -> None:
+        self.member.on_peer_disconnected(peer)
         self.driver.reschedule()
 
-    def _introduce(self, record: MemberRecord) -> None:
+    def _on_peer_introduced(self, record: MemberRecord) -> None:
         self._introduced[record.node_id] = record
-        self._refresh_links()
+        self._refresh_peer_connections()
 
-    def _alternate_addresses(self, node_id: NodeId) -> tuple[str, ...]:
+    def _get_alternate_peer_addresses(self, node_id: NodeId) -> tuple[str, ...]:
         """Return the address that a node introduced itself with, and the addresses that the supervisor has for it."""
         introduced = self._introduced.get(node_id)
         addresses = [] if introduced is None else [introduced.raft_addr]
         known = [peer.addr for peer in self._runtime.node.facts.managers if peer.node_id == node_id]
-        return (*addresses, *(str(node_ports(addr).raft) for addr in known))
+        return (*addresses, *(str(derive_node_ports(addr).raft) for addr in known))
 
-    def _reject(self, node_id: NodeId, reason: str) -> None:
+    def _send_rejection(self, node_id: NodeId, reason: str) -> None:
         """Notify a peer, over a temporary connection, that it was rejected.
 
         This is possible only if its address is known.
@@ -304,10 +316,10 @@ class RaftApp:
         record = configuration.removed.get(node_id) or configuration.members.get(node_id)
         if record is not None and node_id not in self._unknown_peers:
             self._unknown_peers[node_id] = (record, self._runtime.clock.monotonic() + REJECTION_LINK_S)
-            self._refresh_links()
-        self._links.reject(node_id, reason, removed=node_id in configuration.removed)
+            self._refresh_peer_connections()
+        self._links.send_rejection(node_id, reason, removed=node_id in configuration.removed)
 
-    def _refresh_links(self) -> None:
+    def _refresh_peer_connections(self) -> None:
         member = self.member
         now = self._runtime.clock.monotonic()
         self._unknown_peers = {peer: known for peer, known in self._unknown_peers.items() if known[1] > now}
@@ -327,9 +339,9 @@ class RaftApp:
         wanted.pop(member.me, None)
         self._links.set_members(wanted)
 
-    async def _maintain_links(self) -> None:
+    async def _maintain_peer_connections(self) -> None:
         while True:
-            self._refresh_links()
+            self._refresh_peer_connections()
             await self.driver.status_changed.wait()
 
     async def _send_hellos(self) -> None:
@@ -337,16 +349,16 @@ class RaftApp:
         clock, greeted_at = self._runtime.clock, float("-inf")
 
         def is_due() -> bool:
-            return clock.monotonic() - greeted_at >= self.member.timing.greeting_s
+            return clock.monotonic() - greeted_at >= self.member.timing.hello_interval_s
 
         while True:
             await self.driver.until(is_due)
             greeted_at = clock.monotonic()
-            self.member.keep_in_touch(self._links.up)
-            for peer in self.member.silent_links():
-                await self._links.redial(peer)
-            self._refresh_links()
-            self.member.check_agreement()
+            self.member.keep_in_touch(self._links.connected_peer_ids)
+            for peer in self.member.find_unresponsive_peers():
+                await self._links.force_reconnect(peer)
+            self._refresh_peer_connections()
+            self.member.check_state_divergence()
 
     async def _reject_removed_nodes(self, port: Listener) -> None:
         """Disconnect and block nodes as soon as this member's state shows that they were removed from the cluster."""

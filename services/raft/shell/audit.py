@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages import store
 from swarmbus.kit.runtime.interpreter import let_others_run
-from swarmbus.kit.state.audit import AuditRecord, Block, blocks_of
+from swarmbus.kit.state.audit import AuditBlock, AuditRecord, pack_records_into_blocks
 from swarmbus.raft.core.audit_log import FrozenAuditLog
 from swarmbus.raft.shell.run_loop import Driver
 
@@ -23,15 +23,15 @@ class AuditService:
 
     async def run(self) -> None:
         while True:
-            await self._driver.until(lambda: self._machine.audit_log.is_due)
+            await self._driver.until(lambda: self._machine.audit_log.needs_compression)
             audit_log = self._machine.audit_log
             loose = audit_log.freeze().loose
-            audit_log.pack(loose, await asyncio.to_thread(packed, loose))
+            audit_log.replace_records_with_blocks(loose, await asyncio.to_thread(compress_audit_records, loose))
 
     async def serve(self, _context: Context, request: store.AuditRequest) -> AsyncIterator[store.AuditItem]:
         """Handle an audit request by yielding the blocks that might match it."""
         frozen = self._machine.audit_log.freeze()
-        blocks = (*frozen.blocks, *await asyncio.to_thread(packed, frozen.loose))
+        blocks = (*frozen.blocks, *await asyncio.to_thread(compress_audit_records, frozen.loose))
         yield store.AuditItem(since=blocks[0].first - 1 if blocks else self._machine.state.version)
         wanted = [block for block in blocks if request.after < block.last and block.first <= request.until]
         for block in reversed(wanted) if request.newest_first else wanted:
@@ -39,18 +39,18 @@ class AuditService:
                 yield store.AuditItem(block=block)
 
 
-def packed(records: tuple[AuditRecord, ...]) -> tuple[Block, ...]:
+def compress_audit_records(records: tuple[AuditRecord, ...]) -> tuple[AuditBlock, ...]:
     """Pack records into blocks. Call this in a thread."""
-    return tuple(blocks_of(_yielding_periodically(records)))
+    return tuple(pack_records_into_blocks(_iter_with_cpu_yields(records)))
 
 
-def whole(audit_log: FrozenAuditLog) -> Iterator[Block]:
+def iter_all_audit_blocks(audit_log: FrozenAuditLog) -> Iterator[AuditBlock]:
     """Yield the entire audit log as blocks, for a snapshot. Call this in a thread."""
     yield from audit_log.blocks
-    yield from packed(audit_log.loose)
+    yield from compress_audit_records(audit_log.loose)
 
 
-def _yielding_periodically(records: tuple[AuditRecord, ...]) -> Iterator[AuditRecord]:
+def _iter_with_cpu_yields(records: tuple[AuditRecord, ...]) -> Iterator[AuditRecord]:
     changes = 0
     for record in records:
         yield record

@@ -13,10 +13,10 @@ from pathlib import Path
 from swarmbus.kit.model.cluster_specs import RaftConfig
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.telemetry.metrics import RAFT_SNAPSHOT
-from swarmbus.raft.shell.audit import whole
-from swarmbus.raft.shell.keys import FileKey
+from swarmbus.raft.shell.audit import iter_all_audit_blocks
+from swarmbus.raft.shell.keys import DataKeyFile
 from swarmbus.raft.shell.run_loop import Driver
-from swarmbus.raft.shell.snapshots import Snapshots
+from swarmbus.raft.shell.snapshots import RaftSnapshotStore
 
 APPLY_LAG_MAX = 8
 """The maximum number of committed but unapplied entries at which a snapshot can be taken.
@@ -49,12 +49,12 @@ def is_snapshot_worthwhile(log_bytes: int, snapshot_bytes: int, elapsed_s: float
     return elapsed_s >= SNAPSHOT_INTERVAL_MIN_S and log_bytes >= retention_bytes(snapshot_bytes)
 
 
-class Compaction:
+class LogCompactor:
     def __init__(
         self,
         driver: Driver,
-        snapshots: Snapshots,
-        keys: FileKey,
+        snapshots: RaftSnapshotStore,
+        keys: DataKeyFile,
         *,
         last_index: int,
         log_bytes: int,
@@ -72,56 +72,56 @@ class Compaction:
         self._log_bytes = log_bytes
         self._log = Log("snapshots")
         entries = driver.member.log.entries
-        self._retained_bytes = sum(len(entry.command) for entry in entries.between(entries.first, last_index))
+        self._retained_bytes = sum(len(entry.command) for entry in entries.get_range(entries.first_index, last_index))
         self._snapshot_bytes = snapshots.size(last_index) if last_index else 0
-        self._limit_ring()
+        self._resize_watch_buffer()
         self._taken_at = driver.member.clock.monotonic()
 
     async def run(self) -> None:
         while True:
-            await self._driver.until(self._due)
+            await self._driver.until(self._is_snapshot_due)
             await self._take_snapshot()
 
     @property
-    def _config(self) -> RaftConfig:
+    def _raft_config(self) -> RaftConfig:
         cluster = self._member.machine.state.cluster
         return RaftConfig() if cluster is None else cluster.spec.raft
 
-    def _due(self) -> bool:
+    def _is_snapshot_due(self) -> bool:
         behind = self._member.machine.applied_index - max(self._last_index, self._member.installed_index)
         if behind <= 0 or self._member.commit_index - self._member.machine.applied_index > APPLY_LAG_MAX:
             return False
-        if self._keys.older:
+        if self._keys.older_keys:
             return True
         grown = self._member.log.entries.bytes - self._retained_bytes
-        if behind >= self._config.snapshot_interval or grown >= self._log_bytes:
+        if behind >= self._raft_config.snapshot_interval or grown >= self._log_bytes:
             return True
         return is_snapshot_worthwhile(grown, self._snapshot_bytes, self._member.clock.monotonic() - self._taken_at)
 
     async def _take_snapshot(self) -> None:
-        head = self._member.head()
-        frozen = self._member.machine.state.freeze()
-        audit = whole(self._member.machine.audit_log.freeze())
-        retiring_keys = bool(self._keys.older)
-        self._snapshots.keep_old = 0 if retiring_keys else self._config.keep_old_snapshots
+        head = self._member.build_snapshot_header()
+        frozen = self._member.machine.state.take_snapshot()
+        audit = iter_all_audit_blocks(self._member.machine.audit_log.freeze())
+        retiring_keys = bool(self._keys.older_keys)
+        self._snapshots.keep_old = 0 if retiring_keys else self._raft_config.keep_old_snapshots
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         await asyncio.to_thread(self._snapshots.write, head, frozen, audit)
         RAFT_SNAPSHOT.observe(loop.time() - started_at)
         self._last_index = head.index
-        gone = self._compact(head.index, retiring_keys=retiring_keys)
-        await asyncio.to_thread(self._member.log.discard, gone)
+        gone = self._compact_log(head.index, retiring_keys=retiring_keys)
+        await asyncio.to_thread(self._member.log.delete_segment_files, gone)
         self._retained_bytes = self._member.log.entries.bytes
         # Use the size of the newest snapshot, because one from the leader might have arrived in the meantime.
         self._snapshot_bytes = self._snapshots.size(self._snapshots.newest())
         self._taken_at = self._member.clock.monotonic()
-        self._limit_ring()
+        self._resize_watch_buffer()
         self._log.info("Raft snapshot written", index=head.index, version=head.version)
-        if self._keys.older and not (self._member.log.uses_older_keys or self._snapshots.uses_older_keys):
-            self._keys.discard_older()
+        if self._keys.older_keys and not (self._member.log.uses_older_keys or self._snapshots.uses_older_keys):
+            self._keys.discard_older_keys()
             self._log.info("unused Raft encryption keys removed")
 
-    def _limit_ring(self) -> None:
+    def _resize_watch_buffer(self) -> None:
         """Limit the buffer of changes for watchers, based on the size of the state.
 
         A watcher that falls behind the buffer reads the full state instead. That doesn't include the audit log, so its
@@ -130,12 +130,12 @@ class Compaction:
         machine = self._member.machine
         machine.ring.set_target_size(retention_bytes(max(0, self._snapshot_bytes - machine.audit_log.bytes)))
 
-    def _compact(self, index: int, *, retiring_keys: bool) -> tuple[Path, ...]:
+    def _compact_log(self, index: int, *, retiring_keys: bool) -> tuple[Path, ...]:
         """Compact the log up to a snapshot, except for the entries that slow followers need.
 
         Return the files to remove.
         """
-        keep, keep_bytes = self._config.log_entries_for_slow_followers, self._log_bytes // 2
+        keep, keep_bytes = self._raft_config.log_entries_for_slow_followers, self._log_bytes // 2
         needed_from = self._log_needed_from()
         if retiring_keys:
             keep = 0

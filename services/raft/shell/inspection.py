@@ -13,15 +13,15 @@ from typing import TypeVar
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.runtime.files import Disk
-from swarmbus.kit.runtime.sealed_key import is_sealed, split_keys, unseal
-from swarmbus.kit.state.packed import decode_packed
+from swarmbus.kit.runtime.files import DurableFileSystem
+from swarmbus.kit.runtime.sealed_key import decrypt_keys, is_encrypted, parse_plaintext_keys
+from swarmbus.kit.state.packed import decode_packed_tasks
 from swarmbus.kit.state.transaction import Action, Op, Transaction
-from swarmbus.raft.core.commands import membership_of, transactions_of
+from swarmbus.raft.core.commands import decode_membership_change, decode_transactions
 from swarmbus.raft.core.entries import NO_OP, Entry
-from swarmbus.raft.core.members import Configuration, MemberRecord
-from swarmbus.raft.core.state_machine import Machine
-from swarmbus.raft.shell.recovery import FORCED, read_files
+from swarmbus.raft.core.members import MemberRecord, MembershipConfiguration
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
+from swarmbus.raft.shell.recovery import FORCED, read_snapshot_and_log
 from swarmbus.raft.shell.snapshots import SUFFIX
 
 ATTEMPTS_MAX = 5
@@ -36,7 +36,7 @@ class MemberAddress(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.node_id} at {self.raft_addr}"
 
 
-class MemberPosition(msgspec.Struct, frozen=True, kw_only=True):
+class MemberLogPosition(msgspec.Struct, frozen=True, kw_only=True):
     """A member's log position, determined from its files alone.
 
     The member with the greatest ``(last_term, last_index)`` is the most up to date (Raft §5.4.1).
@@ -81,7 +81,7 @@ class SnapshotSummary(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[MemberAddress, ...]
 
 
-class _ReadOnlyDisk(Disk):
+class _ReadOnlyDisk(DurableFileSystem):
     """A read-only disk that counts the bytes that recovery would have truncated."""
 
     def __init__(self) -> None:
@@ -90,11 +90,11 @@ class _ReadOnlyDisk(Disk):
     def create(self, path: Path, mode: int = 0o600) -> int:
         raise AssertionError(f"cannot write {path}: the Raft store is open for read-only inspection")
 
-    def cut(self, path: Path, size: int) -> None:
+    def truncate(self, path: Path, size: int) -> None:
         # Don't count trailing zeros, which are preallocated space.
         self.torn_bytes += len(path.read_bytes()[size:].rstrip(b"\0"))
 
-    def settle(self, path: Path) -> None:
+    def sync_existing_file(self, path: Path) -> None:
         """Do nothing."""
 
     def remove(self, path: Path) -> None:
@@ -104,7 +104,7 @@ class _ReadOnlyDisk(Disk):
         """Do nothing."""
 
 
-class Inspection:
+class RaftFileInspector:
     """The current contents of one member's files.
 
     Raises DataLoss if the files are damaged, and FailedPrecondition if there are none. Create and use an instance
@@ -115,23 +115,23 @@ class Inspection:
         self._state_dir = state_dir
         self._directory = state_dir / "raft"
         disk = _ReadOnlyDisk()
-        keys = _read_keys(self._directory / "data.key", unlock_key)
-        self._snapshots, newest, self.log = read_files(self._directory, keys, bytes, disk)
+        keys = _read_data_keys(self._directory / "data.key", unlock_key)
+        self._snapshots, newest, self.log = read_snapshot_and_log(self._directory, keys, bytes, disk)
         self.head = None if newest is None else newest.head
         self.torn_bytes = disk.torn_bytes
 
-    def position(self) -> MemberPosition:
+    def compute_log_position(self) -> MemberLogPosition:
         """Return this member's log position, after applying the entries that are known to be committed."""
-        machine = self.replay(self.log.commit_index)
+        machine = self.replay_log(self.log.commit_index)
         entries = self.log.entries
-        return MemberPosition(
-            manager=self._manager(),
+        return MemberLogPosition(
+            manager=self._find_owning_member(),
             directory=str(self._state_dir),
             term=max(self.log.term, entries.last_term),
             vote=self.log.vote or "",
-            first_index=entries.first,
-            last_index=max(entries.last, self._snapshot_index),
-            last_term=entries.last_term if entries.last >= self._snapshot_index else self._snapshot_term,
+            first_index=entries.first_index,
+            last_index=max(entries.last_index, self._snapshot_index),
+            last_term=entries.last_term if entries.last_index >= self._snapshot_index else self._snapshot_term,
             commit_index=max(self.log.commit_index, self._snapshot_index),
             snapshot_index=self._snapshot_index,
             version=machine.state.version,
@@ -141,28 +141,28 @@ class Inspection:
             was_forced=(self._directory / FORCED).exists(),
         )
 
-    def replay(self, up_to: int) -> Machine:
+    def replay_log(self, up_to: int) -> ReplicatedStateMachine:
         """Return a state machine with the snapshot and the entries up to an index applied."""
-        machine = Machine()
+        machine = ReplicatedStateMachine()
         if self.head is not None:
-            machine.reset_to(self.head.index, self._snapshots.load(self.head.index).state)
+            machine.reset_to_snapshot(self.head.index, self._snapshots.load(self.head.index).state)
         else:
-            machine.applied_index = self.log.entries.first
-        for entry in self.log.entries.between(machine.applied_index + 1, up_to):
+            machine.applied_index = self.log.entries.first_index
+        for entry in self.log.entries.get_range(machine.applied_index + 1, up_to):
             machine.apply(entry)
         return machine
 
-    def lines(self, first: int, last: int) -> Iterator[EntrySummary]:
+    def summarize_entries(self, first: int, last: int) -> Iterator[EntrySummary]:
         """Yield a summary of each retained entry from ``first`` to ``last``."""
-        for entry in self.log.entries.between(first, last):
-            yield _line(entry)
+        for entry in self.log.entries.get_range(first, last):
+            yield _summarize_entry(entry)
 
-    def snapshots(self) -> list[SnapshotSummary]:
+    def summarize_snapshots(self) -> list[SnapshotSummary]:
         """Return a summary of each snapshot, newest last."""
         paths = sorted((self._directory / "snapshots").glob(f"*{SUFFIX}"))
-        return [self._snapshot_line(int(path.stem), path.stat().st_size) for path in paths]
+        return [self._summarize_snapshot(int(path.stem), path.stat().st_size) for path in paths]
 
-    def _manager(self) -> MemberAddress | None:
+    def _find_owning_member(self) -> MemberAddress | None:
         """Return the member that owns this directory, identified by the directory's incarnation ID."""
         path = self._directory / "incarnation"
         incarnation = path.read_text().strip() if path.exists() else ""
@@ -177,10 +177,10 @@ class Inspection:
     def _snapshot_term(self) -> int:
         return 0 if self.head is None else self.head.term
 
-    def _snapshot_line(self, index: int, size: int) -> SnapshotSummary:
+    def _summarize_snapshot(self, index: int, size: int) -> SnapshotSummary:
         assembly = self._snapshots.load(index)
         assert assembly.head is not None
-        frozen = assembly.state.freeze()
+        frozen = assembly.state.take_snapshot()
         return SnapshotSummary(
             index=index,
             term=assembly.head.term,
@@ -192,9 +192,9 @@ class Inspection:
         )
 
 
-def _line(entry: Entry) -> EntrySummary:
-    kind, details = "transactions", [_transaction_line(each) for each in transactions_of(entry)]
-    change = membership_of(entry)
+def _summarize_entry(entry: Entry) -> EntrySummary:
+    kind, details = "transactions", [_describe_transaction(each) for each in decode_transactions(entry)]
+    change = decode_membership_change(entry)
     if change is not None:
         kind, details = "membership", [f"{change.kind.value} {change.member.node_id} at {change.member.raft_addr}"]
     elif entry.command == NO_OP:
@@ -202,7 +202,7 @@ def _line(entry: Entry) -> EntrySummary:
     return EntrySummary(index=entry.index, term=entry.term, kind=kind, bytes=len(entry.command), what=tuple(details))
 
 
-def _transaction_line(transaction: Transaction) -> str:
+def _describe_transaction(transaction: Transaction) -> str:
     ops = ", ".join(_describe_op(op) for op in transaction.ops)
     return f"{transaction.client}#{transaction.sequence}: {ops}"
 
@@ -210,12 +210,12 @@ def _transaction_line(transaction: Transaction) -> str:
 def _describe_op(op: Op) -> str:
     if op.action is not Action.TASKS:
         return f"{op.action.value} {op.table.value} {op.id}"
-    packed = decode_packed(op.object)
+    packed = decode_packed_tasks(op.object)
     created = sum(len(created.ids) for created in packed.created)
     return f"create {created} and update {len(packed) - created} tasks starting at {op.id}"
 
 
-def _member_addresses(configuration: Configuration) -> tuple[MemberAddress, ...]:
+def _member_addresses(configuration: MembershipConfiguration) -> tuple[MemberAddress, ...]:
     return tuple(_member_address(record) for _, record in sorted(configuration.members.items()))
 
 
@@ -223,16 +223,16 @@ def _member_address(record: MemberRecord) -> MemberAddress:
     return MemberAddress(node_id=record.node_id, raft_addr=record.raft_addr)
 
 
-def _read_keys(path: Path, unlock_key: bytes) -> tuple[bytes, ...]:
+def _read_data_keys(path: Path, unlock_key: bytes) -> tuple[bytes, ...]:
     try:
         content = path.read_bytes()
     except FileNotFoundError:
         raise FailedPrecondition(f"{path.parent} contains no Raft store: this node is not a manager") from None
-    if is_sealed(content):
+    if is_encrypted(content):
         if not unlock_key:
             raise FailedPrecondition(f"{path} is encrypted: set SWARMBUS_UNLOCK_KEY to the unlock key")
-        content = unseal(content, unlock_key)
-    return split_keys(content, path)
+        content = decrypt_keys(content, unlock_key)
+    return parse_plaintext_keys(content, path)
 
 
 def retry_on_deleted_files(read: Callable[[], ResultT]) -> ResultT:

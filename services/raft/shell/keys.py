@@ -17,21 +17,29 @@ from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.lifecycle.app import Node
-from swarmbus.kit.runtime.files import REAL_DISK, Disk
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.sealed_key import KEY_BYTES, KEYS_MAX, NONCE_BYTES, is_sealed, seal, split_keys, unseal
+from swarmbus.kit.runtime.sealed_key import (
+    KEY_BYTES,
+    KEYS_MAX,
+    NONCE_BYTES,
+    decrypt_keys,
+    encrypt_keys,
+    is_encrypted,
+    parse_plaintext_keys,
+)
 from swarmbus.raft.shell.run_loop import Driver
-from swarmbus.raft.shell.snapshots import Snapshots
+from swarmbus.raft.shell.snapshots import RaftSnapshotStore
 
 
-class FileKey:
+class DataKeyFile:
     """The data keys in a file, which is created if it doesn't exist."""
 
     def __init__(
         self,
         path: Path,
         entropy: Callable[[int], bytes],
-        disk: Disk = REAL_DISK,
+        disk: DurableFileSystem = REAL_DISK,
         *,
         unlock_keys: tuple[bytes, ...] = (),
     ) -> None:
@@ -48,11 +56,11 @@ class FileKey:
         """The unlock key that encrypts the file, or empty while the file is unencrypted."""
 
     @property
-    def newest(self) -> bytes:
+    def newest_key(self) -> bytes:
         return self._keys[0]
 
     @property
-    def older(self) -> tuple[bytes, ...]:
+    def older_keys(self) -> tuple[bytes, ...]:
         return self._keys[1:]
 
     def load(self) -> bytes:
@@ -61,14 +69,14 @@ class FileKey:
         except FileNotFoundError:
             self._keys = (self._entropy(KEY_BYTES),)
             self._write(self._unlock_keys[0] if self._unlock_keys else b"")
-            return self.newest
-        if is_sealed(content):
-            self._open(content)
+            return self.newest_key
+        if is_encrypted(content):
+            self._decrypt_keys(content)
         else:
-            self._keys = split_keys(content, self._path)
-        return self.newest
+            self._keys = parse_plaintext_keys(content, self._path)
+        return self.newest_key
 
-    def seal_under(self, unlock_key: bytes) -> bool:
+    def encrypt_with_unlock_key(self, unlock_key: bytes) -> bool:
         """Encrypt the file with this key, or store it unencrypted if the key is empty.
 
         Returns True if the file was unencrypted until now, in which case there is a new data key.
@@ -79,26 +87,31 @@ class FileKey:
         self._write(unlock_key)
         return was_unencrypted
 
-    def discard_older(self) -> None:
+    def discard_older_keys(self) -> None:
         """Discard the older keys. Call this only when no file is encrypted with them anymore."""
         self._keys = self._keys[:1]
         self._write(self.sealed_under)
 
     def _write(self, unlock_key: bytes) -> None:
         keys = b"".join(self._keys)
-        content = seal(keys, unlock_key, self._entropy(NONCE_BYTES)) if unlock_key else keys
+        content = encrypt_keys(keys, unlock_key, self._entropy(NONCE_BYTES)) if unlock_key else keys
         self._disk.write_atomic(self._path, content)
         self.sealed_under = unlock_key
 
-    def _open(self, content: bytes) -> None:
+    def _decrypt_keys(self, content: bytes) -> None:
         for unlock_key in self._unlock_keys:
             with suppress(PermissionDenied):
-                self._keys, self.sealed_under = split_keys(unseal(content, unlock_key), self._path), unlock_key
+                self._keys, self.sealed_under = (
+                    parse_plaintext_keys(decrypt_keys(content, unlock_key), self._path),
+                    unlock_key,
+                )
                 return
         raise FailedPrecondition(f"{self._path} is encrypted with the cluster's unlock key, which was not provided")
 
 
-async def keep_sealed(keys: FileKey, snapshots: Snapshots, driver: Driver, node: Node) -> None:
+async def sync_key_file_with_autolock(
+    keys: DataKeyFile, snapshots: RaftSnapshotStore, driver: Driver, node: Node
+) -> None:
     """Keep the key file encrypted or unencrypted according to the cluster's current autolock setting.
 
     Earlier values of the setting, which appear while the log is being replayed, are ignored.
@@ -111,14 +124,14 @@ async def keep_sealed(keys: FileKey, snapshots: Snapshots, driver: Driver, node:
         if cluster is None or cluster.unlock_key == reported:
             await driver.cluster_changed.wait()
             continue
-        if not member.is_current or member.machine.applied_index < member.commit_index:
+        if not member.is_caught_up or member.machine.applied_index < member.commit_index:
             await driver.turned.wait()
             continue
         if cluster.unlock_key != keys.sealed_under:
             await node.report_lock(cluster.unlock_key, is_done=False)
-            if keys.seal_under(cluster.unlock_key):
-                member.log.use_key(keys.newest)
-                snapshots.use_key(keys.newest)
+            if keys.encrypt_with_unlock_key(cluster.unlock_key):
+                member.log.set_encryption_key(keys.newest_key)
+                snapshots.set_encryption_key(keys.newest_key)
             report.info("data key encrypted" if cluster.unlock_key else "data key decrypted")
         await node.report_lock(cluster.unlock_key, is_done=True)
         reported = cluster.unlock_key

@@ -34,13 +34,13 @@ certificate.
 PeerCallback = Callable[[NodeId], None]
 
 
-class _Link(Struct):
+class _PeerConnection(Struct):
     record: MemberRecord
     task: asyncio.Task[None] | None = None
     connection: Connection | None = None
 
 
-class Links:
+class PeerConnections:
     def __init__(
         self,
         bus: Bus,
@@ -59,7 +59,7 @@ class Links:
         self._on_up = on_up
         self._on_down = on_down
         self._other_addresses = other_addresses
-        self._links: dict[NodeId, _Link] = {}
+        self._links: dict[NodeId, _PeerConnection] = {}
         self._log = Log("links")
 
     def set_members(self, records: Mapping[NodeId, MemberRecord]) -> None:
@@ -76,37 +76,37 @@ class Links:
             if link is not None:
                 assert link.task is not None, "every link has a task"
                 link.task.cancel()
-            link = self._links[node_id] = _Link(record)
-            link.task = self._tasks.spawn(f"link {node_id}", self._maintain(link))
+            link = self._links[node_id] = _PeerConnection(record)
+            link.task = self._tasks.spawn(f"link {node_id}", self._run_reconnect_loop(link))
 
     def send(self, node_id: NodeId, data: bytes) -> bool:
         """Send a Raft message. Return False if there is no link or its queue is full."""
-        connection = self.connection(node_id)
+        connection = self.get_connection(node_id)
         return connection is not None and connection.cast(RAFT, RaftMessage(message=data))
 
-    def reject(self, node_id: NodeId, reason: str, *, removed: bool) -> bool:
+    def send_rejection(self, node_id: NodeId, reason: str, *, removed: bool) -> bool:
         """Notify a node that it isn't a member."""
-        connection = self.connection(node_id)
+        connection = self.get_connection(node_id)
         return connection is not None and connection.cast(NOT_A_MEMBER, NotAMember(reason=reason, removed=removed))
 
-    def connection(self, node_id: NodeId) -> Connection | None:
+    def get_connection(self, node_id: NodeId) -> Connection | None:
         link = self._links.get(node_id)
         if link is None or link.connection is None or link.connection.lost is not None:
             return None
         return link.connection
 
     @property
-    def up(self) -> list[NodeId]:
-        return [node_id for node_id in sorted(self._links) if self.connection(node_id) is not None]
+    def connected_peer_ids(self) -> list[NodeId]:
+        return [node_id for node_id in sorted(self._links) if self.get_connection(node_id) is not None]
 
-    async def redial(self, node_id: NodeId) -> None:
+    async def force_reconnect(self, node_id: NodeId) -> None:
         """Close the connection to an unresponsive peer, so that it is reopened."""
-        connection = self.connection(node_id)
+        connection = self.get_connection(node_id)
         if connection is not None:
             self._log.info("raft peer stopped responding", peer=node_id)
             await connection.close()
 
-    async def probe(self, record: MemberRecord) -> None:
+    async def check_reachable(self, record: MemberRecord) -> None:
         """Verify that a joining node is reachable at its advertised address. Raises FailedPrecondition."""
         try:
             connection = await self._dial(record)
@@ -116,7 +116,7 @@ class Links:
             ) from error
         await connection.close()
 
-    async def _maintain(self, link: _Link) -> None:
+    async def _run_reconnect_loop(self, link: _PeerConnection) -> None:
         back_off = BackOff(max_s=BACK_OFF_MAX_S)
         reported, failures = "", 0
         while True:
@@ -132,9 +132,9 @@ class Links:
                 continue
             back_off.reset()
             reported = ""
-            await self._use(link, connection)
+            await self._use_connection_until_lost(link, connection)
 
-    async def _use(self, link: _Link, connection: Connection) -> None:
+    async def _use_connection_until_lost(self, link: _PeerConnection, connection: Connection) -> None:
         peer = link.record.node_id
         try:
             if self._links.get(peer) is not link:

@@ -10,15 +10,15 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from swarmbus.kit.bus.requests import settle
+from swarmbus.kit.bus.requests import resolve_future
 from swarmbus.kit.errors import Details, FailedPrecondition, InvalidArgument, Problem, SwarmError, Unavailable
 from swarmbus.kit.messages import store
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES
-from swarmbus.raft.core.members import ChangeKind, MemberRecord, MembershipChange, majority
+from swarmbus.raft.core.members import MemberRecord, MembershipChange, MembershipChangeKind, quorum_size
 from swarmbus.raft.member.proposing import NO_QUORUM_MESSAGE
-from swarmbus.raft.shell.links import Links
+from swarmbus.raft.shell.links import PeerConnections
 from swarmbus.raft.shell.run_loop import Driver
 
 LEADER_RESTORED_MESSAGE = (
@@ -27,9 +27,9 @@ LEADER_RESTORED_MESSAGE = (
 )
 
 
-class Roster:
+class MembershipController:
     def __init__(
-        self, driver: Driver, links: Links, *, join_timeout_s: float, refresh_links: Callable[[], None]
+        self, driver: Driver, links: PeerConnections, *, join_timeout_s: float, refresh_links: Callable[[], None]
     ) -> None:
         self._driver = driver
         self._member = driver.member
@@ -39,32 +39,32 @@ class Roster:
         """Updates the links to match the current members and observers."""
         self._change_lock = asyncio.Lock()
 
-    async def join(self, record: MemberRecord, *, is_older: bool = False) -> bool:
+    async def add_or_update_member(self, record: MemberRecord, *, is_older: bool = False) -> bool:
         """Add a node as a member, or update its address or certificate. Idempotent.
 
         Returns False if the node must rejoin with a new incarnation (membership ID). This happens in two cases:
 
         - The node was removed and should be a member again. Members that were offline still list its old incarnation as
           removed, and wouldn't follow it as a leader.
-        - The node has stale state (``is_older``). It is removed here, whatever its recorded incarnation, so that no
+        - The node has stale state (``is_stale``). It is removed here, whatever its recorded incarnation, so that no
           member relies on its earlier messages, such as a vote that a candidate still holds. The node acknowledges
           nothing until it has a new incarnation.
         """
-        _check(record)
+        _validate_member_record(record)
         async with self._change_lock:
             self._require_leadership()
-            if self._member.peers.has_duplicate(record.node_id, self._member.clock.monotonic()):
+            if self._member.peers.has_duplicate_member(record.node_id, self._member.clock.monotonic()):
                 # Reject the request. Otherwise, the two hosts that run as this node would keep replacing each other.
                 raise FailedPrecondition(f"{TWO_MACHINES}: {DUPLICATE_NODE_HINT}")
             if record.node_id in self._member.stale_recovery.ahead:
                 raise FailedPrecondition(LEADER_RESTORED_MESSAGE)
             known = self._member.log.membership.latest.members.get(record.node_id)
             if known is not None and is_older:
-                await self._change(ChangeKind.REMOVE, known)
+                await self._commit_membership_change(MembershipChangeKind.REMOVE, known)
                 return False
             if known is not None and known.incarnation == record.incarnation:
                 if known != record:
-                    await self._change(ChangeKind.UPDATE, record)
+                    await self._commit_membership_change(MembershipChangeKind.UPDATE, record)
                 return True
             gone = self._member.log.membership.latest.removed.get(record.node_id)
             if gone is not None and (is_older or gone.incarnation == record.incarnation):
@@ -75,13 +75,13 @@ class Roster:
                 )
             if is_older:
                 return False
-            await self._links.probe(record)
+            await self._links.check_reachable(record)
             if known is not None:
-                await self._change(ChangeKind.REMOVE, known)
-            await self._admit(record)
+                await self._commit_membership_change(MembershipChangeKind.REMOVE, known)
+            await self._catch_up_and_add_voter(record)
             return True
 
-    async def leave(self, node_id: NodeId) -> None:
+    async def remove_member(self, node_id: NodeId) -> None:
         """Remove a member. To remove itself, the leader transfers leadership and redirects the caller to the new
         leader.
         """
@@ -93,11 +93,11 @@ class Roster:
             if node_id == self._member.me:
                 if len(self._member.member_ids) == 1:
                     raise FailedPrecondition("the last manager cannot be removed")
-                await self.transfer(None)
-                raise self._member.not_leader()
-            await self._change(ChangeKind.REMOVE, known)
+                await self.transfer_leadership_and_wait(None)
+                raise self._member.make_not_leader_error()
+            await self._commit_membership_change(MembershipChangeKind.REMOVE, known)
 
-    async def transfer(self, to: NodeId | None) -> None:
+    async def transfer_leadership_and_wait(self, to: NodeId | None) -> None:
         """Transfer leadership, and wait until another member is the leader."""
         if to is not None and to not in self._member.member_ids:
             raise FailedPrecondition(f"{to} is not a manager of this cluster")
@@ -108,7 +108,7 @@ class Roster:
         self._driver.wake()
         try:
             async with asyncio.timeout(store.TRANSFER.timeout_s / 2):
-                while self._member.leads or self._member.leader is None:
+                while self._member.is_leader or self._member.leader is None:
                     await self._driver.turned.wait()
         except TimeoutError:
             raise Unavailable(
@@ -118,27 +118,30 @@ class Roster:
     def members(self) -> tuple[MemberRecord, ...]:
         return tuple(record for _, record in sorted(self._member.log.membership.latest.members.items()))
 
-    async def _admit(self, record: MemberRecord) -> None:
+    async def _catch_up_and_add_voter(self, record: MemberRecord) -> None:
         """Replicate the log to a joining node, and add the node as a voter once it has applied all existing entries.
 
         A node whose release can't apply the log exits. If it were already a voter, that could cost a small cluster its
         quorum.
         """
         member, joiner = self._member, record.node_id
-        last = member.log.entries.last
-        member.observe(record)
+        last = member.log.entries.last_index
+        member.add_observer(record)
         self._refresh_links()
         try:
             async with asyncio.timeout(self._join_timeout_s):
-                while not (can_vote := self._can_vote(joiner)) or member.agreement.applied_by(joiner) < last:
+                while (
+                    not (can_vote := self._is_ready_to_vote(joiner))
+                    or member.agreement.get_peer_applied_index(joiner) < last
+                ):
                     if can_vote:
                         # Request a Hello, which reports the joining node's applied index.
-                        member.greet(joiner, wants_reply=True)
+                        member.send_hello(joiner, wants_reply=True)
                     await self._driver.turned.wait()
                     self._require_leadership()
-            await self._change(ChangeKind.ADD, record)
+            await self._commit_membership_change(MembershipChangeKind.ADD, record)
         except TimeoutError:
-            behind = max(0, member.commit_index - member.agreement.applied_by(joiner))
+            behind = max(0, member.commit_index - member.agreement.get_peer_applied_index(joiner))
             raise Unavailable(
                 f"the new manager is still {behind} Raft log entries behind the leader: try again",
                 Details(retry_ms=1000),
@@ -147,23 +150,23 @@ class Roster:
             member.drop_observer(joiner)
             self._refresh_links()
 
-    def _can_vote(self, joiner: NodeId) -> bool:
+    def _is_ready_to_vote(self, joiner: NodeId) -> bool:
         """Return whether a joining node is ready to vote.
 
         It must be connected and have the latest membership entry, so that it can respond to every member's vote
         request.
         """
         member = self._member
-        return member.linked(joiner) and member.has_caught_up(joiner, member.log.membership.last_index)
+        return member.is_connected_to(joiner) and member.has_caught_up(joiner, member.log.membership.last_index)
 
-    async def _change(self, kind: ChangeKind, record: MemberRecord) -> None:
+    async def _commit_membership_change(self, kind: MembershipChangeKind, record: MemberRecord) -> None:
         """Commit one change, after the previous change has completed and the leader is ready."""
-        if kind is ChangeKind.REMOVE:
+        if kind is MembershipChangeKind.REMOVE:
             await self._verify_remaining_quorum(record.node_id)
         change = MembershipChange(kind=kind, member=record)
         while True:
             outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._member.proposing.change_members(change, partial(settle, outcome))
+            self._member.proposing.change_members(change, partial(resolve_future, outcome))
             # Wake the loop only if the change was accepted. Otherwise, each retry would trigger another retry without
             # any delay.
             if not outcome.done():
@@ -184,13 +187,13 @@ class Roster:
         member, requested_at = self._member, self._member.clock.monotonic()
         remaining = member.member_ids - {leaving}
         for peer in remaining - {member.me}:
-            member.greet(peer, wants_reply=True)
+            member.send_hello(peer, wants_reply=True)
 
         def quorum_responded() -> bool:
             responded = [
                 peer for peer in remaining if peer == member.me or member.peers.last_contact_at(peer) >= requested_at
             ]
-            return len(responded) >= majority(len(remaining))
+            return len(responded) >= quorum_size(len(remaining))
 
         try:
             async with asyncio.timeout(member.timing.quorum_timeout_s):
@@ -203,11 +206,11 @@ class Roster:
         return node is not None and node.spec.desired_role is Role.MANAGER
 
     def _require_leadership(self) -> None:
-        if not self._member.leads:
-            raise self._member.not_leader()
+        if not self._member.is_leader:
+            raise self._member.make_not_leader_error()
 
 
-def _check(record: MemberRecord) -> None:
+def _validate_member_record(record: MemberRecord) -> None:
     problems = [
         Problem(path=path, reason="is missing")
         for path, value in (

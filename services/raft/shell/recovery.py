@@ -15,17 +15,17 @@ from msgspec import Struct
 
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.runtime.files import REAL_DISK, Disk, make_directory
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem, make_directory
 from swarmbus.raft.core.commands import encode_membership
 from swarmbus.raft.core.entries import NO_OP, Entry
-from swarmbus.raft.core.members import ChangeKind, MemberRecord, MembershipChange
-from swarmbus.raft.core.snapshot import Assembly, Head
-from swarmbus.raft.core.state_machine import Machine
+from swarmbus.raft.core.members import MemberRecord, MembershipChange, MembershipChangeKind
+from swarmbus.raft.core.snapshot import Head, SnapshotAssembler
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
 from swarmbus.raft.member.encrypted_files import RECOVERY_HINT
 from swarmbus.raft.member.handshake_counters import NAME as MEETINGS
 from swarmbus.raft.member.log import Log
-from swarmbus.raft.shell.keys import FileKey
-from swarmbus.raft.shell.snapshots import Snapshots
+from swarmbus.raft.shell.keys import DataKeyFile
+from swarmbus.raft.shell.snapshots import RaftSnapshotStore
 
 INCARNATION_BYTES = 12
 FORCED = "forced"
@@ -38,8 +38,8 @@ since.
 
 class Recovered(Struct, kw_only=True):
     log: Log
-    machine: Machine
-    snapshots: Snapshots
+    machine: ReplicatedStateMachine
+    snapshots: RaftSnapshotStore
     head: Head | None = None
     """The header of the newest snapshot, or None if there is no snapshot."""
 
@@ -50,10 +50,10 @@ class Recovered(Struct, kw_only=True):
     def reset_log_to_snapshot(self) -> None:
         """Reset the log so that it continues after the snapshot."""
         if self.head is not None:
-            self.log.reset_to(self.head.index, self.head.term, self.head.configuration)
+            self.log.reset_to_snapshot(self.head.index, self.head.term, self.head.configuration)
 
 
-class Incarnation:
+class IncarnationId:
     """A random ID for one period of a node's Raft membership, stored in the file ``incarnation``.
 
     A node that lost its log or was removed rejoins with a new ID, so that no message that it sent under the old ID is
@@ -80,19 +80,21 @@ class Incarnation:
         self._is_stored = False
         self.value = self._entropy(INCARNATION_BYTES).hex()
 
-    def change(self, disk: Disk = REAL_DISK) -> None:
+    def change(self, disk: DurableFileSystem = REAL_DISK) -> None:
         """Generate and store a new ID, so that the node can rejoin as a new member with the same log."""
         self._generate()
         self.store(disk)
 
-    def store(self, disk: Disk = REAL_DISK) -> None:
+    def store(self, disk: DurableFileSystem = REAL_DISK) -> None:
         """Write the incarnation to disk. A bootstrapping member does this after writing its first log entries."""
         if not self._is_stored:
             disk.write_atomic(self._path, self.value.encode())
             self._is_stored = True
 
 
-def recover(directory: Path, keys: FileKey, entropy: Callable[[int], bytes], disk: Disk = REAL_DISK) -> Recovered:
+def recover_raft_state(
+    directory: Path, keys: DataKeyFile, entropy: Callable[[int], bytes], disk: DurableFileSystem = REAL_DISK
+) -> Recovered:
     """Read the snapshot and the log. Raises DataLoss if they are damaged or inconsistent.
 
     A missing log isn't recreated here, so that the next start detects the loss again unless this start resolves it.
@@ -104,8 +106,8 @@ def recover(directory: Path, keys: FileKey, entropy: Callable[[int], bytes], dis
         # Sync the directory. A killed process may have created or renamed files that are visible now but wouldn't
         # survive a power failure.
         disk.sync_directory(path)
-    snapshots, newest, log = read_files(directory, (keys.load(), *keys.older), entropy, disk)
-    machine = Machine()
+    snapshots, newest, log = read_snapshot_and_log(directory, (keys.load(), *keys.older_keys), entropy, disk)
+    machine = ReplicatedStateMachine()
     if newest is None:
         return Recovered(log=log, machine=machine, snapshots=snapshots)
     head = newest.head
@@ -114,16 +116,16 @@ def recover(directory: Path, keys: FileKey, entropy: Callable[[int], bytes], dis
     if not log.is_new and log.entries.term_at(head.index) != head.term:
         recovered.reset_log_to_snapshot()
     log.set_commit_index(head.index)
-    machine.reset_to(head.index, newest.state, newest.audit)
+    machine.reset_to_snapshot(head.index, newest.state, newest.audit)
     return recovered
 
 
-def read_files(
-    directory: Path, data_keys: tuple[bytes, ...], entropy: Callable[[int], bytes], disk: Disk
-) -> tuple[Snapshots, Assembly | None, Log]:
+def read_snapshot_and_log(
+    directory: Path, data_keys: tuple[bytes, ...], entropy: Callable[[int], bytes], disk: DurableFileSystem
+) -> tuple[RaftSnapshotStore, SnapshotAssembler | None, Log]:
     """Return the snapshot store, the contents of the newest snapshot, and the log that follows it."""
     key, *older = data_keys
-    snapshots = Snapshots(directory / "snapshots", key, entropy=entropy, disk=disk, older_keys=tuple(older))
+    snapshots = RaftSnapshotStore(directory / "snapshots", key, entropy=entropy, disk=disk, older_keys=tuple(older))
     index = snapshots.newest()
     newest = snapshots.load(index) if index else None
     log = Log(
@@ -135,7 +137,7 @@ def read_files(
         disk=disk,
         older_keys=tuple(older),
     )
-    first = log.entries.first
+    first = log.entries.first_index
     if first > max(index, 1):
         raise DataLoss(
             f"{directory}: the log starts at entry {first}, and no snapshot covers the earlier entries; {RECOVERY_HINT}"
@@ -157,12 +159,12 @@ def lost_log_message(directory: Path, snapshot_index: int) -> str:
 def bootstrap_cluster(log: Log, first_member: MemberRecord) -> None:
     assert not len(log.entries), "the log must be empty"
     log.append(Entry(NO_OP, 1, 0))
-    change = MembershipChange(kind=ChangeKind.ADD, member=first_member)
+    change = MembershipChange(kind=MembershipChangeKind.ADD, member=first_member)
     log.append(Entry(encode_membership(change), 2, 0))
     log.sync()
 
 
-def force_new_cluster(directory: Path, log: Log, survivor: MemberRecord, disk: Disk = REAL_DISK) -> bool:
+def force_new_cluster(directory: Path, log: Log, survivor: MemberRecord, disk: DurableFileSystem = REAL_DISK) -> bool:
     """Remove all other members from the membership, and keep every log entry.
 
     The handshake counters are deleted, because the other members' records of this member are irrelevant afterward.
@@ -173,13 +175,13 @@ def force_new_cluster(directory: Path, log: Log, survivor: MemberRecord, disk: D
     if done.exists():
         return False
     disk.remove(directory / MEETINGS)
-    change = MembershipChange(kind=ChangeKind.ONLY, member=survivor)
-    log.append(Entry(encode_membership(change), log.entries.last + 1, max(log.term, log.entries.last_term)))
+    change = MembershipChange(kind=MembershipChangeKind.ONLY, member=survivor)
+    log.append(Entry(encode_membership(change), log.entries.last_index + 1, max(log.term, log.entries.last_term)))
     log.sync()
     disk.write_atomic(done, b"")
     return True
 
 
-def allow_force(directory: Path) -> None:
+def rearm_force_new_cluster(directory: Path) -> None:
     """Allow a new cluster to be forced again, because the process was started without ``--force-new-cluster``."""
     (directory / FORCED).unlink(missing_ok=True)

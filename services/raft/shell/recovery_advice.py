@@ -8,12 +8,12 @@ from collections.abc import Sequence
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.raft.core.members import majority
-from swarmbus.raft.shell.inspection import MemberAddress, MemberPosition
+from swarmbus.raft.core.members import quorum_size
+from swarmbus.raft.shell.inspection import MemberAddress, MemberLogPosition
 from swarmbus.raft.shell.recovery import FORCED
 
 
-class Advice(msgspec.Struct, frozen=True, kw_only=True):
+class QuorumRecoveryAdvice(msgspec.Struct, frozen=True, kw_only=True):
     go_on_with: MemberAddress
     state_dir: str
     was_forced: bool
@@ -28,7 +28,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a quorum of managers was inspected. If so, the most up-to-date one has every acknowledged write."""
 
 
-def advise(positions: Sequence[MemberPosition]) -> Advice:
+def compute_recovery_advice(positions: Sequence[MemberLogPosition]) -> QuorumRecoveryAdvice:
     """Compare the managers' files. Raises FailedPrecondition if none of them belongs to a member.
 
     The most up-to-date log (Raft §5.4.1) determines the membership. A manager that isn't in it was removed or belongs
@@ -43,17 +43,17 @@ def advise(positions: Sequence[MemberPosition]) -> Advice:
     assert best.manager is not None
     seen = {position.manager.node_id for position in members if position.manager is not None}
     inspected = tuple(member for member in best.members if member.node_id in seen)
-    return Advice(
+    return QuorumRecoveryAdvice(
         go_on_with=best.manager,
         state_dir=best.directory,
         was_forced=best.was_forced,
         looked_at=inspected,
         missing=tuple(member for member in best.members if member.node_id not in seen),
-        whole=len(inspected) >= majority(len(best.members)),
+        whole=len(inspected) >= quorum_size(len(best.members)),
     )
 
 
-def explain(advice: Advice, positions: Sequence[MemberPosition]) -> str:
+def format_recovery_advice(advice: QuorumRecoveryAdvice, positions: Sequence[MemberLogPosition]) -> str:
     chosen = advice.go_on_with
     lines = [
         f"{position.manager or 'not a member'} ({position.directory}): last entry {position.last_index}"

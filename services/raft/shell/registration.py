@@ -8,19 +8,19 @@ from contextlib import suppress
 from itertools import cycle
 
 from swarmbus.kit.bus.identity import load_identity
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import store
 from swarmbus.kit.messages.supervise import Facts
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.runtime.log import Log
 from swarmbus.raft.core.members import MemberRecord
-from swarmbus.raft.core.schema_compatibility import Vocabulary, pack
-from swarmbus.raft.shell.links import Links
-from swarmbus.raft.shell.membership import Roster
+from swarmbus.raft.core.schema_compatibility import Vocabulary, compress_schema_names
+from swarmbus.raft.shell.links import PeerConnections
+from swarmbus.raft.shell.membership import MembershipController
 from swarmbus.raft.shell.run_loop import Driver
 
 SEARCH_TIMEOUT_S = 10.0
@@ -36,26 +36,28 @@ It can catch up without rejoining if there is an election in which every member 
 """
 
 
-def own_record(facts: Facts, *, incarnation: str, listen_remote_api: str, vocabulary: Vocabulary) -> MemberRecord:
+def build_local_member_record(
+    facts: Facts, *, incarnation: str, listen_remote_api: str, vocabulary: Vocabulary
+) -> MemberRecord:
     mine = next((peer.certificate for peer in facts.managers if peer.node_id == facts.node_id), b"")
-    remote = node_ports(facts.remote_addr or listen_remote_api)
+    remote = derive_node_ports(facts.remote_addr or listen_remote_api)
     return MemberRecord(
         node_id=facts.node_id,
         incarnation=incarnation,
         raft_addr=str(remote.raft),
         remote_addr=str(remote.remote),
         certificate=mine or load_identity(facts.certificates_dir, secret=facts.node_secret).certificate,
-        vocabulary=pack(vocabulary),
+        vocabulary=compress_schema_names(vocabulary),
     )
 
 
-class Registration:
+class MemberRegistration:
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: AppDependencies,
         driver: Driver,
-        roster: Roster,
-        links: Links,
+        roster: MembershipController,
+        links: PeerConnections,
         *,
         record: Callable[[], MemberRecord],
         introduced: Callable[[], Iterable[MemberRecord]],
@@ -76,7 +78,7 @@ class Registration:
         self._change_incarnation = change_incarnation
         self._log = Log("raft")
 
-    async def watch_facts(self) -> None:
+    async def keep_member_record_updated(self) -> None:
         self._member.record = self._record()
         async for _ in self._runtime.node.changes():
             self._member.record = self._record()
@@ -117,13 +119,13 @@ class Registration:
         known = member.log.membership.at(member.commit_index).members.get(member.me)
         return known == member.record and member.state_name in {"leader", "follower"}
 
-    async def _until_registered(self) -> None:
+    async def _wait_until_registered(self) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + REGISTER_TIMEOUT_S
         async with asyncio.timeout_at(deadline) as limit:
             while not self._is_registered:
                 # Shorten the wait if the other members report in the meantime that this member has stale state.
-                if self._member.is_older:
+                if self._member.is_stale:
                     deadline = min(deadline, loop.time() + CATCH_UP_TIMEOUT_S)
                     limit.reschedule(deadline)
                 await self._driver.turned.wait()
@@ -132,7 +134,7 @@ class Registration:
         member = self._member
         if member.state_name != "removed" and member.log.membership.latest.members.get(member.me) == member.record:
             with suppress(TimeoutError):
-                await self._until_registered()
+                await self._wait_until_registered()
         if self._is_registered:
             return
         link = ManagerLink(self._runtime.bus, (), rng=self._runtime.rng)
@@ -159,21 +161,21 @@ class Registration:
             await link.close()
 
     async def _try_to_register(self, link: ManagerLink) -> None:
-        if self._member.leads:
-            await self._roster.join(self._member.record)
-        elif not await self._request_join(link) or self._member.is_older:
+        if self._member.is_leader:
+            await self._roster.add_or_update_member(self._member.record)
+        elif not await self._request_join(link) or self._member.is_stale:
             # A stale member rejoins even if its request was accepted. A leader from a release without stale state
             # detection then treats it as a member that lost its log.
             self._rejoin_with_new_incarnation()
             return
-        await self._until_registered()
+        await self._wait_until_registered()
 
     def _rejoin_with_new_incarnation(self) -> None:
         """Switch to a new incarnation (membership ID), which is required after a removal. The log remains valid."""
         self._change_incarnation()
         self._member.change_incarnation(self._record())
-        for peer in self._links.up:
-            self._member.introduce(peer)
+        for peer in self._links.connected_peer_ids:
+            self._member.send_introduction(peer)
         self._log.info("rejoining the Raft group as a new member after removal")
 
     async def _request_join(self, link: ManagerLink) -> bool:
@@ -185,15 +187,15 @@ class Registration:
             certificate=record.certificate,
             incarnation=record.incarnation,
             vocabulary=record.vocabulary,
-            is_older=self._member.is_older,
+            is_older=self._member.is_stale,
         )
-        connection = await link.connection(timeout_s=SEARCH_TIMEOUT_S)
+        connection = await link.wait_for_connection(timeout_s=SEARCH_TIMEOUT_S)
         try:
             reply = await connection.call(store.JOIN, request)
         except SwarmError as error:
             await link.report(connection, error)
             raise
-        link.succeeded()
+        link.record_success()
         if not reply.begin_anew:
             self._log.info("joined the Raft group", members=len(reply.members))
         return not reply.begin_anew

@@ -9,7 +9,7 @@ import asyncio
 import contextvars
 from collections.abc import Callable
 
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.telemetry.metrics import RAFT_APPLIED, RAFT_TERM
 from swarmbus.raft.member.member import Member
 
@@ -36,12 +36,12 @@ class Driver:
 
     def __init__(self, member: Member, *, heartbeat_s: float) -> None:
         self.member = member
-        self.turned = Changes()
-        self.stepped = Changes()
+        self.turned = ChangeNotifier()
+        self.stepped = ChangeNotifier()
         """Announced when the state has a new version or was replaced."""
-        self.cluster_changed = Changes()
+        self.cluster_changed = ChangeNotifier()
         """Announced when the Cluster object changes."""
-        self.status_changed = Changes()
+        self.status_changed = ChangeNotifier()
         """Announced when leadership, term, readiness, members, managers, or their reachability change."""
         self._tick_s = heartbeat_s / TICKS_PER_HEARTBEAT
         self._loop = asyncio.get_running_loop()
@@ -65,20 +65,20 @@ class Driver:
         self._waiting: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self._failure is not None and not self._failure.done()
 
     def wake(self) -> None:
         """Schedule a turn soon. Everything that arrives before then is handled in the same turn."""
         if not self._is_woken:
             self._is_woken = True
-            self._soon(self._turn)
+            self._schedule_step(self._run_iteration)
 
     def reschedule(self) -> None:
         """Schedule a turn for the member's next deadline, but no sooner than one tick after the last turn."""
-        if not self.runs:
+        if not self.is_running:
             return
-        due = self._loop.time() + self.member.due - self.member.clock.monotonic() + TIMER_SLACK_S
+        due = self._loop.time() + self.member.next_deadline - self.member.clock.monotonic() + TIMER_SLACK_S
         self._due = min(max(due, self._turned_at + self._tick_s), self._check_by)
         if self._timer is None or self._due < self._timer.when():
             self._set_timer()
@@ -94,7 +94,7 @@ class Driver:
         self._waiting.append((condition, holds))
         await holds
 
-    def when_applied(self, index: int, callback: Callable[[], None]) -> None:
+    def call_when_applied(self, index: int, callback: Callable[[], None]) -> None:
         if self.member.machine.applied_index >= index:
             callback()
         else:
@@ -127,20 +127,20 @@ class Driver:
         """
         now = self._loop.time()
         if self._timer is not None:
-            self.member.note_delay(now - self._timer.when())
+            self.member.record_scheduling_delay(now - self._timer.when())
         self._timer = None
         if self._due <= now:
             self.wake()
         else:
             self._set_timer()
 
-    def _soon(self, step: Callable[[], None]) -> None:
+    def _schedule_step(self, step: Callable[[], None]) -> None:
         if self._failure is not None:
-            self._loop.call_soon(self._do, step, context=self._context)
+            self._loop.call_soon(self._run_step, step, context=self._context)
 
-    def _do(self, step: Callable[[], None]) -> None:
+    def _run_step(self, step: Callable[[], None]) -> None:
         """Run a step unless the driver has stopped. ``run`` reraises the step's exceptions."""
-        if not self.runs:
+        if not self.is_running:
             return
         try:
             step()
@@ -148,27 +148,27 @@ class Driver:
             assert self._failure is not None
             self._failure.set_exception(error)
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         self._is_woken = False
         self.member.turn()
         # Announce the results in a later callback. Callers that received a response run first, so their new requests
         # share the next turn.
-        self._soon(self._announce)
+        self._schedule_step(self._notify_waiters)
 
-    def _announce(self) -> None:
+    def _notify_waiters(self) -> None:
         member, machine = self.member, self.member.machine
-        if member.busy:
+        if member.has_pending_work:
             self.wake()
         if self._applying:
             self._run_applied_callbacks()
         state = (machine.state.version, machine.resets)
         if state != self._seen_state:
             self._seen_state = state
-            self.stepped.announce()
+            self.stepped.notify_all()
             cluster = machine.state.cluster
             if cluster is not self._seen_cluster:
                 self._seen_cluster = cluster
-                self.cluster_changed.announce()
+                self.cluster_changed.notify_all()
         role, now = member.role, self._loop.time()
         if (
             now >= self._checked_at + self._tick_s
@@ -180,7 +180,7 @@ class Driver:
             self._checked_at, self._check_by = now, now + IDLE_TURN_INTERVAL_S
         else:
             self._check_by = self._checked_at + self._tick_s
-        self.turned.announce()
+        self.turned.notify_all()
         self._turned_at = now
         self.reschedule()
 
@@ -189,13 +189,13 @@ class Driver:
         member = self.member
         RAFT_TERM.set(member.term)
         RAFT_APPLIED.set(member.machine.applied_index)
-        reachable = [node_id for node_id in member.log.membership.latest.members if member.reachable(node_id)]
+        reachable = [node_id for node_id in member.log.membership.latest.members if member.is_reachable(node_id)]
         stale = [node_id for node_id in member.log.membership.latest.members if member.peers.has_stale_state(node_id)]
         role_status = (*member.role, member.state_name, member.leader)
-        status = (*role_status, reachable, stale, member.is_current, member.machine.managers)
+        status = (*role_status, reachable, stale, member.is_caught_up, member.machine.managers)
         if status != self._seen_status:
             self._seen_status = status
-            self.status_changed.announce()
+            self.status_changed.notify_all()
         waiting, self._waiting = self._waiting, []
         for condition, holds in waiting:
             if holds.done():

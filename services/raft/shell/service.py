@@ -17,14 +17,14 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.telemetry.metrics import RAFT_TRANSACTION, STORE_BATCH
-from swarmbus.kit.state.state import FrozenState
+from swarmbus.kit.state.state import StateSnapshot
 from swarmbus.kit.state.tables import Table as StoreTable
-from swarmbus.kit.state.transaction import Change, TxResult
-from swarmbus.kit.wire.chunking import stream_parts
+from swarmbus.kit.state.transaction import StoredObjectChange, TxResult
+from swarmbus.kit.wire.chunking import split_stream_message
 from swarmbus.raft.core.members import MemberRecord
-from swarmbus.raft.core.watch_buffer import WatchRing
+from swarmbus.raft.core.watch_buffer import WatchRingBuffer
 from swarmbus.raft.shell.audit import AuditService
-from swarmbus.raft.shell.membership import Roster
+from swarmbus.raft.shell.membership import MembershipController
 from swarmbus.raft.shell.run_loop import Driver
 
 ITEM_BYTES = 192 << 10
@@ -37,71 +37,77 @@ other work.
 
 
 class StoreService:
-    def __init__(self, driver: Driver, roster: Roster, clock: Clock) -> None:
+    def __init__(self, driver: Driver, roster: MembershipController, clock: Clock) -> None:
         self._driver = driver
         self._member = driver.member
         self._machine = driver.member.machine
         self._roster = roster
         self._clock = clock
         self.audit = AuditService(driver)
-        self.version_times = VersionTimes(driver, clock)
+        self.version_times = SessionRetentionTracker(driver, clock)
 
     def register(self, table: Table) -> None:
-        table.on_prompt_call(store.PROPOSE, self._propose)
-        table.on_feed(store.WATCH, self._watch)
+        table.on_prompt_call(store.PROPOSE, self._handle_propose)
+        table.on_feed(store.WATCH, self._stream_store_changes)
         table.on_feed(store.AUDIT, self.audit.serve)
-        table.on_prompt_call(store.BARRIER, self._barrier)
+        table.on_prompt_call(store.BARRIER, self._handle_read_barrier)
         table.on_call(store.REMEMBERS, self.version_times.serve)
-        table.on_prompt_call(store.STATUS, self._status)
+        table.on_prompt_call(store.STATUS, self._handle_status)
         table.on_feed(store.STATUS_FEED, self._watch_status)
-        table.on_call(store.JOIN, self._join)
-        table.on_call(store.LEAVE, self._leave)
-        table.on_call(store.TRANSFER, self._transfer)
+        table.on_call(store.JOIN, self._handle_member_join)
+        table.on_call(store.LEAVE, self._handle_member_leave)
+        table.on_call(store.TRANSFER, self._handle_leadership_transfer)
 
-    def _propose(self, _context: Context, request: store.Propose, respond: ResultCallback[store.ProposeReply]) -> None:
+    def _handle_propose(
+        self, _context: Context, request: store.Propose, respond: ResultCallback[store.ProposeReply]
+    ) -> None:
         started_at = self._clock.monotonic()
 
-        def done(outcomes: tuple[store.Outcome, ...]) -> None:
+        def on_outcomes_ready(outcomes: tuple[store.Outcome, ...]) -> None:
             took_s = self._clock.monotonic() - started_at
             RAFT_TRANSACTION.observe(took_s, times=len(outcomes))
             STORE_BATCH.observe(took_s)
             respond(store.ProposeReply(outcomes=outcomes))
 
-        collector = _OutcomeCollector(len(request.transactions), done)
+        collector = _OutcomeCollector(len(request.transactions), on_outcomes_ready)
         for index, transaction in enumerate(request.transactions):
             self._member.proposing.propose(transaction, partial(collector.add, index))
         self._driver.wake()
 
-    def _barrier(self, _context: Context, _request: store.Barrier, respond: ResultCallback[store.BarrierReply]) -> None:
-        def applied() -> None:
+    def _handle_read_barrier(
+        self, _context: Context, _request: store.Barrier, respond: ResultCallback[store.BarrierReply]
+    ) -> None:
+        def on_index_applied() -> None:
             respond(store.BarrierReply(version=self._machine.state.version))
 
-        def confirmed(index: int | None) -> None:
+        def on_read_index_confirmed(index: int | None) -> None:
             if index is None:
-                respond(self._member.not_leader())
+                respond(self._member.make_not_leader_error())
             else:
-                self._driver.when_applied(index, applied)
+                self._driver.call_when_applied(index, on_index_applied)
 
-        self._member.reading.find_index(confirmed)
+        self._member.reading.request_read_index(on_read_index_confirmed)
         self._driver.reschedule()
 
-    async def _watch(self, _context: Context, request: store.WatchRequest) -> AsyncIterator[store.WatchItem]:
+    async def _stream_store_changes(
+        self, _context: Context, request: store.WatchRequest
+    ) -> AsyncIterator[store.WatchItem]:
         machine = self._machine
         tables = frozenset(request.tables) or ALL_TABLES
         cursor = request.version
-        last = self._member.log.entries.last
+        last = self._member.log.entries.last_index
         await self._driver.until(lambda: self._can_start_watch(request.version, last))
         resets = machine.resets if cursor else -1
         while True:
-            if resets != machine.resets or not machine.ring.resumable(cursor):
+            if resets != machine.resets or not machine.ring.can_resume_from(cursor):
                 resets = machine.resets
-                frozen = machine.state.freeze()
-                for item in full_state(frozen, tables):
+                frozen = machine.state.take_snapshot()
+                for item in iter_full_state_watch_items(frozen, tables):
                     yield item
                 cursor = frozen.version
-            elif cursor < machine.ring.newest:
-                item = next_step(machine.ring, cursor, tables)
-                for part in parts_of(item):
+            elif cursor < machine.ring.newest_version:
+                item = find_next_watch_item(machine.ring, cursor, tables)
+                for part in split_watch_item(item):
                     yield part
                 cursor = item.version
             else:
@@ -117,9 +123,11 @@ class StoreService:
         machine = self._machine
         if not version:
             return self._member.may_be_read
-        return version <= machine.state.version or machine.applied_index >= min(last, self._member.log.entries.last)
+        return version <= machine.state.version or machine.applied_index >= min(
+            last, self._member.log.entries.last_index
+        )
 
-    def _status(self, _context: Context, _request: Empty, respond: ResultCallback[store.RaftStatus]) -> None:
+    def _handle_status(self, _context: Context, _request: Empty, respond: ResultCallback[store.RaftStatus]) -> None:
         respond(self.status())
 
     async def _watch_status(self, _context: Context, _request: Empty) -> AsyncIterator[store.RaftStatus]:
@@ -132,7 +140,7 @@ class StoreService:
                 yield status
                 last_sent = status
 
-    async def _join(self, context: Context, request: store.JoinRequest) -> store.JoinReply:
+    async def _handle_member_join(self, context: Context, request: store.JoinRequest) -> store.JoinReply:
         record = MemberRecord(
             node_id=NodeId(context.caller.node_id),
             incarnation=request.incarnation,
@@ -141,15 +149,15 @@ class StoreService:
             remote_addr=request.remote_addr,
             certificate=request.certificate,
         )
-        is_accepted = await self._roster.join(record, is_older=request.is_older)
+        is_accepted = await self._roster.add_or_update_member(record, is_older=request.is_older)
         return store.JoinReply(members=self.status().members, begin_anew=not is_accepted)
 
-    async def _leave(self, _context: Context, request: store.LeaveRequest) -> Empty:
-        await self._roster.leave(request.node_id)
+    async def _handle_member_leave(self, _context: Context, request: store.LeaveRequest) -> Empty:
+        await self._roster.remove_member(request.node_id)
         return Empty()
 
-    async def _transfer(self, _context: Context, request: store.TransferRequest) -> Empty:
-        await self._roster.transfer(request.to)
+    async def _handle_leadership_transfer(self, _context: Context, request: store.TransferRequest) -> Empty:
+        await self._roster.transfer_leadership_and_wait(request.to)
         return Empty()
 
     def status(self) -> store.RaftStatus:
@@ -166,11 +174,11 @@ class StoreService:
             leader=leader,
             leader_peer=None if record is None else record.peer,
             ready=member.ready,
-            members=tuple(self._member_status(record, leader) for record in self._roster.members()),
-            managers=tuple(sorted(self._machine.managers)) if member.is_current else (),
+            members=tuple(self._build_member_status(record, leader) for record in self._roster.members()),
+            managers=tuple(sorted(self._machine.managers)) if member.is_caught_up else (),
         )
 
-    def _member_status(self, record: MemberRecord, leader: NodeId | None) -> store.Member:
+    def _build_member_status(self, record: MemberRecord, leader: NodeId | None) -> store.Member:
         me = record.node_id == self._member.me
         now = self._clock.monotonic()
         return store.Member(
@@ -180,7 +188,7 @@ class StoreService:
             certificate=record.certificate,
             leader=record.node_id == leader,
             reachability=Reachability.REACHABLE if me else self._member.peers.reachability(record.node_id, now),
-            is_older=self._member.is_older if me else self._member.peers.has_stale_state(record.node_id),
+            is_older=self._member.is_stale if me else self._member.peers.has_stale_state(record.node_id),
         )
 
 
@@ -205,13 +213,13 @@ class _OutcomeCollector:
             self._done(tuple(self._outcomes))
 
 
-def full_state(frozen: FrozenState, tables: frozenset[StoreTable]) -> Iterator[store.WatchItem]:
+def iter_full_state_watch_items(frozen: StateSnapshot, tables: frozenset[StoreTable]) -> Iterator[store.WatchItem]:
     """Yield the full state as watch items. The first has ``reset`` set, and the last has ``synced`` set.
 
     Items are built one at a time as the watcher consumes them, because encoding a large state in one step would block
     the Raft loop.
     """
-    batch: list[Change] = []
+    batch: list[StoredObjectChange] = []
     size = 0
     first = True
     wanted = replace(frozen, tables=tuple(held for held in frozen.tables if held[0] in tables))
@@ -224,28 +232,28 @@ def full_state(frozen: FrozenState, tables: frozenset[StoreTable]) -> Iterator[s
     yield store.WatchItem(version=frozen.version, changes=tuple(batch), reset=first, synced=True)
 
 
-def parts_of(step: store.WatchItem) -> Iterable[store.WatchItem]:
+def split_watch_item(step: store.WatchItem) -> Iterable[store.WatchItem]:
     """Split one transaction's watch item into parts if it is too large to send.
 
     The item includes the removed objects, so it can be much larger than the transaction itself.
     """
     is_long = sum(len(change.object) for change in step.changes) > ITEM_BYTES
-    return stream_parts(step) if is_long else (step,)
+    return split_stream_message(step) if is_long else (step,)
 
 
-def next_step(ring: WatchRing, cursor: int, tables: frozenset[StoreTable]) -> store.WatchItem:
+def find_next_watch_item(ring: WatchRingBuffer, cursor: int, tables: frozenset[StoreTable]) -> store.WatchItem:
     """Return the watch item for the first transaction after version ``cursor`` that changed one of the tables.
 
     If none is found within ``SKIPPED_MAX`` transactions, return an empty item that only reports progress.
     """
     for _ in range(SKIPPED_MAX):
-        cursor, changes, origin = ring.after(cursor)
+        cursor, changes, origin = ring.get_transaction_after(cursor)
         if tables == ALL_TABLES:
             return store.WatchItem(version=cursor, changes=changes, origin=origin)
         wanted = tuple(change for change in changes if change.table in tables)
         if wanted:
             return store.WatchItem(version=cursor, changes=wanted, origin=origin)
-        if cursor == ring.newest:
+        if cursor == ring.newest_version:
             break
     return store.WatchItem(version=cursor)
 
@@ -258,7 +266,7 @@ They cover more time than any client waits for a response, and the version at ea
 """
 
 
-class VersionTimes:
+class SessionRetentionTracker:
     """Determines whether this member still has the session of every client that wrote within a given time.
 
     A missing session record proves that a write request wasn't applied only if no recent session was evicted. The store
@@ -278,12 +286,12 @@ class VersionTimes:
     async def run(self) -> None:
         while True:
             self._samples.append((self._clock.monotonic(), self._machine.state.version))
-            await self._driver.until(self._is_due)
+            await self._driver.until(self._is_sample_due)
 
     async def serve(self, _context: Context, request: store.Remembers) -> store.RemembersReply:
         since = self._clock.monotonic() - request.within_s
         version = next((version for at, version in reversed(self._samples) if at <= since), 0)
-        return store.RemembersReply(everybody=self._machine.state.sessions.complete_from <= version)
+        return store.RemembersReply(everybody=self._machine.state.sessions.eviction_watermark <= version)
 
-    def _is_due(self) -> bool:
+    def _is_sample_due(self) -> bool:
         return self._clock.monotonic() - self._samples[-1][0] >= SAMPLE_INTERVAL_S

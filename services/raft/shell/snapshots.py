@@ -12,12 +12,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from swarmbus.kit.errors import DataLoss, Outdated
-from swarmbus.kit.runtime.files import REAL_DISK, Disk
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
 from swarmbus.kit.runtime.interpreter import let_others_run
-from swarmbus.kit.state.audit import Block
-from swarmbus.kit.state.state import FrozenState
-from swarmbus.raft.core.snapshot import Assembly, BrokenSnapshot, Head, encode_parts
-from swarmbus.raft.member.encrypted_files import RECOVERY_HINT, SALT_BYTES, Cipher, Preamble, preamble, read_payloads
+from swarmbus.kit.state.audit import AuditBlock
+from swarmbus.kit.state.state import StateSnapshot
+from swarmbus.raft.core.snapshot import CorruptSnapshotError, Head, SnapshotAssembler, encode_parts
+from swarmbus.raft.member.encrypted_files import (
+    RECOVERY_HINT,
+    SALT_BYTES,
+    FileCipher,
+    Preamble,
+    encode_preamble,
+    read_payloads,
+)
 
 SUFFIX = ".snapshot"
 UNSYNCED_BYTES_MAX = 4 << 20
@@ -29,7 +36,7 @@ _WRITING = ".writing"
 _RECEIVING = ".receiving"
 
 
-class Snapshots:
+class RaftSnapshotStore:
     def __init__(
         self,
         directory: Path,
@@ -37,7 +44,7 @@ class Snapshots:
         *,
         entropy: Callable[[int], bytes],
         keep_old: int = 0,
-        disk: Disk = REAL_DISK,
+        disk: DurableFileSystem = REAL_DISK,
         older_keys: tuple[bytes, ...] = (),
     ) -> None:
         self._disk = disk
@@ -62,20 +69,20 @@ class Snapshots:
     def size(self, index: int) -> int:
         return self._path(index).stat().st_size
 
-    def load(self, index: int) -> Assembly:
+    def load(self, index: int) -> SnapshotAssembler:
         """Return a snapshot's head and state.
 
         Raises DataLoss if it is incomplete, and FileNotFoundError if a running member has just deleted it.
         """
         path = self._path(index)
         try:
-            return _assemble(path, self._data_keys)
+            return _load_snapshot_file(path, self._data_keys)
         except DataLoss:
             if not path.exists():
                 raise FileNotFoundError(path) from None
             raise
 
-    def use_key(self, data_key: bytes) -> None:
+    def set_encryption_key(self, data_key: bytes) -> None:
         self._older_keys = self._data_keys
         self._data_key = data_key
 
@@ -83,16 +90,16 @@ class Snapshots:
     def uses_older_keys(self) -> bool:
         """Whether any snapshot is encrypted with a key other than the current one."""
         return bool(self._older_keys) and any(
-            not _decrypts_with(path, self._data_key) for path in self._directory.glob(f"*{SUFFIX}")
+            not _can_decrypt_with_key(path, self._data_key) for path in self._directory.glob(f"*{SUFFIX}")
         )
 
-    def write(self, head: Head, frozen: FrozenState, audit: Iterable[Block] = ()) -> None:
+    def write(self, head: Head, frozen: StateSnapshot, audit: Iterable[AuditBlock] = ()) -> None:
         """Write a snapshot, which is durable on return. Runs in a thread."""
         temporary = self._path(head.index).with_suffix(_WRITING)
         self._write_file(temporary, encode_parts(head, frozen, audit))
-        self._install(temporary, head.index)
+        self._move_into_place(temporary, head.index)
 
-    def payloads(self, index: int, sequence: int) -> Iterator[tuple[int, bytes, bool]]:
+    def read_chunks(self, index: int, sequence: int) -> Iterator[tuple[int, bytes, bool]]:
         """Yield (sequence, payload, is_last) starting at a sequence number. Yields nothing if the snapshot is gone."""
         path = self._path(index)
         if not path.exists():
@@ -110,26 +117,26 @@ class Snapshots:
         finally:
             self._readers[index] -= 1
 
-    def receive(self, index: int) -> Incoming:
+    def start_receiving(self, index: int) -> IncomingSnapshot:
         path = self._path(index).with_suffix(_RECEIVING)
-        return Incoming(path, self._data_key, self._entropy(SALT_BYTES), self._disk)
+        return IncomingSnapshot(path, self._data_key, self._entropy(SALT_BYTES), self._disk)
 
-    def install(self, incoming: Incoming, index: int) -> Assembly:
+    def install(self, incoming: IncomingSnapshot, index: int) -> SnapshotAssembler:
         """Verify and install a received snapshot, which is durable on return. Raises DataLoss if it is incomplete."""
         incoming.finish()
         try:
-            assembly = _assemble(incoming.path, self._data_keys)
+            assembly = _load_snapshot_file(incoming.path, self._data_keys)
         except (DataLoss, Outdated):
             self._disk.remove(incoming.path)
             raise
-        self._install(incoming.path, index)
+        self._move_into_place(incoming.path, index)
         return assembly
 
     @property
     def _data_keys(self) -> tuple[bytes, ...]:
         return (self._data_key, *self._older_keys)
 
-    def _install(self, temporary: Path, index: int) -> None:
+    def _move_into_place(self, temporary: Path, index: int) -> None:
         self._disk.replace(temporary, self._path(index))
         self._disk.sync_directory(self._directory)
         with self._cleanup_lock:
@@ -147,16 +154,16 @@ class Snapshots:
         self._disk.replace(path, deleting)
         self._disk.sync_directory(self._directory)
         for size in reversed(range(UNSYNCED_BYTES_MAX, deleting.stat().st_size, UNSYNCED_BYTES_MAX)):
-            self._disk.cut(deleting, size)
+            self._disk.truncate(deleting, size)
             let_others_run()
         self._disk.remove(deleting)
 
     def _write_file(self, path: Path, payloads: Iterable[bytes]) -> None:
         salt = self._entropy(SALT_BYTES)
-        cipher = Cipher(self._data_key, salt)
+        cipher = FileCipher(self._data_key, salt)
         descriptor = self._disk.create(path)
         try:
-            self._disk.write(descriptor, preamble(Preamble(0, 0, salt)))
+            self._disk.write(descriptor, encode_preamble(Preamble(0, 0, salt)))
             unsynced = 0
             for sequence, payload in enumerate(payloads):
                 self._disk.write(descriptor, cipher.encrypt_frame(sequence, payload))
@@ -173,16 +180,16 @@ class Snapshots:
         return self._directory / f"{index:020d}{SUFFIX}"
 
 
-class Incoming:
+class IncomingSnapshot:
     """A snapshot that is being received, reencrypted with this node's key."""
 
-    def __init__(self, path: Path, data_key: bytes, salt: bytes, disk: Disk) -> None:
+    def __init__(self, path: Path, data_key: bytes, salt: bytes, disk: DurableFileSystem) -> None:
         self.path = path
         self._disk = disk
         self.next_sequence = 0
-        self._cipher = Cipher(data_key, salt)
+        self._cipher = FileCipher(data_key, salt)
         self._descriptor = disk.create(path)
-        disk.write(self._descriptor, preamble(Preamble(0, 0, salt)))
+        disk.write(self._descriptor, encode_preamble(Preamble(0, 0, salt)))
 
     def write(self, payload: bytes) -> None:
         self._disk.write(self._descriptor, self._cipher.encrypt_frame(self.next_sequence, payload))
@@ -193,7 +200,7 @@ class Incoming:
         self._disk.sync(self._descriptor)
         self.close()
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         self.close()
         self._disk.remove(self.path)
 
@@ -204,7 +211,7 @@ class Incoming:
             self._descriptor = -1
 
 
-def _decrypts_with(path: Path, data_key: bytes) -> bool:
+def _can_decrypt_with_key(path: Path, data_key: bytes) -> bool:
     try:
         next(read_payloads(path, (data_key,)), None)
     except DataLoss:
@@ -212,12 +219,12 @@ def _decrypts_with(path: Path, data_key: bytes) -> bool:
     return True
 
 
-def _assemble(path: Path, data_keys: Sequence[bytes]) -> Assembly:
-    assembly = Assembly()
+def _load_snapshot_file(path: Path, data_keys: Sequence[bytes]) -> SnapshotAssembler:
+    assembly = SnapshotAssembler()
     try:
         for payload in read_payloads(path, data_keys):
-            assembly.add(payload)
-    except BrokenSnapshot as error:
+            assembly.add_payload(payload)
+    except CorruptSnapshotError as error:
         raise DataLoss(f"{path} is not a valid snapshot: {error}; {RECOVERY_HINT}") from error
     if not assembly.whole:
         raise DataLoss(f"{path} is truncated; {RECOVERY_HINT}")

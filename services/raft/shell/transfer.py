@@ -14,13 +14,13 @@ from swarmbus.kit.errors import DataLoss, FailedPrecondition, Outdated, SwarmErr
 from swarmbus.kit.messages import consensus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.log import Log
-from swarmbus.raft.shell.links import Links
+from swarmbus.raft.shell.links import PeerConnections
 from swarmbus.raft.shell.run_loop import Driver
-from swarmbus.raft.shell.snapshots import Incoming, Snapshots
+from swarmbus.raft.shell.snapshots import IncomingSnapshot, RaftSnapshotStore
 
 
 class SnapshotTransfer:
-    def __init__(self, driver: Driver, links: Links, snapshots: Snapshots) -> None:
+    def __init__(self, driver: Driver, links: PeerConnections, snapshots: RaftSnapshotStore) -> None:
         self._driver = driver
         self._member = driver.member
         self._links = links
@@ -28,7 +28,7 @@ class SnapshotTransfer:
         self._log = Log("snapshots")
         self._fetch_queue: asyncio.Queue[tuple[NodeId, int]] = asyncio.Queue(maxsize=1)
         """The leader to fetch from, and the index that the snapshot must cover."""
-        self._incoming: Incoming | None = None
+        self._incoming: IncomingSnapshot | None = None
         self._incoming_index = 0
         self._incoming_from: NodeId | None = None
         self._receivers: dict[NodeId, int] = {}
@@ -43,7 +43,7 @@ class SnapshotTransfer:
         """
         member = self._member
         for receiver, index in list(self._receivers.items()):
-            if member.has_caught_up(receiver, index) or not member.leads or not member.reachable(receiver):
+            if member.has_caught_up(receiver, index) or not member.is_leader or not member.is_reachable(receiver):
                 del self._receivers[receiver]
         return min(
             (max(index, member.consensus.match_index(receiver)) for receiver, index in self._receivers.items()),
@@ -62,7 +62,7 @@ class SnapshotTransfer:
             raise FailedPrecondition("this manager has no Raft snapshot to send")
         sequence = request.sequence if request.index == index else 0
         self._receivers[requester_id] = index
-        for number, payload, last in self._snapshots.payloads(index, sequence):
+        for number, payload, last in self._snapshots.read_chunks(index, sequence):
             yield consensus.SnapshotChunk(index=index, sequence=number, payload=payload, last=last)
 
     def request_fetch(self, leader: NodeId, index: int) -> None:
@@ -76,7 +76,7 @@ class SnapshotTransfer:
     async def run(self) -> None:
         while True:
             leader, index = await self._fetch_queue.get()
-            connection = self._links.connection(leader)
+            connection = self._links.get_connection(leader)
             if connection is None or self._member.commit_index >= index:
                 continue
             # Start over with a new leader, because its snapshot has different chunks even if the index is the same.
@@ -108,7 +108,7 @@ class SnapshotTransfer:
     def _receive(self, chunk: consensus.SnapshotChunk) -> None:
         if chunk.sequence == 0:
             self.drop_incoming()
-            self._incoming = self._snapshots.receive(chunk.index)
+            self._incoming = self._snapshots.start_receiving(chunk.index)
             self._incoming_index = chunk.index
         incoming = self._incoming
         if incoming is None or (chunk.index, chunk.sequence) != (self._incoming_index, incoming.next_sequence):
@@ -127,5 +127,5 @@ class SnapshotTransfer:
     def drop_incoming(self) -> None:
         """Discard the partially received snapshot, if any."""
         if self._incoming is not None:
-            self._incoming.drop()
+            self._incoming.discard()
         self._incoming, self._incoming_index = None, 0

@@ -28,7 +28,7 @@ class DispatcherWatchdog:
         self._tries = 0
         self._log = Log("watchdog")
 
-    def receive_alive(self, context: Context, message: Empty) -> None:
+    def record_heartbeat(self, context: Context, message: Empty) -> None:
         """Record a heartbeat from the dispatcher."""
         if context.peer.process == Owner.DISPATCHER:
             self._last_heartbeat_at = self._clock.monotonic()
@@ -41,7 +41,7 @@ class DispatcherWatchdog:
         while True:
             await self._driver.until(self._is_timed_out)
             self._timeout_started_at = self._clock.monotonic()
-            others = [peer for peer in self._member.others if self._member.reachable(peer)]
+            others = [peer for peer in self._member.other_member_ids if self._member.is_reachable(peer)]
             if others:
                 self._transfer_leadership(others[self._tries % len(others)])
 
@@ -56,7 +56,7 @@ class DispatcherWatchdog:
 
     def _is_timed_out(self) -> bool:
         now = self._clock.monotonic()
-        if not self._member.leads:
+        if not self._member.is_leader:
             self._timeout_started_at = now
         return (
             self._last_heartbeat_at is not None

@@ -54,7 +54,7 @@ from swarmbus.spec.docker.to_docker import (
     default_valued_paths,
     service_spec,
 )
-from swarmbus.spec.json import BadRequest, Body, reading
+from swarmbus.spec.json import BadRequest, JsonObjectReader, read_object_strictly
 from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, RESTART, SWAPPING, UPDATE
 
 _UNSET_HEALTH_CHECK = HealthCheck(interval_s=0.0, timeout_s=0.0, retries=0, start_interval_s=0.0)
@@ -62,44 +62,44 @@ _SECCOMP_MODES = frozenset({"", "default", "unconfined", "custom"})
 ChoiceT = TypeVar("ChoiceT", bound=StrEnum)
 
 
-def read_service(value: object, old: ServiceSpec | None, *, registry_auth: str = "") -> ServiceSpec:
+def parse_service_spec(value: object, old: ServiceSpec | None, *, registry_auth: str = "") -> ServiceSpec:
     """Parse a Docker service spec. Raises InvalidArgument, or Unimplemented for an unsupported feature."""
     base = ServiceSpec(annotations=Annotations()) if old is None else old
-    with reading(value) as body:
-        networks = body.children("Networks")
-        annotations = Annotations(name=body.text("Name"), labels=body.mapping("Labels"))
+    with read_object_strictly(value) as body:
+        networks = body.get_object_list("Networks")
+        annotations = Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels"))
         spec = replace(
             base,
             annotations=annotations,
-            task=_task(body.child("TaskTemplate"), base.task, networks, registry_auth),
-            mode=_mode(body.child("Mode"), base.mode),
-            update=_update(body.child("UpdateConfig"), base.update),
-            rollback=_update(body.child("RollbackConfig"), base.rollback),
-            endpoint=_endpoint(body.child("EndpointSpec"), base.endpoint),
+            task=_task(body.get_object("TaskTemplate"), base.task, networks, registry_auth),
+            mode=_parse_service_mode(body.get_object("Mode"), base.mode),
+            update=_parse_update_config(body.get_object("UpdateConfig"), base.update),
+            rollback=_parse_update_config(body.get_object("RollbackConfig"), base.rollback),
+            endpoint=_parse_endpoint_spec(body.get_object("EndpointSpec"), base.endpoint),
         )
-        written = [path for path in default_valued_paths(service_spec(spec)) if _is_written(body, path)]
-        if networks and not body.child("TaskTemplate").children("Networks"):
+        written = [path for path in default_valued_paths(service_spec(spec)) if _has_field_at_path(body, path)]
+        if networks and not body.get_object("TaskTemplate").get_object_list("Networks"):
             written.append(LEGACY_NETWORKS_FIELD)
         return replace(spec, spelled_out=tuple(written))
 
 
-def _is_written(body: Body, path: str) -> bool:
+def _has_field_at_path(body: JsonObjectReader, path: str) -> bool:
     *parents, name = path.split(".")
     for each in parents:
-        body = body.child(each)
+        body = body.get_object(each)
     return body.has(name)
 
 
-def _task(body: Body, old: TaskSpec, legacy: list[Body], registry_auth: str) -> TaskSpec:
+def _task(body: JsonObjectReader, old: TaskSpec, legacy: list[JsonObjectReader], registry_auth: str) -> TaskSpec:
     """Parse a task template. ``legacy`` has the networks from the deprecated top-level ``Networks`` field."""
     # ``Runtime`` selects the task driver. If it is omitted, the service keeps its current driver.
-    runtime = body.text("Runtime")
+    runtime = body.get_str("Runtime")
     if runtime in {"plugin", "attachment"}:
-        raise body.reject("Runtime", f"swarmbus doesn't run {runtime}s as services")
+        raise body.make_unsupported_error("Runtime", f"swarmbus doesn't run {runtime}s as services")
     options = {key: text for key, text in old.driver_options.items() if key != "network"}
-    network, networks = _networks(body, legacy, old)
-    pids = body.child("Resources").child("Limits").number("Pids")
-    container = _container(body.child("ContainerSpec"), old.container)
+    network, networks = _parse_networks(body, legacy, old)
+    pids = body.get_object("Resources").get_object("Limits").get_int("Pids")
+    container = _parse_container_spec(body.get_object("ContainerSpec"), old.container)
     return replace(
         old,
         driver=DOCKER if runtime == CONTAINER_RUNTIME else runtime or old.driver,
@@ -109,144 +109,170 @@ def _task(body: Body, old: TaskSpec, legacy: list[Body], registry_auth: str) -> 
             pids_limit=pids or container.pids_limit,
             registry_auth=registry_auth or old.container.registry_auth,
         ),
-        resources=_requirements(body.child("Resources")),
-        restart=docker.read(RESTART, body.child("RestartPolicy"), old.restart),
-        placement=_placement(body.child("Placement"), old.placement),
-        log_driver=_driver(body.child("LogDriver")),
+        resources=_parse_resource_requirements(body.get_object("Resources")),
+        restart=docker.parse_spec_section(RESTART, body.get_object("RestartPolicy"), old.restart),
+        placement=_parse_placement(body.get_object("Placement"), old.placement),
+        log_driver=_parse_driver_config(body.get_object("LogDriver")),
         networks=networks,
-        force_update=body.number("ForceUpdate"),
+        force_update=body.get_int("ForceUpdate"),
     )
 
 
-def _networks(body: Body, legacy: list[Body], old: TaskSpec) -> tuple[str, tuple[NetworkAttachmentConfig, ...]]:
+def _parse_networks(
+    body: JsonObjectReader, legacy: list[JsonObjectReader], old: TaskSpec
+) -> tuple[str, tuple[NetworkAttachmentConfig, ...]]:
     """Return the name of the requested built-in engine network, such as ``host`` (usually empty), and the cluster
     networks.
     """
     known = {each.target: each for each in old.networks}
 
-    def parse_attachment(each: Body) -> NetworkAttachmentConfig:
-        target = NetworkId(each.text("Target"))
+    def parse_attachment(each: JsonObjectReader) -> NetworkAttachmentConfig:
+        target = NetworkId(each.get_str("Target"))
         base = known.get(target, NetworkAttachmentConfig(target=target))
-        return replace(base, aliases=each.texts("Aliases"), driver_options=each.mapping("DriverOpts"))
+        return replace(base, aliases=each.texts("Aliases"), driver_options=each.get_str_map("DriverOpts"))
 
-    found, legacy_attachments = [*map(parse_attachment, body.children("Networks"))], [*map(parse_attachment, legacy)]
+    found, legacy_attachments = (
+        [*map(parse_attachment, body.get_object_list("Networks"))],
+        [*map(parse_attachment, legacy)],
+    )
     # Accept identical lists, because some dashboards write the networks in both fields.
     if found and legacy_attachments and found != legacy_attachments:
-        raise body.reject("Networks", "the task's network list differs from the top-level Networks field")
+        raise body.make_unsupported_error(
+            "Networks", "the task's network list differs from the top-level Networks field"
+        )
     found = found or legacy_attachments
     own = [each.target for each in found if each.target in ENGINE_BUILTIN_NETWORKS]
     if own and len(found) > 1:
-        raise body.reject(
+        raise body.make_unsupported_error(
             "Networks", f"{own[0]} is a built-in engine network and can't be combined with other networks"
         )
     return (own[0], ()) if own else ("", tuple(found))
 
 
-def _container(body: Body, old: ContainerSpec) -> ContainerSpec:
-    return docker.read(
+def _parse_container_spec(body: JsonObjectReader, old: ContainerSpec) -> ContainerSpec:
+    return docker.parse_spec_section(
         CONTAINER,
         body,
         old,
-        mounts=tuple(_mount(each, {mount.target: mount for mount in old.mounts}) for each in body.children("Mounts")),
-        secrets=tuple(_secret(each) for each in body.children("Secrets")),
-        configs=tuple(_config(each) for each in body.children("Configs")),
-        health_check=_health(body.child("Healthcheck")) if body.has("Healthcheck") else None,
-        privileges=_privileges(body.child("Privileges"), old.privileges),
+        mounts=tuple(
+            _parse_mount(each, {mount.target: mount for mount in old.mounts}) for each in body.get_object_list("Mounts")
+        ),
+        secrets=tuple(_parse_secret_reference(each) for each in body.get_object_list("Secrets")),
+        configs=tuple(_parse_config_reference(each) for each in body.get_object_list("Configs")),
+        health_check=_parse_health_check(body.get_object("Healthcheck")) if body.has("Healthcheck") else None,
+        privileges=_parse_privileges(body.get_object("Privileges"), old.privileges),
         ulimits=tuple(
-            Ulimit(name=each.text("Name"), soft=each.number("Soft"), hard=each.number("Hard"))
-            for each in body.children("Ulimits")
+            Ulimit(name=each.get_str("Name"), soft=each.get_int("Soft"), hard=each.get_int("Hard"))
+            for each in body.get_object_list("Ulimits")
         ),
     )
 
 
-def _privileges(body: Body, old: Privileges) -> Privileges:
+def _parse_privileges(body: JsonObjectReader, old: Privileges) -> Privileges:
     """Parse security options. If an engine doesn't support one, its node reports that when it gets a task."""
-    selinux, seccomp, apparmor = body.child("SELinuxContext"), body.child("Seccomp"), body.child("AppArmor")
-    if seccomp.text("Mode") not in _SECCOMP_MODES | {old.seccomp_mode}:
-        raise seccomp.reject("Mode", "use default, unconfined, or custom with a Profile")
+    selinux, seccomp, apparmor = (
+        body.get_object("SELinuxContext"),
+        body.get_object("Seccomp"),
+        body.get_object("AppArmor"),
+    )
+    if seccomp.get_str("Mode") not in _SECCOMP_MODES | {old.seccomp_mode}:
+        raise seccomp.make_unsupported_error("Mode", "use default, unconfined, or custom with a Profile")
     return replace(
         old,
-        selinux_disable=selinux.flag("Disable"),
-        selinux_user=selinux.text("User"),
-        selinux_role=selinux.text("Role"),
-        selinux_type=selinux.text("Type"),
-        selinux_level=selinux.text("Level"),
-        seccomp_mode=seccomp.text("Mode") or "default",
+        selinux_disable=selinux.get_bool("Disable"),
+        selinux_user=selinux.get_str("User"),
+        selinux_role=selinux.get_str("Role"),
+        selinux_type=selinux.get_str("Type"),
+        selinux_level=selinux.get_str("Level"),
+        seccomp_mode=seccomp.get_str("Mode") or "default",
         seccomp_profile=seccomp.data("Profile").decode(errors="replace"),
-        apparmor_mode=apparmor.text("Mode") or "default",
-        no_new_privileges=body.flag("NoNewPrivileges"),
+        apparmor_mode=apparmor.get_str("Mode") or "default",
+        no_new_privileges=body.get_bool("NoNewPrivileges"),
     )
 
 
-def _mount(body: Body, old_mounts: dict[str, Mount]) -> Mount:
+def _parse_mount(body: JsonObjectReader, old_mounts: dict[str, Mount]) -> Mount:
     """Parse a mount, preserving the fields that Docker can't express."""
-    kind = _choice(MountType, body.text("Type"), "Mounts.Type")
-    bind, volume, tmpfs = body.child("BindOptions"), body.child("VolumeOptions"), body.child("TmpfsOptions")
-    driver = volume.child("DriverConfig")
-    target = body.text("Target")
+    kind = _parse_enum_value(MountType, body.get_str("Type"), "Mounts.Type")
+    bind, volume, tmpfs = (
+        body.get_object("BindOptions"),
+        body.get_object("VolumeOptions"),
+        body.get_object("TmpfsOptions"),
+    )
+    driver = volume.get_object("DriverConfig")
+    target = body.get_str("Target")
     return replace(
         old_mounts.get(target, Mount(target=target)),
         type=kind,
-        source=body.text("Source"),
-        read_only=body.flag("ReadOnly"),
-        consistency=body.text("Consistency"),
-        propagation=bind.text("Propagation"),
-        non_recursive=bind.flag("NonRecursive"),
-        create_mountpoint=bind.flag("CreateMountpoint"),
-        read_only_non_recursive=bind.flag("ReadOnlyNonRecursive"),
-        read_only_force_recursive=bind.flag("ReadOnlyForceRecursive"),
-        no_copy=volume.flag("NoCopy"),
-        labels=volume.mapping("Labels"),
-        volume_driver=driver.text("Name"),
-        volume_driver_options=driver.mapping("Options"),
-        subpath=volume.text("Subpath"),
-        tmpfs_size_bytes=tmpfs.number("SizeBytes"),
-        tmpfs_mode=tmpfs.number("Mode", bits=32),
+        source=body.get_str("Source"),
+        read_only=body.get_bool("ReadOnly"),
+        consistency=body.get_str("Consistency"),
+        propagation=bind.get_str("Propagation"),
+        non_recursive=bind.get_bool("NonRecursive"),
+        create_mountpoint=bind.get_bool("CreateMountpoint"),
+        read_only_non_recursive=bind.get_bool("ReadOnlyNonRecursive"),
+        read_only_force_recursive=bind.get_bool("ReadOnlyForceRecursive"),
+        no_copy=volume.get_bool("NoCopy"),
+        labels=volume.get_str_map("Labels"),
+        volume_driver=driver.get_str("Name"),
+        volume_driver_options=driver.get_str_map("Options"),
+        subpath=volume.get_str("Subpath"),
+        tmpfs_size_bytes=tmpfs.get_int("SizeBytes"),
+        tmpfs_mode=tmpfs.get_int("Mode", bits=32),
     )
 
 
-def _secret(body: Body) -> SecretReference:
-    secret_id = SecretId(body.text("SecretID"))
-    return SecretReference(secret_id=secret_id, secret_name=body.text("SecretName"), target=_file(body.child("File")))
+def _parse_secret_reference(body: JsonObjectReader) -> SecretReference:
+    secret_id = SecretId(body.get_str("SecretID"))
+    return SecretReference(
+        secret_id=secret_id, secret_name=body.get_str("SecretName"), target=_parse_file_target(body.get_object("File"))
+    )
 
 
-def _config(body: Body) -> ConfigReference:
+def _parse_config_reference(body: JsonObjectReader) -> ConfigReference:
     if body.has("Runtime"):
-        raise body.reject("Runtime", "no driver supports runtime configs")
-    config_id = ConfigId(body.text("ConfigID"))
-    return ConfigReference(config_id=config_id, config_name=body.text("ConfigName"), target=_file(body.child("File")))
-
-
-def _file(body: Body) -> FileTarget:
-    return FileTarget(
-        name=body.text("Name"),
-        uid=body.text("UID", "0"),
-        gid=body.text("GID", "0"),
-        mode=body.number("Mode", 0o444, bits=32),
+        raise body.make_unsupported_error("Runtime", "no driver supports runtime configs")
+    config_id = ConfigId(body.get_str("ConfigID"))
+    return ConfigReference(
+        config_id=config_id, config_name=body.get_str("ConfigName"), target=_parse_file_target(body.get_object("File"))
     )
 
 
-def _health(body: Body) -> HealthCheck:
+def _parse_file_target(body: JsonObjectReader) -> FileTarget:
+    return FileTarget(
+        name=body.get_str("Name"),
+        uid=body.get_str("UID", "0"),
+        gid=body.get_str("GID", "0"),
+        mode=body.get_int("Mode", 0o444, bits=32),
+    )
+
+
+def _parse_health_check(body: JsonObjectReader) -> HealthCheck:
     """Parse a health check. A duration of 0 selects the default, and is stored as 0 so that it round-trips."""
-    return docker.read(HEALTH, body, _UNSET_HEALTH_CHECK, defaults=_UNSET_HEALTH_CHECK, test=body.texts("Test"))
+    return docker.parse_spec_section(
+        HEALTH, body, _UNSET_HEALTH_CHECK, defaults=_UNSET_HEALTH_CHECK, test=body.texts("Test")
+    )
 
 
-def _requirements(body: Body) -> ResourceRequirements:
-    limits, reservations = _resources(body.child("Limits")), _resources(body.child("Reservations"))
-    return docker.read(SWAPPING, body, ResourceRequirements(limits=limits, reservations=reservations))
+def _parse_resource_requirements(body: JsonObjectReader) -> ResourceRequirements:
+    limits, reservations = (
+        _parse_resources(body.get_object("Limits")),
+        _parse_resources(body.get_object("Reservations")),
+    )
+    return docker.parse_spec_section(SWAPPING, body, ResourceRequirements(limits=limits, reservations=reservations))
 
 
-def _resources(body: Body) -> Resources:
-    body.ignore("Pids")
+def _parse_resources(body: JsonObjectReader) -> Resources:
+    body.ignore_keys("Pids")
     counted: dict[str, int] = {}
     named: dict[str, list[str]] = {}
-    for each in body.children("GenericResources"):
-        discrete, name = each.child("DiscreteResourceSpec"), each.child("NamedResourceSpec")
+    for each in body.get_object_list("GenericResources"):
+        discrete, name = each.get_object("DiscreteResourceSpec"), each.get_object("NamedResourceSpec")
         if each.has("DiscreteResourceSpec"):
-            counted[discrete.text("Kind")] = discrete.number("Value")
+            counted[discrete.get_str("Kind")] = discrete.get_int("Value")
         if each.has("NamedResourceSpec"):
-            named.setdefault(name.text("Kind"), []).append(name.text("Value"))
-    return docker.read(
+            named.setdefault(name.get_str("Kind"), []).append(name.get_str("Value"))
+    return docker.parse_spec_section(
         RESOURCES,
         body,
         Resources(),
@@ -257,71 +283,76 @@ def _resources(body: Body) -> Resources:
     )
 
 
-def _placement(body: Body, old: Placement) -> Placement:
-    return docker.read(
+def _parse_placement(body: JsonObjectReader, old: Placement) -> Placement:
+    return docker.parse_spec_section(
         PLACEMENT,
         body,
         old,
         preferences=tuple(
-            SpreadPreference(descriptor=each.child("Spread").text("SpreadDescriptor"))
-            for each in body.children("Preferences")
+            SpreadPreference(descriptor=each.get_object("Spread").get_str("SpreadDescriptor"))
+            for each in body.get_object_list("Preferences")
         ),
         platforms=tuple(
-            Platform(architecture=each.text("Architecture"), os=each.text("OS")) for each in body.children("Platforms")
+            Platform(architecture=each.get_str("Architecture"), os=each.get_str("OS"))
+            for each in body.get_object_list("Platforms")
         ),
     )
 
 
-def _driver(body: Body) -> DriverConfig:
-    return DriverConfig(name=body.text("Name"), options=body.mapping("Options"))
+def _parse_driver_config(body: JsonObjectReader) -> DriverConfig:
+    return DriverConfig(name=body.get_str("Name"), options=body.get_str_map("Options"))
 
 
-def _update(body: Body, old: UpdateConfig) -> UpdateConfig:
+def _parse_update_config(body: JsonObjectReader, old: UpdateConfig) -> UpdateConfig:
     """Parse update settings. A monitor period of 0 selects the default."""
-    found = docker.read(UPDATE, body, old)
+    found = docker.parse_spec_section(UPDATE, body, old)
     return found if found.monitor_s else replace(found, monitor_s=UPDATE.defaults.monitor_s)
 
 
-def _mode(body: Body, old: ServiceMode) -> ServiceMode:
+def _parse_service_mode(body: JsonObjectReader, old: ServiceMode) -> ServiceMode:
     given = [key for key in ("Replicated", "Global", "ReplicatedJob", "GlobalJob") if body.has(key)]
     if len(given) > 1:
         raise BadRequest("must specify only one service mode")
-    replicated, job = body.child("Replicated"), body.child("ReplicatedJob")
-    body.ignore("Global", "GlobalJob")
+    replicated, job = body.get_object("Replicated"), body.get_object("ReplicatedJob")
+    body.ignore_keys("Global", "GlobalJob")
     match given[0] if given else "Replicated":
         case "Global":
             return Global()
         case "GlobalJob":
             return old if isinstance(old, GlobalJob) else GlobalJob()
         case "ReplicatedJob":
-            max_concurrent = job.number("MaxConcurrent", 1)
+            max_concurrent = job.get_int("MaxConcurrent", 1)
             base = old if isinstance(old, ReplicatedJob) else ReplicatedJob()
-            schedule = _schedule(job.child("Schedule"), base.schedule) if job.has("Schedule") else base.schedule
-            total = job.number("TotalCompletions", max_concurrent)
+            schedule = (
+                _parse_cron_schedule(job.get_object("Schedule"), base.schedule)
+                if job.has("Schedule")
+                else base.schedule
+            )
+            total = job.get_int("TotalCompletions", max_concurrent)
             return replace(base, max_concurrent=max_concurrent, total_completions=total, schedule=schedule)
         case _:
-            return Replicated(replicas=replicated.number("Replicas", 1))
+            return Replicated(replicas=replicated.get_int("Replicas", 1))
 
 
-def _schedule(body: Body, old: CronSchedule | None) -> CronSchedule | None:
+def _parse_cron_schedule(body: JsonObjectReader, old: CronSchedule | None) -> CronSchedule | None:
     """Parse ``Schedule``, a swarmbus extension to Docker's API. An empty value removes the schedule."""
-    cron, zone = body.text("Cron"), body.text("TimeZone") or "UTC"
+    cron, zone = body.get_str("Cron"), body.get_str("TimeZone") or "UTC"
     return replace(old or CronSchedule(cron=cron), cron=cron, time_zone=zone) if cron else None
 
 
-def _endpoint(body: Body, old: EndpointSpec) -> EndpointSpec:
-    mode = _choice(EndpointMode, body.text("Mode") or "vip", "EndpointSpec.Mode")
-    ports = [_port(each) for each in body.children("Ports")]
+def _parse_endpoint_spec(body: JsonObjectReader, old: EndpointSpec) -> EndpointSpec:
+    mode = _parse_enum_value(EndpointMode, body.get_str("Mode") or "vip", "EndpointSpec.Mode")
+    ports = [_port(each) for each in body.get_object_list("Ports")]
     return replace(old, mode=mode, ports=tuple(_with_previous_options(port, ports, old.ports) for port in ports))
 
 
-def _port(body: Body) -> PortConfig:
+def _port(body: JsonObjectReader) -> PortConfig:
     return PortConfig(
-        name=body.text("Name"),
-        protocol=_choice(Protocol, body.text("Protocol") or "tcp", "Ports.Protocol"),
-        target_port=body.number("TargetPort"),
-        published_port=body.number("PublishedPort"),
-        publish_mode=_choice(PublishMode, body.text("PublishMode") or "ingress", "Ports.PublishMode"),
+        name=body.get_str("Name"),
+        protocol=_parse_enum_value(Protocol, body.get_str("Protocol") or "tcp", "Ports.Protocol"),
+        target_port=body.get_int("TargetPort"),
+        published_port=body.get_int("PublishedPort"),
+        publish_mode=_parse_enum_value(PublishMode, body.get_str("PublishMode") or "ingress", "Ports.PublishMode"),
     )
 
 
@@ -331,18 +362,18 @@ def _with_previous_options(port: PortConfig, wanted: list[PortConfig], before: t
     A port keeps its options when its published port number changes. A port that is newly added for the same target port
     doesn't inherit them.
     """
-    old_by_key = {_port_key(each): each for each in before}
-    left = [each for each in before if _port_key(each) not in map(_port_key, wanted)]
+    old_by_key = {_port_identity_key(each): each for each in before}
+    left = [each for each in before if _port_identity_key(each) not in map(_port_identity_key, wanted)]
     moved = (each for each in left if (each.protocol, each.target_port) == (port.protocol, port.target_port))
-    same = old_by_key.get(_port_key(port)) or next(moved, port)
+    same = old_by_key.get(_port_identity_key(port)) or next(moved, port)
     return replace(port, ingress=same.ingress)
 
 
-def _port_key(port: PortConfig) -> tuple[object, ...]:
+def _port_identity_key(port: PortConfig) -> tuple[object, ...]:
     return port.protocol, port.target_port, port.published_port, port.publish_mode
 
 
-def _choice(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
+def _parse_enum_value(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
     try:
         return kind(text)
     except ValueError:

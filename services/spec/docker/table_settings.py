@@ -10,28 +10,30 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from swarmbus.spec.json import EMPTY, Body, Json
-from swarmbus.spec.settings import PartT, Table
+from swarmbus.spec.json import EMPTY, Json, JsonObjectReader
+from swarmbus.spec.settings import PartT, SpecSectionSettings
 
 
-def read(table: Table[PartT], body: Body, old: PartT, *, defaults: PartT | None = None, **own: Any) -> PartT:
+def parse_spec_section(
+    table: SpecSectionSettings[PartT], body: JsonObjectReader, old: PartT, *, defaults: PartT | None = None, **own: Any
+) -> PartT:
     """Parse one section of a spec from a Docker object. Missing fields get their defaults."""
     fallback = table.defaults if defaults is None else defaults
     found = dict(own)
     for each in table.settings:
         if each.docker and each.field not in own:
-            parent_body, name = _resolve_path(body, each.docker)
+            parent_body, name = _resolve_field_path(body, each.docker)
             value = each.kind.read(parent_body, name) if parent_body.has(name) else ""
             found[each.field] = getattr(fallback, each.field) if value == "" else value
     return replace(old, **found)
 
 
-def _resolve_path(body: Body, path: str) -> tuple[Body, str]:
+def _resolve_field_path(body: JsonObjectReader, path: str) -> tuple[JsonObjectReader, str]:
     parent, dot, name = path.rpartition(".")
-    return (body.child(parent) if dot else body), name
+    return (body.get_object(parent) if dot else body), name
 
 
-def write(table: Table[PartT], part: PartT, *, whole: bool = False, **own: Any) -> Json:
+def spec_section_to_json(table: SpecSectionSettings[PartT], part: PartT, *, whole: bool = False, **own: Any) -> Json:
     """Convert one section of a spec to Docker's JSON. Unless ``whole`` is set, empty default values are omitted."""
     output: Json = {}
     for each in table.settings:

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any
 
-from swarmbus.kit.model.languages.hostname import hosts_line
+from swarmbus.kit.model.languages.hostname import format_hosts_entry
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -33,7 +33,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import MountType
 from swarmbus.spec.docker import table_settings as docker
-from swarmbus.spec.json import Json, without_empty
+from swarmbus.spec.json import Json, omit_empty_values
 from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, RESTART, SWAPPING, UPDATE
 
 DOCKER = "docker"
@@ -66,83 +66,89 @@ def service_spec(spec: ServiceSpec, *, defaults: bool = True) -> Json:
     document: Json = {
         "Name": spec.annotations.name,
         "Labels": dict(spec.annotations.labels),
-        "TaskTemplate": task_template(spec.task),
-        "Mode": _mode(spec.mode),
-        "UpdateConfig": docker.write(UPDATE, spec.update, whole=True),
-        "RollbackConfig": docker.write(UPDATE, spec.rollback, whole=True),
-        "EndpointSpec": endpoint_spec(spec.endpoint),
+        "TaskTemplate": task_template_to_json(spec.task),
+        "Mode": _service_mode_to_json(spec.mode),
+        "UpdateConfig": docker.spec_section_to_json(UPDATE, spec.update, whole=True),
+        "RollbackConfig": docker.spec_section_to_json(UPDATE, spec.rollback, whole=True),
+        "EndpointSpec": endpoint_spec_to_json(spec.endpoint),
     }
     if LEGACY_NETWORKS_FIELD in spec.spelled_out and "Networks" in document["TaskTemplate"]:
         document[LEGACY_NETWORKS_FIELD] = document["TaskTemplate"].pop("Networks")
-    return document if defaults else _as_written(document, spec.spelled_out)
+    return document if defaults else _drop_unspecified_defaults(document, spec.spelled_out)
 
 
-def written_template(task: TaskSpec) -> Json:
+def task_template_without_defaults(task: TaskSpec) -> Json:
     """Convert a task template, omitting default values."""
-    template: Json = _as_written({"TaskTemplate": task_template(task)}, ())["TaskTemplate"]
+    template: Json = _drop_unspecified_defaults({"TaskTemplate": task_template_to_json(task)}, ())["TaskTemplate"]
     return template
 
 
-def _as_written(document: Json, spelled_out: Collection[str]) -> Json:
+def _drop_unspecified_defaults(document: Json, spelled_out: Collection[str]) -> Json:
     for path in default_valued_paths(document):
         if path not in spelled_out:
             parent, _, name = path.rpartition(".")
-            _at(document, parent).pop(name)
+            _get_value_at_path(document, parent).pop(name)
     return document
 
 
 def default_valued_paths(document: Json) -> tuple[str, ...]:
     """Return the paths in a spec, or part of one, that have default values and can be omitted."""
     present = (path for path in _OPTIONAL_PATHS if path.partition(".")[0] in document)
-    return tuple(path for path in present if _at(document, path) == _at(_default_spec(), path))
+    return tuple(
+        path
+        for path in present
+        if _get_value_at_path(document, path) == _get_value_at_path(_default_service_spec_json(), path)
+    )
 
 
 @cache
-def _default_spec() -> Json:
+def _default_service_spec_json() -> Json:
     return service_spec(ServiceSpec(annotations=Annotations()))
 
 
-def _at(document: Json, path: str) -> Any:
+def _get_value_at_path(document: Json, path: str) -> Any:
     for name in path.split(".") if path else ():
         document = document[name]
     return document
 
 
-def task_template(task: TaskSpec) -> Json:
+def task_template_to_json(task: TaskSpec) -> Json:
     """Convert a task template to Docker's JSON.
 
     ``Runtime`` is set only for the docker driver, because the Docker CLI doesn't send other values back in an update.
     """
     network = task.driver_options.get("network", "")
     return {
-        "ContainerSpec": _container(task.container),
-        "Resources": _requirements(task.resources, task.container.pids_limit),
-        "RestartPolicy": docker.write(RESTART, task.restart, whole=True),
-        "Placement": _placement(task.placement),
-        **without_empty({"Networks": [{"Target": network}] if network else [*map(_attachment, task.networks)]}),
-        **without_empty({"LogDriver": _driver(task.log_driver)}),
+        "ContainerSpec": _container_spec_to_json(task.container),
+        "Resources": _resource_requirements_to_json(task.resources, task.container.pids_limit),
+        "RestartPolicy": docker.spec_section_to_json(RESTART, task.restart, whole=True),
+        "Placement": _placement_to_json(task.placement),
+        **omit_empty_values(
+            {"Networks": [{"Target": network}] if network else [*map(_network_attachment_to_json, task.networks)]}
+        ),
+        **omit_empty_values({"LogDriver": _driver_config_to_json(task.log_driver)}),
         "ForceUpdate": task.force_update,
         **({"Runtime": CONTAINER_RUNTIME} if task.driver == DOCKER else {}),
     }
 
 
-def _attachment(attachment: NetworkAttachmentConfig) -> Json:
+def _network_attachment_to_json(attachment: NetworkAttachmentConfig) -> Json:
     more = {"Aliases": list(attachment.aliases), "DriverOpts": dict(attachment.driver_options)}
-    return {"Target": attachment.target, **without_empty(more)}
+    return {"Target": attachment.target, **omit_empty_values(more)}
 
 
-def _container(container: ContainerSpec) -> Json:
-    document = docker.write(
+def _container_spec_to_json(container: ContainerSpec) -> Json:
+    document = docker.spec_section_to_json(
         CONTAINER,
         container,
-        privileges=_privileges(container.privileges),
-        mounts=[_mount(mount) for mount in container.mounts],
-        hosts=[hosts_line(entry) for entry in container.hosts],
+        privileges=_privileges_to_json(container.privileges),
+        mounts=[_mount_to_json(mount) for mount in container.mounts],
+        hosts=[format_hosts_entry(entry) for entry in container.hosts],
         secrets=[
             {
                 "SecretID": each.secret_id,
                 "SecretName": each.secret_name,
-                "File": _file(each.target.name, each.target.uid, each.target.gid, each.target.mode),
+                "File": _file_target_to_json(each.target.name, each.target.uid, each.target.gid, each.target.mode),
             }
             for each in container.secrets
         ],
@@ -153,23 +159,27 @@ def _container(container: ContainerSpec) -> Json:
                 **(
                     {"Runtime": {}}
                     if each.target is None
-                    else {"File": _file(each.target.name, each.target.uid, each.target.gid, each.target.mode)}
+                    else {
+                        "File": _file_target_to_json(
+                            each.target.name, each.target.uid, each.target.gid, each.target.mode
+                        )
+                    }
                 ),
             }
             for each in container.configs
         ],
         ulimits=[{"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in container.ulimits],
-        health_check=None if container.health_check is None else _health(container.health_check),
+        health_check=None if container.health_check is None else _health_check_to_json(container.health_check),
         pids_limit=0,  # Omit the PID limit here, because Docker reports it under Resources.
     )
     return {"Image": "", **document}
 
 
-def _file(name: str, uid: str, gid: str, mode: int) -> Json:
+def _file_target_to_json(name: str, uid: str, gid: str, mode: int) -> Json:
     return {"Name": name, "UID": uid, "GID": gid, "Mode": mode}
 
 
-def _privileges(privileges: Privileges) -> Json:
+def _privileges_to_json(privileges: Privileges) -> Json:
     selinux = {
         "Disable": privileges.selinux_disable,
         "User": privileges.selinux_user,
@@ -182,11 +192,11 @@ def _privileges(privileges: Privileges) -> Json:
         "Profile": base64.b64encode(privileges.seccomp_profile.encode()).decode(),
     }
     defaults = Privileges()
-    return without_empty(
+    return omit_empty_values(
         {
             "NoNewPrivileges": privileges.no_new_privileges,
             "SELinuxContext": selinux if any(selinux.values()) else {},
-            "Seccomp": without_empty(seccomp) if privileges.seccomp_mode != defaults.seccomp_mode else {},
+            "Seccomp": omit_empty_values(seccomp) if privileges.seccomp_mode != defaults.seccomp_mode else {},
             "AppArmor": {"Mode": privileges.apparmor_mode}
             if privileges.apparmor_mode != defaults.apparmor_mode
             else {},
@@ -194,10 +204,10 @@ def _privileges(privileges: Privileges) -> Json:
     )
 
 
-def _mount(mount: Mount) -> Json:
+def _mount_to_json(mount: Mount) -> Json:
     common = {
         "Type": mount.type.value,
-        **without_empty(
+        **omit_empty_values(
             {
                 "Source": mount.source,
                 "Target": mount.target,
@@ -215,60 +225,64 @@ def _mount(mount: Mount) -> Json:
                 "ReadOnlyNonRecursive": mount.read_only_non_recursive,
                 "ReadOnlyForceRecursive": mount.read_only_force_recursive,
             }
-            return {**common, **without_empty({"BindOptions": without_empty(bind)})}
+            return {**common, **omit_empty_values({"BindOptions": omit_empty_values(bind)})}
         case MountType.VOLUME:
-            driver = without_empty({"Name": mount.volume_driver, "Options": dict(mount.volume_driver_options)})
+            driver = omit_empty_values({"Name": mount.volume_driver, "Options": dict(mount.volume_driver_options)})
             volume = {
                 "NoCopy": mount.no_copy,
                 "Labels": dict(mount.labels),
                 "DriverConfig": driver,
                 "Subpath": mount.subpath,
             }
-            return {**common, **without_empty({"VolumeOptions": without_empty(volume)})}
+            return {**common, **omit_empty_values({"VolumeOptions": omit_empty_values(volume)})}
         case MountType.TMPFS:
-            tmpfs = without_empty({"SizeBytes": mount.tmpfs_size_bytes, "Mode": mount.tmpfs_mode})
-            return {**common, **without_empty({"TmpfsOptions": tmpfs})}
+            tmpfs = omit_empty_values({"SizeBytes": mount.tmpfs_size_bytes, "Mode": mount.tmpfs_mode})
+            return {**common, **omit_empty_values({"TmpfsOptions": tmpfs})}
         case _:
             return common
 
 
-def _health(check: HealthCheck) -> Json:
-    return without_empty(docker.write(HEALTH, check, test=list(check.test)))
+def _health_check_to_json(check: HealthCheck) -> Json:
+    return omit_empty_values(docker.spec_section_to_json(HEALTH, check, test=list(check.test)))
 
 
-def _requirements(requirements: ResourceRequirements, pids: int) -> Json:
-    limits = {**resources(requirements.limits), **without_empty({"Pids": pids})}
+def _resource_requirements_to_json(requirements: ResourceRequirements, pids: int) -> Json:
+    limits = {**resources_to_json(requirements.limits), **omit_empty_values({"Pids": pids})}
     return {
         "Limits": limits,
-        "Reservations": resources(requirements.reservations),
-        **docker.write(SWAPPING, requirements),
+        "Reservations": resources_to_json(requirements.reservations),
+        **docker.spec_section_to_json(SWAPPING, requirements),
     }
 
 
-def resources(amount: Resources) -> Json:
-    return docker.write(RESOURCES, amount, generic=[each for item in amount.generic for each in _generic(item)])
+def resources_to_json(amount: Resources) -> Json:
+    return docker.spec_section_to_json(
+        RESOURCES, amount, generic=[each for item in amount.generic for each in _generic_resource_to_json(item)]
+    )
 
 
-def _generic(item: GenericResource) -> list[Json]:
+def _generic_resource_to_json(item: GenericResource) -> list[Json]:
     if item.names:
         return [{"NamedResourceSpec": {"Kind": item.kind, "Value": name}} for name in item.names]
     return [{"DiscreteResourceSpec": {"Kind": item.kind, "Value": item.count}}]
 
 
-def _placement(placement: Placement) -> Json:
-    return docker.write(
+def _placement_to_json(placement: Placement) -> Json:
+    return docker.spec_section_to_json(
         PLACEMENT,
         placement,
         preferences=[{"Spread": {"SpreadDescriptor": each.descriptor}} for each in placement.preferences],
-        platforms=[without_empty({"Architecture": each.architecture, "OS": each.os}) for each in placement.platforms],
+        platforms=[
+            omit_empty_values({"Architecture": each.architecture, "OS": each.os}) for each in placement.platforms
+        ],
     )
 
 
-def _driver(driver: DriverConfig) -> Json:
-    return without_empty({"Name": driver.name, "Options": dict(driver.options)})
+def _driver_config_to_json(driver: DriverConfig) -> Json:
+    return omit_empty_values({"Name": driver.name, "Options": dict(driver.options)})
 
 
-def _mode(mode: ServiceMode) -> Json:
+def _service_mode_to_json(mode: ServiceMode) -> Json:
     match mode:
         case Replicated():
             return {"Replicated": {"Replicas": mode.replicas}}
@@ -276,12 +290,14 @@ def _mode(mode: ServiceMode) -> Json:
             return {"Global": {}}
         case ReplicatedJob():
             counts = {"MaxConcurrent": mode.max_concurrent, "TotalCompletions": mode.total_completions}
-            return {"ReplicatedJob": {**counts, **without_empty({"Schedule": _schedule(mode.schedule)})}}
+            return {
+                "ReplicatedJob": {**counts, **omit_empty_values({"Schedule": _cron_schedule_to_json(mode.schedule)})}
+            }
         case GlobalJob():
             return {"GlobalJob": {}}
 
 
-def _schedule(schedule: CronSchedule | None) -> Json:
+def _cron_schedule_to_json(schedule: CronSchedule | None) -> Json:
     """Convert a cron schedule to ``Schedule``, a swarmbus extension for the dashboard.
 
     Docker clients ignore the field and may not send it back.
@@ -289,15 +305,15 @@ def _schedule(schedule: CronSchedule | None) -> Json:
     return {} if schedule is None else {"Cron": schedule.cron, "TimeZone": schedule.time_zone}
 
 
-def endpoint_spec(endpoint: EndpointSpec) -> Json:
-    return {"Mode": endpoint.mode.value, **without_empty({"Ports": [port(each) for each in endpoint.ports]})}
+def endpoint_spec_to_json(endpoint: EndpointSpec) -> Json:
+    return {"Mode": endpoint.mode.value, **omit_empty_values({"Ports": [port(each) for each in endpoint.ports]})}
 
 
 def port(published: PortConfig) -> Json:
     return {
-        **without_empty({"Name": published.name}),
+        **omit_empty_values({"Name": published.name}),
         "Protocol": published.protocol.value,
         "TargetPort": published.target_port,
-        **without_empty({"PublishedPort": published.published_port}),
+        **omit_empty_values({"PublishedPort": published.published_port}),
         "PublishMode": published.publish_mode.value,
     }

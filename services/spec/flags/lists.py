@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.client import parsing
-from swarmbus.kit.model.networking.ingress import stored_label
+from swarmbus.kit.model.networking.ingress import to_stored_label_key
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     GenericResource,
@@ -25,33 +25,35 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.log_driver import changed_log_driver
-from swarmbus.spec.flags.table_settings import changed_list
-from swarmbus.spec.text_files import text_of
+from swarmbus.spec.flags.table_settings import add_and_remove_items
+from swarmbus.spec.text_files import read_user_file
 
 ItemT = TypeVar("ItemT")
 
 
-def with_lists(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> ServiceSpec:
+def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> ServiceSpec:
     """Return the spec with the additions and removals from the flags applied."""
-    ports = tuple(chain(*reading.all(parsing.ports, flags.publish_add, "--publish")))
+    ports = tuple(chain(*reading.parse_each(parsing.ports, flags.publish_add, "--publish")))
     removed_keys = {
-        (port.target_port, port.protocol) for port in reading.all(parsing.port, flags.publish_rm, "--publish-rm")
+        (port.target_port, port.protocol) for port in reading.parse_each(parsing.port, flags.publish_rm, "--publish-rm")
     }
-    replaced = {_published(port) for port in ports}
+    replaced = {_port_identity_key(port) for port in ports}
     remaining = (
         port
         for port in spec.endpoint.ports
-        if (port.target_port, port.protocol) not in removed_keys and _published(port) not in replaced
+        if (port.target_port, port.protocol) not in removed_keys and _port_identity_key(port) not in replaced
     )
     return replace(
         spec,
-        annotations=replace(spec.annotations, labels=_mapping(reading, spec.annotations.labels, flags, "label")),
+        annotations=replace(
+            spec.annotations, labels=_apply_key_value_flags(reading, spec.annotations.labels, flags, "label")
+        ),
         endpoint=replace(spec.endpoint, ports=(*remaining, *dict.fromkeys(ports))),
         task=_task(reading, spec.task, flags),
     )
 
 
-def _published(port: PortConfig) -> tuple[int, int, Protocol, PublishMode]:
+def _port_identity_key(port: PortConfig) -> tuple[int, int, Protocol, PublishMode]:
     """Return the key that identifies a port. One target port can be published several times."""
     return port.published_port, port.target_port, port.protocol, port.publish_mode
 
@@ -63,49 +65,51 @@ def _task(reading: ErrorCollector, task: TaskSpec, flags: argparse.Namespace) ->
         task,
         placement=replace(
             placement,
-            preferences=changed_list(
+            preferences=add_and_remove_items(
                 placement.preferences,
-                reading.all(_preference, flags.placement_pref_add, "--placement-pref"),
-                reading.all(_preference, flags.placement_pref_rm, "--placement-pref-rm"),
+                reading.parse_each(_parse_placement_preference, flags.placement_pref_add, "--placement-pref"),
+                reading.parse_each(_parse_placement_preference, flags.placement_pref_rm, "--placement-pref-rm"),
             ),
         ),
         resources=replace(
             task.resources,
             reservations=replace(
                 reserved,
-                generic=_by_key(
+                generic=_add_and_remove_by_key(
                     reserved.generic,
-                    reading.all(_generic, flags.generic_resource_add, "--generic-resource"),
+                    reading.parse_each(_parse_generic_resource, flags.generic_resource_add, "--generic-resource"),
                     flags.generic_resource_rm,
                     lambda resource: resource.kind,
                 ),
             ),
         ),
-        driver_options=_mapping(reading, task.driver_options, flags, "driver_opt"),
+        driver_options=_apply_key_value_flags(reading, task.driver_options, flags, "driver_opt"),
         log_driver=changed_log_driver(reading, task.log_driver, flags),
     )
 
 
-def container_lists(reading: ErrorCollector, container: ContainerSpec, flags: argparse.Namespace) -> dict[str, Any]:
+def build_container_list_fields(
+    reading: ErrorCollector, container: ContainerSpec, flags: argparse.Namespace
+) -> dict[str, Any]:
     """Return the container's structured list fields, keyed by field name."""
-    added, dropped = _capabilities(container, flags)
-    mounts = reading.all(parsing.mount, flags.mount_add, "--mount")
+    added, dropped = _apply_capability_flags(container, flags)
+    mounts = reading.parse_each(parsing.mount, flags.mount_add, "--mount")
     for target, number in Counter(
         mount.target for index, mount in enumerate(mounts) if mount not in mounts[:index]
     ).items():
         if number > 1:
-            reading.reject("--mount", "has a duplicate target", target, "remove one of the mounts")
+            reading.add_error("--mount", "has a duplicate target", target, "remove one of the mounts")
     return {
-        "env": _environment(reading, container.env, flags),
-        "mounts": _by_key(
+        "env": _apply_env_flags(reading, container.env, flags),
+        "mounts": _add_and_remove_by_key(
             container.mounts,
             mounts,
             flags.mount_rm,
             lambda mount: mount.target,
         ),
-        "ulimits": _by_key(
+        "ulimits": _add_and_remove_by_key(
             container.ulimits,
-            reading.all(parsing.ulimit, flags.ulimit_add, "--ulimit"),
+            reading.parse_each(parsing.ulimit, flags.ulimit_add, "--ulimit"),
             flags.ulimit_rm,
             lambda ulimit: ulimit.name,
         ),
@@ -117,7 +121,7 @@ def container_lists(reading: ErrorCollector, container: ContainerSpec, flags: ar
 # -- Adding and removing items
 
 
-def _by_key(
+def _add_and_remove_by_key(
     old: tuple[ItemT, ...], added: Iterable[ItemT], removed: Iterable[str], key: Callable[[ItemT], str]
 ) -> tuple[ItemT, ...]:
     remaining = {key(item): item for item in old}
@@ -127,27 +131,34 @@ def _by_key(
     return tuple(remaining.values())
 
 
-def _mapping(reading: ErrorCollector, old: Mapping[str, str], flags: argparse.Namespace, name: str) -> dict[str, str]:
-    added = reading.all(parsing.pair, getattr(flags, f"{name}_add"), f"--{name.replace('_', '-')}")
+def _apply_key_value_flags(
+    reading: ErrorCollector, old: Mapping[str, str], flags: argparse.Namespace, name: str
+) -> dict[str, str]:
+    added = reading.parse_each(parsing.pair, getattr(flags, f"{name}_add"), f"--{name.replace('_', '-')}")
     removed_keys = set(getattr(flags, f"{name}_rm"))
     if name == "label":
         added, removed_keys = (
-            tuple((stored_label(key), value) for key, value in added),
-            set(map(stored_label, removed_keys)),
+            tuple((to_stored_label_key(key), value) for key, value in added),
+            set(map(to_stored_label_key, removed_keys)),
         )
     return {key: value for key, value in {**old, **dict(added)}.items() if key not in removed_keys}
 
 
-def _capabilities(container: ContainerSpec, flags: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _apply_capability_flags(
+    container: ContainerSpec, flags: argparse.Namespace
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the added and dropped capabilities. Each flag removes the capability from the opposite list."""
-    add, drop = list(map(_capability, flags.cap_add)), list(map(_capability, flags.cap_drop))
+    add, drop = (
+        list(map(_normalize_capability_name, flags.cap_add)),
+        list(map(_normalize_capability_name, flags.cap_drop)),
+    )
     return (
-        changed_list(container.capability_add, add, drop),
-        changed_list(container.capability_drop, drop, [name for name in add if name not in drop]),
+        add_and_remove_items(container.capability_add, add, drop),
+        add_and_remove_items(container.capability_drop, drop, [name for name in add if name not in drop]),
     )
 
 
-def _capability(name: str) -> str:
+def _normalize_capability_name(name: str) -> str:
     upper = name.upper()
     return upper if upper == "ALL" or upper.startswith("CAP_") else f"CAP_{upper}"
 
@@ -155,13 +166,13 @@ def _capability(name: str) -> str:
 # -- Environment variables
 
 
-def _environment(reading: ErrorCollector, env: Iterable[str], flags: argparse.Namespace) -> tuple[str, ...]:
+def _apply_env_flags(reading: ErrorCollector, env: Iterable[str], flags: argparse.Namespace) -> tuple[str, ...]:
     """Replace variables by name, preserving their order.
 
     A name without a value is read from the caller's environment.
     """
     by_name = {line.partition("=")[0]: line for line in env}
-    lines = [line for name in flags.env_file for line in environment_file(reading, name, "--env-file")]
+    lines = [line for name in flags.env_file for line in read_env_file_lines(reading, name, "--env-file")]
     for line in (*lines, *flags.env_add):
         name, equals, _ = line.partition("=")
         if equals or not name:
@@ -173,27 +184,29 @@ def _environment(reading: ErrorCollector, env: Iterable[str], flags: argparse.Na
     return tuple(by_name.values())
 
 
-def environment_file(reading: ErrorCollector, name: str, path: str) -> list[str]:
+def read_env_file_lines(reading: ErrorCollector, name: str, path: str) -> list[str]:
     """Return the lines of a file of environment variables, without comments."""
     lines = []
-    for number, line in enumerate(map(str.strip, reading.one(text_of, name, path, "").splitlines()), 1):
+    for number, line in enumerate(
+        map(str.strip, reading.parse_or_default(read_user_file, name, path, "").splitlines()), 1
+    ):
         if line and not line.startswith("#"):
             lines.append(line)
             if not re.match(r"[^=\s]+(=|$)", line):
-                reading.reject(f"{name}:{number}", "must have the form NAME=value", line)
+                reading.add_error(f"{name}:{number}", "must have the form NAME=value", line)
     return lines
 
 
 # -- Value parsers
 
 
-def _preference(value: str, path: str) -> SpreadPreference:
+def _parse_placement_preference(value: str, path: str) -> SpreadPreference:
     kind, descriptor = parsing.pair(value, path)
     if kind != "spread" or not descriptor:
         parsing.reject_value(path, "is not a valid placement preference", value, "for example, spread=node.labels.zone")
     return SpreadPreference(descriptor=descriptor)
 
 
-def _generic(value: str, path: str) -> GenericResource:
+def _parse_generic_resource(value: str, path: str) -> GenericResource:
     kind, number = parsing.pair(value, path)
     return GenericResource(kind=kind, count=parsing.parse_int(number, path, least=1))

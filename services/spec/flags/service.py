@@ -23,44 +23,50 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.validation.validate import service_problems
+from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.spec.error_collector import ErrorCollector
-from swarmbus.spec.flags.lists import with_lists
-from swarmbus.spec.flags.scalars import with_scalars
-from swarmbus.spec.flags.swarm import KnownIds, with_cluster_references
-from swarmbus.spec.registry import with_credentials
+from swarmbus.spec.flags.lists import apply_list_flags
+from swarmbus.spec.flags.scalars import apply_scalar_flags
+from swarmbus.spec.flags.swarm import ObjectIdsByName, apply_cluster_reference_flags
+from swarmbus.spec.registry import add_registry_auth
 
-NO_KNOWN_IDS = KnownIds()
+NO_KNOWN_IDS = ObjectIdsByName()
 MODES = ("replicated", "global", "replicated-job", "global-job")
 
 
-def created_spec(flags: argparse.Namespace, known: KnownIds = NO_KNOWN_IDS) -> ServiceSpec:
+def build_spec_from_create_flags(flags: argparse.Namespace, known: ObjectIdsByName = NO_KNOWN_IDS) -> ServiceSpec:
     """Return the spec for ``service create``. Raises InvalidArgument with all errors."""
     reading = ErrorCollector()
     empty = ServiceSpec(
-        annotations=Annotations(name=flags.name or random_name(SystemIds().secret("name", ENTROPY_BYTES))),
-        mode=_mode(reading, flags),
+        annotations=Annotations(name=flags.name or random_name(SystemIds().generate_secret("name", ENTROPY_BYTES))),
+        mode=_parse_mode_flag(reading, flags),
         task=TaskSpec(driver=flags.driver or "docker"),
     )
-    return _changed(reading, empty, flags, known)
+    return _apply_service_flags(reading, empty, flags, known)
 
 
-def updated_spec(spec: ServiceSpec, flags: argparse.Namespace, known: KnownIds = NO_KNOWN_IDS) -> ServiceSpec:
+def apply_update_flags(
+    spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName = NO_KNOWN_IDS
+) -> ServiceSpec:
     """Return the spec with the ``service update`` flags applied. Raises InvalidArgument with all errors."""
     reading = ErrorCollector()
     forced = replace(spec.task, force_update=spec.task.force_update + bool(flags.force))
-    return _changed(reading, replace(spec, mode=_scaled(reading, spec.mode, flags), task=forced), flags, known)
+    return _apply_service_flags(
+        reading, replace(spec, mode=_apply_replica_flags(reading, spec.mode, flags), task=forced), flags, known
+    )
 
 
-def _changed(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: KnownIds) -> ServiceSpec:
+def _apply_service_flags(
+    reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
+) -> ServiceSpec:
     container = _with_image_and_command(reading, spec.task.container, spec.task.driver, flags)
     spec = replace(spec, task=replace(spec.task, container=container))
-    spec = with_scalars(reading, with_lists(reading, spec, flags), flags)
-    spec = with_cluster_references(reading, spec, flags, known)
+    spec = apply_scalar_flags(reading, apply_list_flags(reading, spec, flags), flags)
+    spec = apply_cluster_reference_flags(reading, spec, flags, known)
     if flags.with_registry_auth:
-        spec = with_credentials(spec)
-    reading.finish(service_problems(spec))
+        spec = add_registry_auth(spec)
+    reading.raise_if_errors(validate_service_spec(spec))
     return spec
 
 
@@ -76,7 +82,7 @@ def _with_image_and_command(
     image = flags.image
     if driver == "process":
         if image or positionals:
-            reading.reject(
+            reading.add_error(
                 "IMAGE",
                 "the process driver doesn't run images",
                 image or positionals[0],
@@ -91,10 +97,10 @@ def _with_image_and_command(
     return replace(container, args=command) if command else container
 
 
-def _mode(reading: ErrorCollector, flags: argparse.Namespace) -> ServiceMode:
+def _parse_mode_flag(reading: ErrorCollector, flags: argparse.Namespace) -> ServiceMode:
     mode = flags.mode or "replicated"
     if mode not in MODES:
-        reading.reject("--mode", "is not a valid value", mode, "use " + ", ".join(MODES))
+        reading.add_error("--mode", "is not a valid value", mode, "use " + ", ".join(MODES))
     match mode:
         case "global":
             empty: ServiceMode = Global()
@@ -104,24 +110,28 @@ def _mode(reading: ErrorCollector, flags: argparse.Namespace) -> ServiceMode:
             empty = GlobalJob()
         case _:
             empty = Replicated()
-    return _scaled(reading, empty, flags)
+    return _apply_replica_flags(reading, empty, flags)
 
 
-def _scaled(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:
+def _apply_replica_flags(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:
     if flags.max_concurrent is not None and not isinstance(mode, ReplicatedJob):
-        reading.reject("--max-concurrent", "applies only to replicated-job services", flags.max_concurrent)
+        reading.add_error("--max-concurrent", "applies only to replicated-job services", flags.max_concurrent)
     match mode:
         case Replicated():
-            return Replicated(replicas=reading.one(parsing.parse_int, flags.replicas, "--replicas", mode.replicas))
+            return Replicated(
+                replicas=reading.parse_or_default(parsing.parse_int, flags.replicas, "--replicas", mode.replicas)
+            )
         case ReplicatedJob():
-            total = reading.one(parsing.parse_int, flags.replicas, "--replicas", mode.total_completions)
+            total = reading.parse_or_default(parsing.parse_int, flags.replicas, "--replicas", mode.total_completions)
             max_concurrent = mode.max_concurrent if flags.replicas is None else total
             return replace(
                 mode,
-                max_concurrent=reading.one(parsing.parse_int, flags.max_concurrent, "--max-concurrent", max_concurrent),
+                max_concurrent=reading.parse_or_default(
+                    parsing.parse_int, flags.max_concurrent, "--max-concurrent", max_concurrent
+                ),
                 total_completions=total,
             )
         case _:
             if flags.replicas is not None:
-                reading.reject("--replicas", "can't be used with a global service", flags.replicas)
+                reading.add_error("--replicas", "can't be used with a global service", flags.replicas)
             return mode

@@ -36,7 +36,7 @@ from swarmbus.spec.error_collector import ErrorCollector
 SCHEDULE_FLAGS = ("schedule", "schedule_time_zone", "schedule_overlap", "schedule_missed_window", "schedule_keep")
 
 
-class KnownIds(Struct, frozen=True):
+class ObjectIdsByName(Struct, frozen=True):
     """IDs of the secrets, configs, and networks that the flags refer to, keyed by name."""
 
     secrets: Mapping[str, str] = field(default_factory=dict)
@@ -44,55 +44,57 @@ class KnownIds(Struct, frozen=True):
     networks: Mapping[str, str] = field(default_factory=dict)
 
 
-async def fetch_known_ids(client: Client, flags: argparse.Namespace) -> KnownIds:
+async def fetch_known_ids(client: Client, flags: argparse.Namespace) -> ObjectIdsByName:
     """Fetch the IDs for the names in the flags. Unknown names are reported later, when the spec is built."""
     secrets = await client.secrets.list() if flags.secret_add else ()
     configs = await client.configs.list(bare=True) if flags.config_add else ()
     networks = await client.networks.list() if flags.network_add or flags.network_rm else ()
-    return KnownIds(
+    return ObjectIdsByName(
         networks={each.name: each.id for each in networks},
         secrets={each.name: each.id for each in secrets if each.superseded_by is None},
         configs={each.name: each.id for each in configs if each.superseded_by is None},
     )
 
 
-def with_cluster_references(
-    reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: KnownIds
+def apply_cluster_reference_flags(
+    reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> ServiceSpec:
-    container = _with_files(reading, spec.task.container, flags, known)
+    container = _apply_secret_and_config_flags(reading, spec.task.container, flags, known)
     return replace(
         spec,
         task=replace(
             spec.task,
             container=container,
-            networks=with_networks(reading, spec.task, flags, known.networks),
+            networks=apply_network_flags(reading, spec.task, flags, known.networks),
         ),
-        mode=_scheduled(reading, spec.mode, flags),
-        depends_on=_dependencies(reading, spec.depends_on, flags),
+        mode=_apply_schedule_flags(reading, spec.mode, flags),
+        depends_on=_apply_dependency_flags(reading, spec.depends_on, flags),
     )
 
 
-def _dependencies(
+def _apply_dependency_flags(
     reading: ErrorCollector, old: tuple[Dependency, ...], flags: argparse.Namespace
 ) -> tuple[Dependency, ...]:
     by_key = {each.service: each for each in old if each.service not in flags.depends_on_rm}
-    by_key.update({each.service: each for each in reading.all(_dependency, flags.depends_on_add, "--depends-on")})
+    by_key.update(
+        {each.service: each for each in reading.parse_each(_parse_dependency, flags.depends_on_add, "--depends-on")}
+    )
     return tuple(by_key.values())
 
 
-def _dependency(value: str, path: str) -> Dependency:
+def _parse_dependency(value: str, path: str) -> Dependency:
     service, _, condition = value.partition(":")
     if not condition:
         return Dependency(service=service)
     return Dependency(service=service, condition=parsing.choice(DependencyCondition, condition, path))
 
 
-def _scheduled(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:
+def _apply_schedule_flags(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:
     given = [name for name in SCHEDULE_FLAGS if getattr(flags, name) is not None]
     if not given:
         return mode
     if not isinstance(mode, ReplicatedJob | GlobalJob):
-        reading.reject("--schedule", "applies only to replicated-job and global-job services")
+        reading.add_error("--schedule", "applies only to replicated-job and global-job services")
         return mode
     if flags.schedule == "":
         return replace(mode, schedule=None)
@@ -101,26 +103,28 @@ def _scheduled(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Names
         old,
         cron=old.cron if flags.schedule is None else flags.schedule,
         time_zone=old.time_zone if flags.schedule_time_zone is None else flags.schedule_time_zone,
-        overlap=reading.one(parsing.one_of(Overlap), flags.schedule_overlap, "--schedule-overlap", old.overlap),
-        missed_window_s=reading.one(
+        overlap=reading.parse_or_default(
+            parsing.one_of(Overlap), flags.schedule_overlap, "--schedule-overlap", old.overlap
+        ),
+        missed_window_s=reading.parse_or_default(
             parsing.duration_s, flags.schedule_missed_window, "--schedule-missed-window", old.missed_window_s
         ),
-        keep_last=reading.one(parsing.parse_int, flags.schedule_keep, "--schedule-keep", old.keep_last),
+        keep_last=reading.parse_or_default(parsing.parse_int, flags.schedule_keep, "--schedule-keep", old.keep_last),
     )
     return replace(mode, schedule=schedule)
 
 
-def _with_files(
-    reading: ErrorCollector, container: ContainerSpec, flags: argparse.Namespace, known: KnownIds
+def _apply_secret_and_config_flags(
+    reading: ErrorCollector, container: ContainerSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> ContainerSpec:
     secrets = [each for each in container.secrets if each.secret_name not in flags.secret_rm]
-    for name, target in _files(reading, flags.secret_add, "--secret"):
-        found = _id_of(reading, known.secrets, name, "--secret")
+    for name, target in _parse_file_references(reading, flags.secret_add, "--secret"):
+        found = _resolve_object_id(reading, known.secrets, name, "--secret")
         secrets = [each for each in secrets if (each.secret_name, each.target.name) != (name, target.name)]
         secrets.append(SecretReference(secret_id=SecretId(found), secret_name=name, target=target))
     configs = [each for each in container.configs if each.config_name not in flags.config_rm]
-    for name, target in _files(reading, flags.config_add, "--config"):
-        found = _id_of(reading, known.configs, name, "--config")
+    for name, target in _parse_file_references(reading, flags.config_add, "--config"):
+        found = _resolve_object_id(reading, known.configs, name, "--config")
         configs = [
             each for each in configs if (each.config_name, each.target and each.target.name) != (name, target.name)
         ]
@@ -128,17 +132,19 @@ def _with_files(
     return replace(container, secrets=tuple(secrets), configs=tuple(configs))
 
 
-def _id_of(reading: ErrorCollector, ids: Mapping[str, str], name: str, path: str) -> str:
+def _resolve_object_id(reading: ErrorCollector, ids: Mapping[str, str], name: str, path: str) -> str:
     if name not in ids:
-        reading.reject(path, f"no such {path.removeprefix('--')}", name)
+        reading.add_error(path, f"no such {path.removeprefix('--')}", name)
     return ids.get(name, "unknown")
 
 
-def _files(reading: ErrorCollector, values: Iterable[str], path: str) -> tuple[tuple[str, FileTarget], ...]:
-    return reading.all(_file, values, path)
+def _parse_file_references(
+    reading: ErrorCollector, values: Iterable[str], path: str
+) -> tuple[tuple[str, FileTarget], ...]:
+    return reading.parse_each(_parse_file_reference, values, path)
 
 
-def _file(value: str, path: str) -> tuple[str, FileTarget]:
+def _parse_file_reference(value: str, path: str) -> tuple[str, FileTarget]:
     """Read ``NAME`` or ``source=NAME,target=FILE,uid=…,gid=…,mode=0400``."""
     if "=" not in value:
         return value, FileTarget(name=value)
@@ -152,7 +158,7 @@ def _file(value: str, path: str) -> tuple[str, FileTarget]:
         default_target,
         uid=fields.pop("uid", default_target.uid),
         gid=fields.pop("gid", default_target.gid),
-        mode=default_target.mode if mode is None else _octal(mode, path),
+        mode=default_target.mode if mode is None else _parse_octal_mode(mode, path),
     )
     for unknown in fields:
         parsing.reject_value(
@@ -161,39 +167,39 @@ def _file(value: str, path: str) -> tuple[str, FileTarget]:
     return source, target
 
 
-def _octal(value: str, path: str) -> int:
+def _parse_octal_mode(value: str, path: str) -> int:
     try:
         return int(value, 8)
     except ValueError:
         parsing.reject_value(path, "is not an octal mode", value, "for example, 0400")
 
 
-def with_networks(
+def apply_network_flags(
     reading: ErrorCollector, task: TaskSpec, flags: argparse.Namespace, ids: Mapping[str, str]
 ) -> tuple[NetworkAttachmentConfig, ...]:
     """Return a task's networks with the additions and removals applied. ``ids`` maps network names to IDs."""
     by_key = {each.target: each for each in task.networks}
     for name in flags.network_rm:
-        by_key.pop(NetworkId(_network_id(name, ids)), None)
-    for name, attachment in reading.all(_attachment, flags.network_add, "--network"):
+        by_key.pop(NetworkId(_resolve_network_id(name, ids)), None)
+    for name, attachment in reading.parse_each(_parse_network_attachment, flags.network_add, "--network"):
         if name in ENGINE_BUILTIN_NETWORKS:
             hint = f"use --driver-opt network={name}"
-            reading.reject("--network", "is a built-in engine network, not a cluster network", name, hint)
-        elif _network_id(name, ids) not in ids.values():
-            reading.reject("--network", "no such network", name, "see `swarmctl network ls`")
+            reading.add_error("--network", "is a built-in engine network, not a cluster network", name, hint)
+        elif _resolve_network_id(name, ids) not in ids.values():
+            reading.add_error("--network", "no such network", name, "see `swarmctl network ls`")
         else:
-            target = NetworkId(_network_id(name, ids))
+            target = NetworkId(_resolve_network_id(name, ids))
             by_key[target] = NetworkAttachmentConfig(
                 target=target, aliases=attachment.aliases, driver_options=attachment.driver_options
             )
     return tuple(by_key.values())
 
 
-def _network_id(name: str, ids: Mapping[str, str]) -> str:
+def _resolve_network_id(name: str, ids: Mapping[str, str]) -> str:
     return ids.get(name, name)
 
 
-def _attachment(value: str, path: str) -> tuple[str, NetworkAttachmentConfig]:
+def _parse_network_attachment(value: str, path: str) -> tuple[str, NetworkAttachmentConfig]:
     """Read ``NAME`` or ``name=NAME,alias=OTHER,driver-opt=KEY=VALUE``."""
     if "=" not in value:
         return value, NetworkAttachmentConfig(target=NetworkId(value))

@@ -12,14 +12,14 @@ from swarmbus.spec.backup_options import (
     NIGHTLY,
     NO_TASK_FOR_COMMAND,
     BackupOptions,
-    read_cron,
-    read_variable,
-    read_zone,
-    schedule_of,
+    build_backup_schedule,
+    parse_cron_expression,
+    parse_restic_variable_name,
+    parse_time_zone,
 )
-from swarmbus.spec.stack.scalars import one
-from swarmbus.spec.stack.yaml_nodes import Element
-from swarmbus.spec.value_types import switch
+from swarmbus.spec.stack.scalars import parse_field
+from swarmbus.spec.stack.yaml_nodes import YamlElement
+from swarmbus.spec.value_types import parse_bool
 
 KEYS: Final = ("to", "schedule", "time_zone", "keep", "stop", "before", "after", "secrets")
 
@@ -32,37 +32,43 @@ class StackBackup(Struct, frozen=True, kw_only=True):
     options: BackupOptions
 
 
-def read_backup(element: Element | None, source: str) -> StackBackup | None:
+def read_backup(element: YamlElement | None, source: str) -> StackBackup | None:
     """Parse ``x-backup``. Errors are collected instead of raised."""
-    if element is None or element.empty:
+    if element is None or element.is_null:
         return None
-    fields = element.fields(KEYS)
+    fields = element.as_mapping(KEYS)
     if "to" not in fields:
-        element.reject("must specify a destination", hint=f"add a `to` key; {HINT}")
+        element.add_error("must specify a destination", hint=f"add a `to` key; {HINT}")
         return None
     no_destination: BackupPlace | None = None
-    destination = fields["to"].parsed(parse_destination, no_destination)
-    keep = fields["keep"].parsed(parse_retention, None) if "keep" in fields else None
-    cron, zone = one(fields, "schedule", read_cron, None), one(fields, "time_zone", read_zone, None)
-    stop = one(fields, "stop", switch, None)
-    before, after = (fields[key].text() if key in fields else None for key in ("before", "after"))
+    destination = fields["to"].parse_or_default(parse_destination, no_destination)
+    keep = fields["keep"].parse_or_default(parse_retention, None) if "keep" in fields else None
+    cron, zone = (
+        parse_field(fields, "schedule", parse_cron_expression, None),
+        parse_field(fields, "time_zone", parse_time_zone, None),
+    )
+    stop = parse_field(fields, "stop", parse_bool, None)
+    before, after = (fields[key].as_text() if key in fields else None for key in ("before", "after"))
     if stop and (before or after):
-        fields["stop"].reject(NO_TASK_FOR_COMMAND, hint="use either stop, or before and after")
-    secrets = fields["secrets"].fields() if "secrets" in fields else {}
+        fields["stop"].add_error(NO_TASK_FOR_COMMAND, hint="use either stop, or before and after")
+    secrets = fields["secrets"].as_mapping() if "secrets" in fields else {}
     secret_names = {
-        element.stack.reading.one(read_variable, name, each.where, ""): each.text() for name, each in secrets.items()
+        element.stack.reading.parse_or_default(
+            parse_restic_variable_name, name, each.source_location, ""
+        ): each.as_text()
+        for name, each in secrets.items()
     }
     if destination is None:
         return None
     options = BackupOptions(
-        to=fields["to"].text(),
+        to=fields["to"].as_text(),
         destination=destination,
         keep=keep,
         given=secret_names,
         replaces_secrets="secrets" in fields,
         cron=cron,
         time_zone=zone,
-        schedule=schedule_of(cron or NIGHTLY, zone or "UTC"),
+        schedule=build_backup_schedule(cron or NIGHTLY, zone or "UTC"),
         stop=stop,
         before=before,
         after=after,

@@ -10,7 +10,7 @@ from shutil import which
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, Problem
-from swarmbus.spec.text_files import text_of
+from swarmbus.spec.text_files import read_user_file
 
 PROCFILE: Final = "Procfile"
 WEB: Final = "web"
@@ -57,7 +57,7 @@ def read_procfile(text: str) -> dict[str, str]:
     return processes
 
 
-def command_of(line: str) -> tuple[str, ...]:
+def parse_procfile_command(line: str) -> tuple[str, ...]:
     """Return the command for a Procfile line.
 
     A simple command is run with ``exec``, so that it receives the stop signal.
@@ -65,14 +65,14 @@ def command_of(line: str) -> tuple[str, ...]:
     return "sh", "-c", line if _COMPOUND_COMMAND.search(line) else f"exec env {line}"
 
 
-def command_in(directory: Path, process_type: str) -> tuple[str, ...]:
+def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]:
     """Return a process type's command from the directory's Procfile, or () if there is none. Raises InvalidArgument."""
     file = directory / PROCFILE
-    line = read_procfile(text_of(file, "build")).get(process_type) if file.exists() else None
-    return () if line is None else command_of(line)
+    line = read_procfile(read_user_file(file, "build")).get(process_type) if file.exists() else None
+    return () if line is None else parse_procfile_command(line)
 
 
-def remarks(processes: Mapping[str, str], directory: Path) -> list[str]:
+def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> list[str]:
     """Return warnings about commands that wouldn't receive the stop signal, and about local executables without ``./``."""
     found = [
         f"{name}: add exec before the last command, so that it receives the stop signal"
@@ -86,7 +86,7 @@ def remarks(processes: Mapping[str, str], directory: Path) -> list[str]:
     return found
 
 
-def stack_text(name: str, processes: Iterable[str], replicas: Mapping[str, int]) -> str:
+def render_stack_file(name: str, processes: Iterable[str], replicas: Mapping[str, int]) -> str:
     """Return a stack file that is equivalent to a Procfile.
 
     ``replicas`` has the current replica count of each process type. The commands aren't copied, and are still read from

@@ -1,6 +1,6 @@
 """Parses a stack file's secrets and configs and their use by services, and plans their changes in a deployment.
 
-Services refer to them by full name until ``with_ids`` fills in the IDs.
+Services refer to them by full name until ``resolve_secret_and_config_ids`` fills in the IDs.
 
 Invariant: secret data is never returned by the cluster, so changes are detected with a salted fingerprint in a label.
 """
@@ -17,8 +17,8 @@ from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.security.secret_fingerprints import (
     FINGERPRINT,
     REDACTED_FINGERPRINT,
-    fingerprint,
-    is_rejected,
+    compute_fingerprint,
+    is_content_rejected,
     matches_fingerprint,
     with_fingerprint,
     without_fingerprints,
@@ -33,11 +33,11 @@ from swarmbus.kit.model.specs import (
     SecretSpec,
     ServiceSpec,
 )
-from swarmbus.kit.model.validation.validate import config_problems, secret_problems
+from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.text_files import read_file
-from swarmbus.spec.stack.scalars import file_mode, read_labels, read_name, text_of
-from swarmbus.spec.stack.yaml_nodes import Element
+from swarmbus.spec.stack.scalars import get_text_or_empty, parse_file_mode, parse_name_and_external, read_labels
+from swarmbus.spec.stack.yaml_nodes import YamlElement
 
 TOP_KEYS = ("name", "file", "environment", "content", "external", "labels", "template_driver")
 DRIVER_KEYS = ("driver", "driver_opts")
@@ -46,7 +46,7 @@ USE_KEYS = ("source", "target", "uid", "gid", "mode")
 GOLANG = "golang"
 
 
-class StackPayload(Value, frozen=True, kw_only=True):
+class StackSecretOrConfig(Value, frozen=True, kw_only=True):
     """A secret or config that is defined in a stack file."""
 
     noun: str
@@ -61,105 +61,109 @@ class StackPayload(Value, frozen=True, kw_only=True):
     """The secret driver that supplies the value on each node, as an alternative to ``data``."""
 
 
-def read_payloads(noun: str, element: Element | None, stack: str, label: str) -> dict[str, StackPayload]:
+def parse_secrets_or_configs(
+    noun: str, element: YamlElement | None, stack: str, label: str
+) -> dict[str, StackSecretOrConfig]:
     """Return the secrets or configs by the names that the file's services use."""
     if element is None:
         return {}
-    return {key: _payload(noun, key, value, stack, label) for key, value in element.fields().items()}
+    return {key: _parse_secret_or_config(noun, key, value, stack, label) for key, value in element.as_mapping().items()}
 
 
-def _payload(noun: str, key: str, element: Element, stack: str, label: str) -> StackPayload:
-    fields = element.fields((*TOP_KEYS, *DRIVER_KEYS) if noun == "secret" else TOP_KEYS)
-    name, external = read_name(key, element, fields, stack)
+def _parse_secret_or_config(noun: str, key: str, element: YamlElement, stack: str, label: str) -> StackSecretOrConfig:
+    fields = element.as_mapping((*TOP_KEYS, *DRIVER_KEYS) if noun == "secret" else TOP_KEYS)
+    name, external = parse_name_and_external(key, element, fields, stack)
     if external:
-        return StackPayload(noun=noun, name=name)
-    driver = _driver(fields)
+        return StackSecretOrConfig(noun=noun, name=name)
+    driver = _parse_secret_driver(fields)
     sources = [source for source in ("file", "environment", "content") if source in fields]
     if driver.name and sources:
-        fields[sources[0]].reject("can't be combined with driver", hint="remove one of them")
+        fields[sources[0]].add_error("can't be combined with driver", hint="remove one of them")
     elif not driver.name and len(sources) != 1:
-        element.reject("must have exactly one of file, environment, or content", hint="or set external: true")
+        element.add_error("must have exactly one of file, environment, or content", hint="or set external: true")
     before = len(element.stack.reading.problems)
-    data = _data(fields, sources[0]) if sources and not driver.name else b""
+    data = _load_content(fields, sources[0]) if sources and not driver.name else b""
     labels = {**read_labels(fields.get("labels")), label: stack}
-    templating = text_of(fields.get("template_driver"))
+    templating = get_text_or_empty(fields.get("template_driver"))
     if templating not in {"", GOLANG}:
-        fields["template_driver"].reject("is not a valid value", templating, f"use {GOLANG}")
-    payload = StackPayload(noun=noun, name=name, data=data, labels=labels, templating=templating, driver=driver)
+        fields["template_driver"].add_error("is not a valid value", templating, f"use {GOLANG}")
+    payload = StackSecretOrConfig(noun=noun, name=name, data=data, labels=labels, templating=templating, driver=driver)
     if (sources or driver.name) and len(element.stack.reading.problems) == before:
-        for problem in problems(payload):
-            element.reject(f"{problem.path} {problem.reason}", problem.value, problem.hint)
+        for problem in validate_secret_or_config(payload):
+            element.add_error(f"{problem.path} {problem.reason}", problem.value, problem.hint)
     return payload
 
 
-def problems(payload: StackPayload) -> tuple[Problem, ...]:
+def validate_secret_or_config(payload: StackSecretOrConfig) -> tuple[Problem, ...]:
     """Return the validation errors that the cluster would report when creating a secret or config."""
     if payload.noun == "config":
-        return config_problems(config_spec(payload))
+        return validate_config_spec(build_config_spec(payload))
     annotations = Annotations(name=payload.name, labels=payload.labels)
-    return secret_problems(SecretSpec(annotations=annotations, data=payload.data or b"", driver=payload.driver))
+    return validate_secret_spec(SecretSpec(annotations=annotations, data=payload.data or b"", driver=payload.driver))
 
 
-def _driver(fields: Mapping[str, Element]) -> DriverConfig:
-    name = text_of(fields.get("driver"))
-    options = fields["driver_opts"].fields() if "driver_opts" in fields else {}
+def _parse_secret_driver(fields: Mapping[str, YamlElement]) -> DriverConfig:
+    name = get_text_or_empty(fields.get("driver"))
+    options = fields["driver_opts"].as_mapping() if "driver_opts" in fields else {}
     if options and not name:
-        fields["driver_opts"].reject("require a driver", hint="add driver:")
-    return DriverConfig(name=name, options={key: value.text() for key, value in options.items()})
+        fields["driver_opts"].add_error("require a driver", hint="add driver:")
+    return DriverConfig(name=name, options={key: value.as_text() for key, value in options.items()})
 
 
-def _data(fields: Mapping[str, Element], source: str) -> bytes:
+def _load_content(fields: Mapping[str, YamlElement], source: str) -> bytes:
     element = fields[source]
-    given = element.text()
+    given = element.as_text()
     if source == "content":
         return given.encode()
     if source == "environment":
         if given not in element.stack.environment:
-            element.reject("the variable is not set", given)
+            element.add_error("the variable is not set", given)
         return element.stack.environment.get(given, "").encode()
     try:
-        return read_file(element.file())
+        return read_file(element.as_path())
     except OSError as error:
-        element.reject(f"cannot be read: {error.strerror}", given)
+        element.add_error(f"cannot be read: {error.strerror}", given)
         return b""
 
 
-def read_secrets(element: Element | None, known: Mapping[str, StackPayload]) -> tuple[SecretReference, ...]:
-    """Parse a service's secrets. Each ID is the secret's name until ``with_ids`` runs."""
+def parse_secret_references(
+    element: YamlElement | None, known: Mapping[str, StackSecretOrConfig]
+) -> tuple[SecretReference, ...]:
+    """Parse a service's secrets. Each ID is the secret's name until ``resolve_secret_and_config_ids`` runs."""
     return tuple(
         SecretReference(secret_id=SecretId(used.name), secret_name=used.name, target=target)
-        for used, target in _uses(element, known, lambda source: source)
+        for used, target in _parse_service_references(element, known, lambda source: source)
     )
 
 
-def read_configs(
-    element: Element | None, known: Mapping[str, StackPayload], driver: str
+def parse_config_references(
+    element: YamlElement | None, known: Mapping[str, StackSecretOrConfig], driver: str
 ) -> tuple[ConfigReference, ...]:
-    """Parse a service's configs. Each ID is the config's name until ``with_ids`` runs.
+    """Parse a service's configs. Each ID is the config's name until ``resolve_secret_and_config_ids`` runs.
 
     As in Compose, a container's configs are under ``/`` by default. A native process has a separate config directory.
     """
     root = "" if driver == "process" else "/"
     return tuple(
         ConfigReference(config_id=ConfigId(used.name), config_name=used.name, target=target)
-        for used, target in _uses(element, known, lambda source: f"{root}{source}")
+        for used, target in _parse_service_references(element, known, lambda source: f"{root}{source}")
     )
 
 
-def _uses(
-    element: Element | None, known: Mapping[str, StackPayload], default_target: Callable[[str], str]
-) -> Iterable[tuple[StackPayload, FileTarget]]:
+def _parse_service_references(
+    element: YamlElement | None, known: Mapping[str, StackSecretOrConfig], default_target: Callable[[str], str]
+) -> Iterable[tuple[StackSecretOrConfig, FileTarget]]:
     for item in [] if element is None else element.items():
-        fields = item.fields(USE_KEYS) if item.is_mapping else {"source": item}
-        source = text_of(fields.get("source"))
+        fields = item.as_mapping(USE_KEYS) if item.is_mapping else {"source": item}
+        source = get_text_or_empty(fields.get("source"))
         if source not in known:
-            item.reject("is not in the file", source, "define it at the top level")
+            item.add_error("is not in the file", source, "define it at the top level")
             continue
         target = FileTarget(
-            name=text_of(fields.get("target")) or default_target(source),
-            uid=text_of(fields.get("uid")) or "0",
-            gid=text_of(fields.get("gid")) or "0",
-            mode=file_mode(fields.get("mode"), 0o444),
+            name=get_text_or_empty(fields.get("target")) or default_target(source),
+            uid=get_text_or_empty(fields.get("uid")) or "0",
+            gid=get_text_or_empty(fields.get("gid")) or "0",
+            mode=parse_file_mode(fields.get("mode"), 0o444),
         )
         yield known[source], target
 
@@ -167,7 +171,7 @@ def _uses(
 # -- Deployment planning
 
 
-class PayloadStep(Value, frozen=True, kw_only=True):
+class ObjectDeployStep(Value, frozen=True, kw_only=True):
     verb: str
     """One of create, rotate, update (labels only), leave, or remove."""
     noun: str
@@ -176,9 +180,11 @@ class PayloadStep(Value, frozen=True, kw_only=True):
     """Why the object is left unchanged even though the file changes or omits it."""
 
 
-def plan_payloads(
-    wanted: Iterable[StackPayload], existing: Mapping[tuple[str, str], Secret | Config], gone: Iterable[tuple[str, str]]
-) -> tuple[PayloadStep, ...]:
+def plan_secret_or_config_changes(
+    wanted: Iterable[StackSecretOrConfig],
+    existing: Mapping[tuple[str, str], Secret | Config],
+    gone: Iterable[tuple[str, str]],
+) -> tuple[ObjectDeployStep, ...]:
     """Return a deployment step for each secret and config.
 
     ``existing`` has the current objects by object type and name, and ``gone`` lists those that were removed from the
@@ -189,18 +195,18 @@ def plan_payloads(
         if payload.data is None:
             continue
         known = existing.get((payload.noun, payload.name))
-        verb, why = _verb(payload, known), ""
+        verb, why = _choose_deploy_action(payload, known), ""
         labels = {} if known is None else known.spec.annotations.labels
         if verb == "rotate" and labels.get(FINGERPRINT) == REDACTED_FINGERPRINT:
             verb, why = "leave", "it is a system secret, and only an admin can compare it with the file or rotate it"
-        elif verb == "rotate" and is_rejected(labels, payload.data):
+        elif verb == "rotate" and is_content_rejected(labels, payload.data):
             retry = f"swarmctl {payload.noun} rotate {payload.name} FILE"
             verb, why = "leave", f"a service failed to start with this content; to retry, run: {retry}"
-        steps.append(PayloadStep(verb=verb, noun=payload.noun, name=payload.name, why=why))
-    return (*steps, *(PayloadStep(verb="remove", noun=noun, name=name) for noun, name in sorted(gone)))
+        steps.append(ObjectDeployStep(verb=verb, noun=payload.noun, name=payload.name, why=why))
+    return (*steps, *(ObjectDeployStep(verb="remove", noun=noun, name=name) for noun, name in sorted(gone)))
 
 
-def _verb(payload: StackPayload, known: Secret | Config | None) -> str:
+def _choose_deploy_action(payload: StackSecretOrConfig, known: Secret | Config | None) -> str:
     if known is None:
         return "create"
     driver = known.spec.driver if isinstance(known, Secret) else DriverConfig()
@@ -212,12 +218,12 @@ def _verb(payload: StackPayload, known: Secret | Config | None) -> str:
             hint = "this can't be changed: use a different name"
             raise FailedPrecondition(f"{payload.noun} {payload.name!r} already exists with a different {key}; {hint}")
     assert payload.data is not None, "external objects have no step"
-    if not has_data(known, payload.data):
+    if not has_same_data(known, payload.data):
         return "rotate"
     return "leave" if without_fingerprints(known.spec.annotations.labels) == payload.labels else "update"
 
 
-def has_data(known: Secret | Config, data: bytes) -> bool:
+def has_same_data(known: Secret | Config, data: bytes) -> bool:
     """Return whether the object has this data.
 
     A secret without a fingerprint counts as changed, unless it uses a driver.
@@ -229,20 +235,20 @@ def has_data(known: Secret | Config, data: bytes) -> bool:
     return matches_fingerprint(known.spec.annotations.labels.get(FINGERPRINT, ""), data)
 
 
-def secret_spec(payload: StackPayload, salt: bytes) -> SecretSpec:
+def build_secret_spec(payload: StackSecretOrConfig, salt: bytes) -> SecretSpec:
     assert payload.data is not None, "external secrets aren't created"
     annotations = Annotations(name=payload.name, labels=payload.labels)
     spec = SecretSpec(annotations=annotations, data=payload.data, templating=payload.templating, driver=payload.driver)
-    return spec if payload.driver.name else with_fingerprint(spec, fingerprint(payload.data, salt))
+    return spec if payload.driver.name else with_fingerprint(spec, compute_fingerprint(payload.data, salt))
 
 
-def config_spec(payload: StackPayload) -> ConfigSpec:
+def build_config_spec(payload: StackSecretOrConfig) -> ConfigSpec:
     assert payload.data is not None, "external configs aren't created"
     annotations = Annotations(name=payload.name, labels=payload.labels)
     return ConfigSpec(annotations=annotations, data=payload.data, templating=payload.templating)
 
 
-def with_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str], str]) -> ServiceSpec:
+def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str], str]) -> ServiceSpec:
     """Replace secret and config names in a spec with IDs. An object that doesn't exist yet keeps its name."""
     container = spec.task.container
     secrets = tuple(

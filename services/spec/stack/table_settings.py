@@ -7,35 +7,35 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from swarmbus.spec.settings import PartT, Setting, Table
-from swarmbus.spec.stack.scalars import read_labels, texts
-from swarmbus.spec.stack.yaml_nodes import Element
-from swarmbus.spec.value_types import Shape
+from swarmbus.spec.settings import PartT, SettingDefinition, SpecSectionSettings
+from swarmbus.spec.stack.scalars import parse_string_list, read_labels
+from swarmbus.spec.stack.yaml_nodes import YamlElement
+from swarmbus.spec.value_types import ValueShape
 
 
-def keys(table: Table[Any]) -> tuple[str, ...]:
+def get_section_keys(table: SpecSectionSettings[Any]) -> tuple[str, ...]:
     """Return the stack file keys of one section of a spec."""
     return tuple(each.compose for each in table.settings if each.compose)
 
 
-def read(table: Table[PartT], fields: Mapping[str, Element], **own: Any) -> PartT:
+def parse_spec_section(table: SpecSectionSettings[PartT], fields: Mapping[str, YamlElement], **own: Any) -> PartT:
     """Parse one section of a spec. ``own`` has the fields that the caller already parsed."""
     found = {
-        each.field: _value(each, fields[each.compose], getattr(table.defaults, each.field))
+        each.field: _parse_setting_value(each, fields[each.compose], getattr(table.defaults, each.field))
         for each in table.settings
         if each.compose in fields and each.field not in own
     }
     return replace(table.defaults, **found, **own)
 
 
-def _value(setting: Setting, element: Element, default: Any) -> Any:
+def _parse_setting_value(setting: SettingDefinition, element: YamlElement, default: Any) -> Any:
     match setting.kind.shape:
-        case Shape.LIST:
-            return texts(element)
-        case Shape.MAP:
+        case ValueShape.LIST:
+            return parse_string_list(element)
+        case ValueShape.MAP:
             return read_labels(element)
-        case _ if element.empty:
+        case _ if element.is_null:
             return default
         case _:
-            found = element.parsed(setting.kind.parse, default)
+            found = element.parse_or_default(setting.kind.parse, default)
             return default if found == "" else found

@@ -8,17 +8,17 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from swarmbus.spec.stack.mounts import Volume
+from swarmbus.spec.stack.mounts import StackVolume
 from swarmbus.spec.stack.networks import StackNetwork
-from swarmbus.spec.stack.secrets_configs import StackPayload
+from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig
 
 
-class Shared(Struct, frozen=True, kw_only=True):
-    volumes: Mapping[str, Volume]
-    secrets: Mapping[str, StackPayload]
-    configs: Mapping[str, StackPayload]
+class TopLevelObjects(Struct, frozen=True, kw_only=True):
+    volumes: Mapping[str, StackVolume]
+    secrets: Mapping[str, StackSecretOrConfig]
+    configs: Mapping[str, StackSecretOrConfig]
     networks: Mapping[str, StackNetwork]
 
     @property
-    def payloads(self) -> tuple[StackPayload, ...]:
+    def secrets_and_configs(self) -> tuple[StackSecretOrConfig, ...]:
         return (*self.secrets.values(), *self.configs.values())

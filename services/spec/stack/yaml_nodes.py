@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
 from swarmbus.spec.error_collector import ErrorCollector, Parse
 from swarmbus.spec.stack.unsupported_keys import EXTENSION_KEYS
-from swarmbus.spec.suggestions import did_you_mean, nearest
+from swarmbus.spec.suggestions import did_you_mean, find_closest_name
 
 ValueT = TypeVar("ValueT")
 DEPTH_MAX = 50
@@ -42,9 +42,9 @@ NESTED_MAX = 4
 """The maximum nesting depth of variable defaults."""
 
 
-def _default_pattern(depth: int) -> str:
+def _build_default_value_regex(depth: int) -> str:
     """Return the pattern for the text after ``:-``, which can contain balanced braces and nested variables."""
-    return r"(?:[^{}]|\{" + _default_pattern(depth - 1) + r"\})*" if depth else "[^{}]*"
+    return r"(?:[^{}]|\{" + _build_default_value_regex(depth - 1) + r"\})*" if depth else "[^{}]*"
 
 
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -52,13 +52,13 @@ _Dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 """The YAML loader and dumper. PyYAML's C implementation is used if it is available, because it is ten times as fast."""
 _VARIABLE = re.compile(
     r"\$(?:(?P<dollar>\$)|(?P<bare>[A-Za-z_]\w*)|\{(?P<name>[A-Za-z_]\w*)(?:(?P<how>:?[-?+])(?P<word>"
-    + _default_pattern(NESTED_MAX)
+    + _build_default_value_regex(NESTED_MAX)
     + r"))?\}|(?P<wrong>.?))",
     re.DOTALL,
 )
 
 
-class Stack(Struct, frozen=True, kw_only=True):
+class StackParseContext(Struct, frozen=True, kw_only=True):
     """Parsing state that the elements of all files share."""
 
     reading: ErrorCollector
@@ -69,27 +69,27 @@ class Stack(Struct, frozen=True, kw_only=True):
     """Warnings about ignored keys, with their locations."""
 
 
-class Element(Struct, frozen=True, kw_only=True):
-    stack: Stack
+class YamlElement(Struct, frozen=True, kw_only=True):
+    stack: StackParseContext
     node: yaml.Node
     path: str
 
     @property
-    def where(self) -> str:
+    def source_location(self) -> str:
         """The file, line, and key path, for error messages."""
         mark = self.node.start_mark
         line = f"{mark.name}:{mark.line + 1}"
         return f"{line}: {self.path}" if self.path else line
 
     @property
-    def folder(self) -> Path:
+    def base_directory(self) -> Path:
         """The base for relative paths: the directory of the first merged file, or of the file that is extended."""
         name = self.node.start_mark.name
         return Path(self.stack.files[0] if name in self.stack.files else name).parent
 
-    def reject(self, reason: str, value: object = "", hint: str = "") -> None:
+    def add_error(self, reason: str, value: object = "", hint: str = "") -> None:
         if self.is_mapping or self.is_list or not self._has_error:
-            self.stack.reading.reject(self.where, reason, value, hint)
+            self.stack.reading.add_error(self.source_location, reason, value, hint)
 
     @property
     def _has_error(self) -> bool:
@@ -98,20 +98,20 @@ class Element(Struct, frozen=True, kw_only=True):
         If so, further errors about its value are suppressed as redundant.
         """
         last = self.stack.reading.problems[-1:]
-        return bool(last) and last[0].path == self.where
+        return bool(last) and last[0].path == self.source_location
 
-    def ignore(self, reason: str) -> None:
+    def warn_ignored(self, reason: str) -> None:
         """Add a warning that this element has no effect."""
-        self.stack.warnings.append(f"{self.where} is ignored: {reason}")
+        self.stack.warnings.append(f"{self.source_location} is ignored: {reason}")
 
     @property
-    def empty(self) -> bool:
+    def is_null(self) -> bool:
         return isinstance(self.node, yaml.ScalarNode) and self.node.tag == "tag:yaml.org,2002:null"
 
     @property
     def _is_unset_or_false(self) -> bool:
         """Whether the value is null or ``false``."""
-        return self.empty or (isinstance(self.node, yaml.ScalarNode) and self.node.value.lower() == "false")
+        return self.is_null or (isinstance(self.node, yaml.ScalarNode) and self.node.value.lower() == "false")
 
     @property
     def is_number(self) -> bool:
@@ -126,41 +126,41 @@ class Element(Struct, frozen=True, kw_only=True):
     def is_list(self) -> bool:
         return isinstance(self.node, yaml.SequenceNode)
 
-    def fields(
+    def as_mapping(
         self,
         known: Iterable[str] | None = None,
         unsupported: Mapping[str, str] = NO_KEYS,
         ignored: Mapping[str, str] = NO_KEYS,
-    ) -> dict[str, Element]:
+    ) -> dict[str, YamlElement]:
         """Return a mapping's values by key.
 
         Unknown keys other than ``x-…`` are errors. Keys in ``ignored`` cause a warning.
         """
-        if self.empty:
+        if self.is_null:
             return {}
         if not isinstance(self.node, yaml.MappingNode):
-            self.reject("must be a mapping", hint="use KEY: VALUE lines")
+            self.add_error("must be a mapping", hint="use KEY: VALUE lines")
             return {}
         names = None if known is None else tuple(known)
-        found: dict[str, Element] = {}
+        found: dict[str, YamlElement] = {}
         for key_node, node in self.node.value:
             key = str(key_node.value)
-            element = Element(stack=self.stack, node=node, path=f"{self.path}.{key}" if self.path else key)
+            element = YamlElement(stack=self.stack, node=node, path=f"{self.path}.{key}" if self.path else key)
             if node.tag == RESET:
                 continue
             if names is not None and key not in names:
-                at_key = Element(stack=self.stack, node=key_node, path=element.path)
+                at_key = YamlElement(stack=self.stack, node=key_node, path=element.path)
                 if key in ignored:
-                    at_key.ignore(ignored[key])
+                    at_key.warn_ignored(ignored[key])
                 elif key in unsupported and element._is_unset_or_false:
                     continue
                 elif key in unsupported:
-                    at_key.reject(f"is not supported: {unsupported[key]}")
+                    at_key.add_error(f"is not supported: {unsupported[key]}")
                 elif key.startswith("x-"):
                     at_key._check_extension_key(key)
                 else:
                     hint = did_you_mean(key, names) or "valid keys: " + ", ".join(names)
-                    at_key.reject("is an unknown key", hint=hint)
+                    at_key.add_error("is an unknown key", hint=hint)
             else:
                 found[key] = element
         return found
@@ -171,50 +171,58 @@ class Element(Struct, frozen=True, kw_only=True):
         A misplaced swarmbus key is an error.
         """
         if key in EXTENSION_KEYS and self.path != key:
-            self.reject("has no effect here", hint=f"move it to {EXTENSION_KEYS[key]}")
-        elif key not in EXTENSION_KEYS and (suggestion := nearest(key.lower(), EXTENSION_KEYS, OWN_SIMILARITY_MIN)):
-            self.ignore(f"it isn't a swarmbus extension; did you mean {suggestion}?")
+            self.add_error("has no effect here", hint=f"move it to {EXTENSION_KEYS[key]}")
+        elif key not in EXTENSION_KEYS and (
+            suggestion := find_closest_name(key.lower(), EXTENSION_KEYS, OWN_SIMILARITY_MIN)
+        ):
+            self.warn_ignored(f"it isn't a swarmbus extension; did you mean {suggestion}?")
 
-    def items(self) -> list[Element]:
-        if self.empty:
+    def items(self) -> list[YamlElement]:
+        if self.is_null:
             return []
         if not isinstance(self.node, yaml.SequenceNode):
-            self.reject("must be a list", hint="use - VALUE lines")
+            self.add_error("must be a list", hint="use - VALUE lines")
             return []
         found = [
-            Element(stack=self.stack, node=node, path=f"{self.path}[{index}]")
+            YamlElement(stack=self.stack, node=node, path=f"{self.path}[{index}]")
             for index, node in enumerate(self.node.value)
         ]
         for item in found:
-            if item.empty:
-                item.reject("is empty", hint="remove it, or add a value")
-        return [item for item in found if not item.empty]
+            if item.is_null:
+                item.add_error("is empty", hint="remove it, or add a value")
+        return [item for item in found if not item.is_null]
 
-    def text(self) -> str:
+    def as_text(self) -> str:
         """Return a scalar with its variables interpolated."""
         if not isinstance(self.node, yaml.ScalarNode):
-            self.reject("must be a single value")
+            self.add_error("must be a single value")
             return ""
         if self.node.tag not in _TAGS:
-            self.reject("has an unsupported tag", self.node.tag, "remove the tag")
+            self.add_error("has an unsupported tag", self.node.tag, "remove the tag")
             return ""
         try:
-            return "" if self.empty else interpolate(str(self.node.value), self.stack.environment, self.where)
+            return (
+                "" if self.is_null else interpolate(str(self.node.value), self.stack.environment, self.source_location)
+            )
         except InvalidArgument as error:
             if not self._has_error:
                 self.stack.reading.problems += error.problems
             return ""
 
-    def file(self) -> Path:
+    def as_path(self) -> Path:
         """Return the value as a path, relative to the stack file or to a home directory (``~``)."""
-        return self.folder / os.path.expanduser(self.text())
+        return self.base_directory / os.path.expanduser(self.as_text())
 
-    def parsed(self, parse: Parse[ValueT], default: ValueT) -> ValueT:
-        text = self.text()
-        return default if self._has_error else self.stack.reading.one(parse, text, self.where, default)
+    def parse_or_default(self, parse: Parse[ValueT], default: ValueT) -> ValueT:
+        text = self.as_text()
+        return (
+            default
+            if self._has_error
+            else self.stack.reading.parse_or_default(parse, text, self.source_location, default)
+        )
 
 
-class _Text(io.StringIO):
+class _NamedTextStream(io.StringIO):
     """A text stream with a file name, which PyYAML records in the position of every node."""
 
     def __init__(self, content: str, name: str) -> None:
@@ -222,7 +230,7 @@ class _Text(io.StringIO):
         self.name = name
 
 
-def load(content: str, name: str) -> yaml.Node:
+def parse_yaml(content: str, name: str) -> yaml.Node:
     """Parse a YAML file and return its root node. Raises InvalidArgument for invalid YAML.
 
     The position (mark) of every node includes the file name.
@@ -231,18 +239,18 @@ def load(content: str, name: str) -> yaml.Node:
     if invalid_char is not None:
         location = f"{name}:{content.count(chr(10), 0, invalid_char.start()) + 1}"
         raise InvalidArgument.at(location, f"is not valid YAML: it contains the character {invalid_char[0]!r}")
-    loader = _Loader(_Text(content, name))
+    loader = _Loader(_NamedTextStream(content, name))
     try:
         node = loader.get_single_node()
         if node is None:
             raise InvalidArgument.at(name, "is empty")
-        _flatten(node, {})
+        _resolve_merge_keys(node, {})
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         lines = content.rstrip().split("\n")
         number = len(lines) if mark is None else min(mark.line + 1, len(lines))
         reason = f"is not valid YAML: {error.problem or error.context}"
-        hint = _hint("\n".join(lines[max(0, number - 2) : number]))
+        hint = _suggest_yaml_fix("\n".join(lines[max(0, number - 2) : number]))
         raise InvalidArgument.at(f"{name}:{number}", reason, hint=hint) from None
     except (yaml.YAMLError, RecursionError) as error:
         raise InvalidArgument.at(name, f"is not valid YAML: {error}") from None
@@ -251,7 +259,7 @@ def load(content: str, name: str) -> yaml.Node:
     return node
 
 
-def _hint(lines: str) -> str:
+def _suggest_yaml_fix(lines: str) -> str:
     """Return a hint for common YAML errors in these lines."""
     if "\xa0" in lines:
         return "the line has a non-breaking space, as in text copied from a web page: retype it"
@@ -260,41 +268,44 @@ def _hint(lines: str) -> str:
     return "remove the Markdown code fences (```)" if re.search("^```", lines, re.MULTILINE) else ""
 
 
-def written(element: Element, *, interpolates: bool, is_unicode: bool = True) -> str:
+def dump_yaml(element: YamlElement, *, interpolates: bool, is_unicode: bool = True) -> str:
     """Serialize an element as YAML. If ``interpolates`` is set, variables are interpolated and their errors collected.
 
     Shared nodes are copied, so the output has no anchors and is easier to read. Non-ASCII characters are escaped unless
     ``is_unicode`` is set.
     """
 
-    def filled(node: yaml.Node, path: str) -> yaml.Node:
+    def copy_and_interpolate(node: yaml.Node, path: str) -> yaml.Node:
         match node:
             case yaml.MappingNode():
                 remaining = [(key, value) for key, value in node.value if value.tag != RESET]
-                pairs = [(_copy(key, key.value), filled(value, f"{path}.{key.value}")) for key, value in remaining]
+                pairs = [
+                    (_copy_scalar_with_text(key, key.value), copy_and_interpolate(value, f"{path}.{key.value}"))
+                    for key, value in remaining
+                ]
                 return yaml.MappingNode("tag:yaml.org,2002:map", pairs)
             case yaml.SequenceNode():
-                items = [filled(value, f"{path}[{index}]") for index, value in enumerate(node.value)]
+                items = [copy_and_interpolate(value, f"{path}[{index}]") for index, value in enumerate(node.value)]
                 return yaml.SequenceNode("tag:yaml.org,2002:seq", items)
             case yaml.ScalarNode() if interpolates:
-                text = Element(stack=element.stack, node=node, path=path.removeprefix(".")).text()
-                return _copy(node, text.replace("$", "$$"))
+                text = YamlElement(stack=element.stack, node=node, path=path.removeprefix(".")).as_text()
+                return _copy_scalar_with_text(node, text.replace("$", "$$"))
             case _:
-                return _copy(node, node.value)
+                return _copy_scalar_with_text(node, node.value)
 
-    node = filled(element.node, element.path)
+    node = copy_and_interpolate(element.node, element.path)
     text = str(yaml.serialize(node, Dumper=_Dumper, allow_unicode=is_unicode, width=120))
     if is_unicode and "\\U" in text:  # Fall back to the Python dumper, because the C dumper escapes emoji.
         return str(yaml.serialize(node, Dumper=yaml.SafeDumper, allow_unicode=True, width=120))
     return text
 
 
-def _copy(node: yaml.Node, text: str) -> yaml.ScalarNode:
+def _copy_scalar_with_text(node: yaml.Node, text: str) -> yaml.ScalarNode:
     assert isinstance(node, yaml.ScalarNode), "mappings and sequences are handled by the caller"
     return yaml.ScalarNode("tag:yaml.org,2002:str" if node.tag == OVERRIDE else node.tag, text, style=node.style)
 
 
-def _flatten(node: yaml.Node, sizes: dict[int, int], ancestors: tuple[int, ...] = ()) -> int:
+def _resolve_merge_keys(node: yaml.Node, sizes: dict[int, int], ancestors: tuple[int, ...] = ()) -> int:
     """Resolve YAML merge keys (``<<``) recursively, and return the number of values in the node with aliases expanded.
 
     ``ancestors`` has the IDs of the enclosing nodes. A mapping's own keys override merged ones, and earlier merged
@@ -313,10 +324,10 @@ def _flatten(node: yaml.Node, sizes: dict[int, int], ancestors: tuple[int, ...] 
     within = (*ancestors, id(node))
     if isinstance(node, yaml.MappingNode):
         for _, value in node.value:
-            _flatten(value, sizes, within)
-        node.value = _pairs(node)
+            _resolve_merge_keys(value, sizes, within)
+        node.value = _merge_mapping_entries(node)
     values = [value for _, value in node.value] if isinstance(node, yaml.MappingNode) else node.value
-    size = 1 + sum(_flatten(value, sizes, within) for value in values)
+    size = 1 + sum(_resolve_merge_keys(value, sizes, within) for value in values)
     if size > VALUES_MAX:
         problem = f"nested aliases expand to more than {VALUES_MAX} values"
         raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
@@ -324,12 +335,12 @@ def _flatten(node: yaml.Node, sizes: dict[int, int], ancestors: tuple[int, ...] 
     return size
 
 
-def _pairs(node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
+def _merge_mapping_entries(node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
     own: dict[str, tuple[yaml.Node, yaml.Node]] = {}
     merged: dict[str, tuple[yaml.Node, yaml.Node]] = {}
     for key, value in node.value:
         if key.tag == "tag:yaml.org,2002:merge":
-            merged = {**_merged(value), **merged}
+            merged = {**_get_merge_key_entries(value), **merged}
         elif not isinstance(key, yaml.ScalarNode):
             raise yaml.MarkedYAMLError(problem="a mapping key must be a scalar", problem_mark=key.start_mark)
         elif key.value in own:
@@ -340,7 +351,7 @@ def _pairs(node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
     return list({**merged, **own}.values())
 
 
-def _merged(node: yaml.Node) -> dict[str, tuple[yaml.Node, yaml.Node]]:
+def _get_merge_key_entries(node: yaml.Node) -> dict[str, tuple[yaml.Node, yaml.Node]]:
     """Return the entries that a merge key adds, from one mapping or a list of mappings."""
     found: dict[str, tuple[yaml.Node, yaml.Node]] = {}
     for source in node.value if isinstance(node, yaml.SequenceNode) else [node]:
@@ -358,7 +369,7 @@ def interpolate(text: str, environment: Mapping[str, str], where: str) -> str:
     """
     problems: list[Problem] = []
 
-    def fill(match: re.Match[str]) -> str:
+    def substitute_match(match: re.Match[str]) -> str:
         if match["dollar"]:
             return "$"
         name = match["bare"] or match["name"]
@@ -367,17 +378,17 @@ def interpolate(text: str, environment: Mapping[str, str], where: str) -> str:
             problems.append(Problem(path=where, reason=reason, value=text, hint="use $$ for a literal dollar sign"))
             return ""
         try:
-            return _value(name, match["how"] or "", match["word"] or "", environment, where)
+            return _expand_variable(name, match["how"] or "", match["word"] or "", environment, where)
         except InvalidArgument as error:
             problems.extend(error.problems)
             return ""
 
-    filled = _VARIABLE.sub(fill, text)
+    filled = _VARIABLE.sub(substitute_match, text)
     reject(problems)
     return filled
 
 
-def _value(name: str, operator: str, operand: str, environment: Mapping[str, str], where: str) -> str:
+def _expand_variable(name: str, operator: str, operand: str, environment: Mapping[str, str], where: str) -> str:
     value = environment.get(name)
     is_set = bool(value) if operator.startswith(":") else value is not None
     match operator[-1:]:

@@ -51,52 +51,52 @@ class ChildState(StrEnum):
 # -- events
 
 
-class Start(Struct, frozen=True, kw_only=True):
+class StartRequested(Struct, frozen=True, kw_only=True):
     """Run the child."""
 
 
-class Ready(Struct, frozen=True, kw_only=True):
+class ChildReady(Struct, frozen=True, kw_only=True):
     """The child reported that it is ready."""
 
 
-class Disconnected(Struct, frozen=True, kw_only=True):
+class ChildDisconnected(Struct, frozen=True, kw_only=True):
     """The child's connection was lost, because the child is exiting or has stopped responding."""
 
 
-class Exited(Struct, frozen=True, kw_only=True):
+class ChildExited(Struct, frozen=True, kw_only=True):
     """The process exited. ``code`` is its exit code, or the negated number of the signal that killed it."""
 
     code: int
 
 
-class Stop(Struct, frozen=True, kw_only=True):
+class StopRequested(Struct, frozen=True, kw_only=True):
     """Stop the child. With ``force``, kill it immediately."""
 
     force: bool = False
 
 
-class Timer(Struct, frozen=True, kw_only=True):
+class TimerExpired(Struct, frozen=True, kw_only=True):
     """The deadline passed."""
 
 
-ChildEvent = Start | Ready | Disconnected | Exited | Stop | Timer
+ChildEvent = StartRequested | ChildReady | ChildDisconnected | ChildExited | StopRequested | TimerExpired
 
 # -- actions
 
 
-class Spawn(Struct, frozen=True, kw_only=True):
+class SpawnAction(Struct, frozen=True, kw_only=True):
     """Start the process."""
 
 
-class Terminate(Struct, frozen=True, kw_only=True):
+class TerminateAction(Struct, frozen=True, kw_only=True):
     """Send SIGTERM."""
 
 
-class Kill(Struct, frozen=True, kw_only=True):
+class KillAction(Struct, frozen=True, kw_only=True):
     """Send SIGKILL."""
 
 
-class LogExit(Struct, frozen=True, kw_only=True):
+class LogExitAction(Struct, frozen=True, kw_only=True):
     """Log an unexpected exit."""
 
     event: str
@@ -104,14 +104,14 @@ class LogExit(Struct, frozen=True, kw_only=True):
     restart_in_s: float
 
 
-class FailNode(Struct, frozen=True, kw_only=True):
+class FailNodeAction(Struct, frozen=True, kw_only=True):
     """Stop the node with this reason, because a restart can't help."""
 
     code: ExitCode
     reason: str
 
 
-ChildAction = Spawn | Terminate | Kill | LogExit | FailNode
+ChildAction = SpawnAction | TerminateAction | KillAction | LogExitAction | FailNodeAction
 
 _KNOWN = {int(code): code for code in ExitCode}
 _REASONS = {
@@ -130,7 +130,7 @@ The child's settings haven't changed since then, so the cause must be temporary,
 """
 
 
-class Child:
+class ChildStateMachine:
     def __init__(self, name: str, rng: random.Random, *, has_served: bool = False) -> None:
         """Set ``has_served`` if the node has already run successfully with this child's settings."""
         self.name = name
@@ -146,7 +146,7 @@ class Child:
         self._deadline: float | None = None
 
     @property
-    def alive(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether the process exists."""
         return self.state in {ChildState.STARTING, ChildState.READY, ChildState.SILENT, ChildState.STOPPING}
 
@@ -154,52 +154,52 @@ class Child:
         """Return the time at which to send Timer, or None if no timer is pending."""
         return self._deadline
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         waiting = self.state in {ChildState.BACKING_OFF, ChildState.STOPPING, ChildState.SILENT}
         assert waiting or self._deadline is None, f"{self.name}: a timer is pending in state {self.state}"
 
     def step(self, now: float, event: ChildEvent) -> list[ChildAction]:
         """Process one event and return the actions to perform, in order."""
-        actions = self._step(now, event)
-        self.check()
+        actions = self._dispatch_event(now, event)
+        self.check_invariants()
         return actions
 
-    def _step(self, now: float, event: ChildEvent) -> list[ChildAction]:
+    def _dispatch_event(self, now: float, event: ChildEvent) -> list[ChildAction]:
         match event:
-            case Start():
+            case StartRequested():
                 assert not self._stop_wanted, f"{self.name} was already stopped"
-                return [] if self.alive or self.state is ChildState.BACKING_OFF else self._spawn(now)
-            case Ready():
+                return [] if self.is_alive or self.state is ChildState.BACKING_OFF else self._spawn(now)
+            case ChildReady():
                 self._has_served = True
                 if self.state is ChildState.STARTING:
-                    self._enter(ChildState.READY, now)
+                    self._enter_state(ChildState.READY, now)
                 return []
-            case Disconnected():
+            case ChildDisconnected():
                 if self.state in {ChildState.STARTING, ChildState.READY}:
-                    self._enter(ChildState.SILENT, now, deadline=now + self._unresponsive_timeout_s())
+                    self._enter_state(ChildState.SILENT, now, deadline=now + self._unresponsive_timeout_s())
                 return []
-            case Exited(code=code):
-                return self._exited(now, code)
-            case Stop(force=force):
-                return self._stop(now, force=force)
-            case Timer():
-                return self._timer(now)
+            case ChildExited(code=code):
+                return self._on_exited(now, code)
+            case StopRequested(force=force):
+                return self._on_stop_requested(now, force=force)
+            case TimerExpired():
+                return self._on_timer_expired(now)
 
     def _spawn(self, now: float) -> list[ChildAction]:
-        self._enter(ChildState.STARTING, now)
+        self._enter_state(ChildState.STARTING, now)
         self._spawned_at = now
-        return [Spawn()]
+        return [SpawnAction()]
 
-    def _exited(self, now: float, code: int) -> list[ChildAction]:
-        assert self.alive, f"{self.name} exited but was not running"
+    def _on_exited(self, now: float, code: int) -> list[ChildAction]:
+        assert self.is_alive, f"{self.name} exited but was not running"
         if self._stop_wanted:
-            self._enter(ChildState.STOPPED, now)
+            self._enter_state(ChildState.STOPPED, now)
             return []
         known = _KNOWN.get(code)
-        if known is not None and known.final and not (self._has_served and known in _RETRYABLE):
-            self._enter(ChildState.FAILED, now)
+        if known is not None and known.is_permanent and not (self._has_served and known in _RETRYABLE):
+            self._enter_state(ChildState.FAILED, now)
             reason = f"the {self.name} process cannot continue: {_REASONS[known]} (see its log for details)"
-            return [FailNode(code=known, reason=reason)]
+            return [FailNodeAction(code=known, reason=reason)]
         lived_s = now - self._spawned_at
         was_unresponsive = self.state is ChildState.SILENT and (self._deadline is None or code == ExitCode.OK)
         if lived_s >= RECOVERED_S and not was_unresponsive:
@@ -210,14 +210,14 @@ class Child:
         else:
             self._failures = 0 if lived_s >= STEADY_S else self._failures + 1
         self.restarts += 1
-        delay_s = self._back_off()
-        note = LogExit(event="process died", cause=_cause(code), restart_in_s=round(delay_s, 3))
+        delay_s = self._next_restart_delay_s()
+        note = LogExitAction(event="process died", cause=_describe_exit_code(code), restart_in_s=round(delay_s, 3))
         if delay_s == 0:
             return [note, *self._spawn(now)]
-        self._enter(ChildState.BACKING_OFF, now, deadline=now + delay_s)
+        self._enter_state(ChildState.BACKING_OFF, now, deadline=now + delay_s)
         return [note]
 
-    def _back_off(self) -> float:
+    def _next_restart_delay_s(self) -> float:
         """Return the restart delay.
 
         It is zero after a stable run, and doubles with each consecutive failure. Jitter reduces it by up to half.
@@ -230,22 +230,22 @@ class Child:
     def _unresponsive_timeout_s(self) -> float:
         return min(UNRESPONSIVE_MAX_S, UNRESPONSIVE_FIRST_S * 2.0 ** min(self._timeouts, 20))
 
-    def _stop(self, now: float, *, force: bool) -> list[ChildAction]:
+    def _on_stop_requested(self, now: float, *, force: bool) -> list[ChildAction]:
         first = not self._stop_wanted
         self._stop_wanted = True
-        if not self.alive:
+        if not self.is_alive:
             if self.state is not ChildState.FAILED:
-                self._enter(ChildState.STOPPED, now)
+                self._enter_state(ChildState.STOPPED, now)
             return []
         if force:
-            self._enter(ChildState.STOPPING, now)
-            return [Kill()]
+            self._enter_state(ChildState.STOPPING, now)
+            return [KillAction()]
         if not first:
             return []
-        self._enter(ChildState.STOPPING, now, deadline=now + STOP_GRACE_S)
-        return [Terminate()]
+        self._enter_state(ChildState.STOPPING, now, deadline=now + STOP_GRACE_S)
+        return [TerminateAction()]
 
-    def _timer(self, now: float) -> list[ChildAction]:
+    def _on_timer_expired(self, now: float) -> list[ChildAction]:
         if self._deadline is None or now < self._deadline:
             return []
         if self.state is ChildState.BACKING_OFF:
@@ -256,24 +256,24 @@ class Child:
                 return []
             self._deadline = None
             return [
-                LogExit(
+                LogExitAction(
                     event="process unresponsive",
                     cause="the process is not responding and will be killed",
                     restart_in_s=0.0,
                 ),
-                Kill(),
+                KillAction(),
             ]
         assert self.state is ChildState.STOPPING
         self._deadline = None
-        return [Kill()]
+        return [KillAction()]
 
-    def _enter(self, state: ChildState, now: float, *, deadline: float | None = None) -> None:
+    def _enter_state(self, state: ChildState, now: float, *, deadline: float | None = None) -> None:
         self.state = state
         self.since = now
         self._deadline = deadline
 
 
-def _cause(code: int) -> str:
+def _describe_exit_code(code: int) -> str:
     if code < 0:
         return f"killed by signal {-code}"
     if code == ExitCode.CRASH:

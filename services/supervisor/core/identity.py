@@ -10,7 +10,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 
-class StateFiles(Struct, frozen=True, kw_only=True):
+class ExistingStateFiles(Struct, frozen=True, kw_only=True):
     root_certificate: bool = False
     root_key: bool = False
     node_certificate: bool = False
@@ -23,29 +23,29 @@ class StateFiles(Struct, frozen=True, kw_only=True):
     """The digests of the cluster's previous root certificates. An older join token can refer to one of them."""
 
 
-class Load(Struct, frozen=True, kw_only=True):
+class LoadIdentityPlan(Struct, frozen=True, kw_only=True):
     """Use the identity on disk."""
 
 
-class Bootstrap(Struct, frozen=True, kw_only=True):
+class BootstrapClusterPlan(Struct, frozen=True, kw_only=True):
     """Bootstrap a new cluster on this node."""
 
 
-class Join(Struct, frozen=True, kw_only=True):
+class JoinClusterPlan(Struct, frozen=True, kw_only=True):
     """Join the cluster that the token identifies."""
 
 
-class Reject(Struct, frozen=True, kw_only=True):
+class RejectStartupPlan(Struct, frozen=True, kw_only=True):
     """Report an error without changing anything."""
 
     reason: str
 
 
-class RequireToken(Struct, frozen=True, kw_only=True):
+class RequireJoinTokenPlan(Struct, frozen=True, kw_only=True):
     """Change nothing, because the user specified a manager to join but no token."""
 
 
-IdentityPlan = Load | Bootstrap | Join | Reject | RequireToken
+IdentityPlan = LoadIdentityPlan | BootstrapClusterPlan | JoinClusterPlan | RejectStartupPlan | RequireJoinTokenPlan
 
 NO_TOKEN = (
     "is required because this state directory contains no node yet: to join, pass it with --join-token-file FILE "
@@ -55,7 +55,7 @@ NO_TOKEN = (
 MISSING_FILE_HINT = "start with an empty state directory, or restore the missing file"
 
 
-def plan_identity(found: StateFiles, *, token_digest: str, has_join_addr: bool) -> IdentityPlan:
+def choose_identity_source(found: ExistingStateFiles, *, token_digest: str, has_join_addr: bool) -> IdentityPlan:
     """Return the identity plan. ``token_digest`` is the root digest in the join token, or empty if there is no token.
 
     ``has_join_addr`` is whether the user specified a manager to join. A node that has an identity can be given that
@@ -63,26 +63,28 @@ def plan_identity(found: StateFiles, *, token_digest: str, has_join_addr: bool) 
     """
     known = {"", found.root_digest, *found.former_digests}
     if found.root_certificate and token_digest not in known:
-        return Reject(reason="this state directory and the join token belong to different clusters")
+        return RejectStartupPlan(reason="this state directory and the join token belong to different clusters")
     if found.node_certificate:
-        return _load_if_complete(found)
+        return _plan_load_if_files_complete(found)
     if found.store:
-        return Reject(reason=f"raft/ contains a store, but certificates/swarm-node.crt is missing: {MISSING_FILE_HINT}")
+        return RejectStartupPlan(
+            reason=f"raft/ contains a store, but certificates/swarm-node.crt is missing: {MISSING_FILE_HINT}"
+        )
     if found.root_key and (token_digest or has_join_addr):
-        return Reject(
+        return RejectStartupPlan(
             reason="certificates/swarm-root-ca.key is the root key of a new cluster, so this node cannot join another cluster"
         )
     if token_digest:
-        return Join()
+        return JoinClusterPlan()
     if found.root_certificate and not found.root_key:
-        return Reject(
+        return RejectStartupPlan(
             reason="certificates/ has a root certificate but no node identity because a join was interrupted: pass "
             "--join-addr and --join-token again"
         )
-    return RequireToken() if has_join_addr else Bootstrap()
+    return RequireJoinTokenPlan() if has_join_addr else BootstrapClusterPlan()
 
 
-def lost_store_error(found: StateFiles, *, is_manager: bool, knows_others: bool) -> str:
+def lost_store_error(found: ExistingStateFiles, *, is_manager: bool, knows_others: bool) -> str:
     """Return an error if this node is a manager that has lost its Raft store, or an empty string if it can start.
 
     An empty store isn't an error if the manager can still create one, because it may have been interrupted during its
@@ -101,20 +103,22 @@ def lost_store_error(found: StateFiles, *, is_manager: bool, knows_others: bool)
 def force_new_cluster_error(plan: IdentityPlan, *, is_manager: bool) -> str:
     """Return the reason that --force-new-cluster can't be used with this directory, or an empty string if it can."""
     match plan:
-        case Join():
+        case JoinClusterPlan():
             return "--force-new-cluster requires an existing cluster in this state directory: omit it to join a cluster"
-        case Load() if not is_manager:
+        case LoadIdentityPlan() if not is_manager:
             return "--force-new-cluster requires the state directory of a manager, but this node is a worker"
         case _:
             return ""
 
 
-def _load_if_complete(found: StateFiles) -> IdentityPlan:
+def _plan_load_if_files_complete(found: ExistingStateFiles) -> IdentityPlan:
     missing = [
         name
         for name, exists in (("swarm-node.key", found.node_key), ("swarm-root-ca.crt", found.root_certificate))
         if not exists
     ]
     if missing:
-        return Reject(reason=f"certificates/swarm-node.crt exists without {' and '.join(missing)}: {MISSING_FILE_HINT}")
-    return Load()
+        return RejectStartupPlan(
+            reason=f"certificates/swarm-node.crt exists without {' and '.join(missing)}: {MISSING_FILE_HINT}"
+        )
+    return LoadIdentityPlan()

@@ -38,16 +38,16 @@ STOP_STAGES = (("agent", "web", "alerts"), ("overlay",), ("gateway", "dispatcher
 """The order in which processes stop. Each process stops before the processes that it is a client of."""
 
 
-def wanted(role: Role | None) -> tuple[str, ...]:
+def list_processes_for_role(role: Role | None) -> tuple[str, ...]:
     """Return the children of a node with this role. ``role`` is None while it is unknown."""
     return CHILDREN if role is Role.MANAGER else AGENT_HALF
 
 
-def optional(*, listen_http: tuple[str, ...]) -> tuple[str, ...]:
+def list_optional_processes(*, listen_http: tuple[str, ...]) -> tuple[str, ...]:
     return ("web",) if listen_http else ()
 
 
-def may_start(child: str, *, has_identity: bool, bootstrapping: bool, ready: frozenset[str]) -> bool:
+def can_start_process(child: str, *, has_identity: bool, bootstrapping: bool, ready: frozenset[str]) -> bool:
     """Return whether a child can be sent the node's ``Facts``, which lets it start working.
 
     Until the node has an identity, only the ca process of a node that bootstraps a cluster can start.

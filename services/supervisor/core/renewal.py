@@ -36,7 +36,7 @@ class CurrentCertificate(Struct, frozen=True, kw_only=True):
         return self.not_after - max(whole_s / 2, whole_s - BACK_DATED_MAX_S)
 
 
-class Renewal:
+class CertificateRenewalSchedule:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._held: CurrentCertificate | None = None
@@ -52,21 +52,21 @@ class Renewal:
         """
         self._held = held
         self._rotate = False
-        if self._is_urgent(now) or self._is_early(now):
-            self.failed(now)
+        if self._is_urgent(now) or self._is_not_yet_valid(now):
+            self.on_renewal_failed(now)
             return
         self._failures = 0
         life_s = held.not_after - held.issued_at
         self._at = held.issued_at + life_s * self._rng.uniform(EARLIEST, LATEST)
 
-    def set_desired(self, role: Role | None, *, rotate: bool, now: float) -> None:
+    def set_desired_role_and_rotation(self, role: Role | None, *, rotate: bool, now: float) -> None:
         """Record the node's role as observed by the cluster, and whether the cluster requests a rotation."""
         changed = (role, rotate) != (self._role, self._rotate)
         self._role, self._rotate = role, rotate
         if changed and self._is_urgent(now):
             self._failures, self._at = 0, now
 
-    def failed(self, now: float) -> None:
+    def on_renewal_failed(self, now: float) -> None:
         assert self._held is not None, "hold() was called"
         self._failures += 1
         first_s, max_s = (URGENT_FIRST_S, URGENT_MAX_S) if self._is_urgent(now) else (ROUTINE_FIRST_S, ROUTINE_MAX_S)
@@ -76,21 +76,21 @@ class Renewal:
             pause_s = min(pause_s, max(first_s, left_s / 4))  # Retry more often as the certificate's expiry approaches.
         self._at = now + pause_s * self._rng.uniform(0.5, 1.0)
 
-    def due_in(self, now: float) -> float | None:
+    def seconds_until_due(self, now: float) -> float | None:
         """Return the time until the next attempt, zero if it is due now, or None if there is no certificate yet."""
         if self._held is None:
             return None
-        if self._is_early(now) and self._at > now + ROUTINE_MAX_S:
+        if self._is_not_yet_valid(now) and self._at > now + ROUTINE_MAX_S:
             # Renew now. The certificate isn't valid yet, because the clock was ahead when it was issued and has since
             # been corrected.
             self._at = now
         return max(0.0, self._at - now)
 
-    def is_invalid(self, now: float) -> bool:
+    def is_certificate_invalid(self, now: float) -> bool:
         """Return whether the certificate is expired or not yet valid."""
-        return self._is_early(now) or (self._held is not None and now >= self._held.not_after)
+        return self._is_not_yet_valid(now) or (self._held is not None and now >= self._held.not_after)
 
-    def _is_early(self, now: float) -> bool:
+    def _is_not_yet_valid(self, now: float) -> bool:
         return self._held is not None and now < self._held.not_before
 
     def _is_urgent(self, now: float) -> bool:

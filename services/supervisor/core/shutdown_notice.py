@@ -7,7 +7,9 @@ from __future__ import annotations
 from swarmbus.kit.messages.supervise import ShutdownNotice, StopRequest
 
 
-def shutdown_notice(request: StopRequest, *, grace_s: float, tasks_keep_running: bool, failed: bool) -> ShutdownNotice:
+def build_shutdown_notice(
+    request: StopRequest, *, grace_s: float, tasks_keep_running: bool, failed: bool
+) -> ShutdownNotice:
     """Return the shutdown notice. ``grace_s`` is the node's configured restart grace period.
 
     If the node failed or its tasks stop with it, the notice has no return time. The cluster then reschedules its tasks

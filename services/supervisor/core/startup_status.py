@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmbus.kit.model.states import Role
-from swarmbus.supervisor.core.plan import wanted
+from swarmbus.supervisor.core.plan import list_processes_for_role
 
 AN_UNLOCK_KEY = "its unlock key: run `supervisor unlock`"
 ITS_ADDRESS = "its address {}: this host does not have it yet"
@@ -12,7 +12,9 @@ A_LEADER = "a leader: a quorum of managers must be running and able to reach eac
 A_MANAGER = "a manager: none of the known managers has responded yet"
 
 
-def waits_for(*, is_locked: bool, is_joining: bool, was_ready: bool, role: Role | None, serving: frozenset[str]) -> str:
+def describe_startup_wait(
+    *, is_locked: bool, is_joining: bool, was_ready: bool, role: Role | None, serving: frozenset[str]
+) -> str:
     """Describe what a node is waiting for, or return an empty string if it isn't waiting.
 
     ``role`` is None until the node has a certificate, and ``serving`` names the processes that are ready.
@@ -22,7 +24,7 @@ def waits_for(*, is_locked: bool, is_joining: bool, was_ready: bool, role: Role 
     if is_joining and role is None:
         return ADMISSION
     # Don't list the agent as starting, because it becomes ready only after a leader has registered it.
-    starting = sorted({*wanted(role or Role.MANAGER)} - serving - {"agent"})
+    starting = sorted({*list_processes_for_role(role or Role.MANAGER)} - serving - {"agent"})
     if starting:
         return f"its processes to start: {', '.join(starting)}"
     if was_ready:

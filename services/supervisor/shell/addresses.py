@@ -46,7 +46,7 @@ def check_free(ports: NodePorts) -> None:
             raise PortUnavailable(f"cannot listen on {endpoint}: {reason}") from None
 
 
-def missing_address(listen: Iterable[str]) -> str:
+def find_unassigned_address(listen: Iterable[str]) -> str:
     """Return the first of these addresses that this host doesn't currently have, or an empty string if it has them all."""
     for address in filter(None, listen):
         host = parse_address(address).host
@@ -60,7 +60,7 @@ def missing_address(listen: Iterable[str]) -> str:
     return ""
 
 
-def advertised(listen: HostPort, advertise: str, join_addrs: tuple[str, ...]) -> str:
+def resolve_advertise_address(listen: HostPort, advertise: str, join_addrs: tuple[str, ...]) -> str:
     """Return the remote API address to advertise: the configured one, the listen address, or the outbound address."""
     if advertise:
         return advertise
@@ -68,15 +68,15 @@ def advertised(listen: HostPort, advertise: str, join_addrs: tuple[str, ...]) ->
     if ip is None or not ip.is_unspecified:
         return str(listen)
     probes = _PROBE_ADDRESSES[::-1] if ":" in listen.host else _PROBE_ADDRESSES[:1]
-    found = _first_outward_address(join_addrs[:1] or probes)
+    found = _find_first_source_address(join_addrs[:1] or probes)
     if join_addrs and not _parse_ip(parse_address(join_addrs[0]).host) and found and ip_address(found).is_loopback:
         # The join address is a name of this host, which many systems resolve to loopback. Use the default route's
         # address instead.
-        found = _first_outward_address(probes)
+        found = _find_first_source_address(probes)
     return format_address(found or ("::1" if ":" in listen.host else "127.0.0.1"), listen.port)
 
 
-async def own_addresses(lookup: Callable[[], str]) -> AsyncIterator[str]:
+async def watch_node_address(lookup: Callable[[], str]) -> AsyncIterator[str]:
     """Yield the node's address, and yield it again whenever the kernel reports an address or route change.
 
     The lookup runs in a thread. If it blocked the event loop on an unresponsive name server, the children would
@@ -108,11 +108,11 @@ def _parse_ip(host: str) -> IPv4Address | IPv6Address | None:
         return None
 
 
-def _first_outward_address(destination: Iterable[str]) -> str:
-    return next(filter(None, map(_outward_address, destination)), "")
+def _find_first_source_address(destination: Iterable[str]) -> str:
+    return next(filter(None, map(_find_route_source_address, destination)), "")
 
 
-def _outward_address(destination: str) -> str:
+def _find_route_source_address(destination: str) -> str:
     """Return the local source address for a destination, or an empty string if there is no route."""
     host, port = parse_address(destination)
     try:

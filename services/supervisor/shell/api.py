@@ -27,12 +27,12 @@ from swarmbus.kit.messages.supervise import (
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.supervisor.core.plan import CHILDREN, OPTIONAL
-from swarmbus.supervisor.shell.autolock import ManagerLock
+from swarmbus.supervisor.shell.autolock import ManagerAutolock
 from swarmbus.supervisor.shell.node_facts import NodeFacts
 
 
 class NodeLifecycle(Protocol):
-    def child_ready(self, child: str) -> None:
+    def on_child_ready(self, child: str) -> None:
         """Record that a child is ready."""
 
     def child_disconnected(self, child: str, pid: int) -> None:
@@ -42,10 +42,10 @@ class NodeLifecycle(Protocol):
     def ready_children(self) -> frozenset[str]:
         """The children that are ready."""
 
-    def managers_seen(self, managers: tuple[ManagerPeer, ...]) -> None:
+    def update_known_managers(self, managers: tuple[ManagerPeer, ...]) -> None:
         """Record the cluster's current managers."""
 
-    def node_seen(self, report: NodeReport) -> None:
+    def apply_node_report(self, report: NodeReport) -> None:
         """Record the cluster's desired state for this node."""
 
     def status(self) -> StatusReply:
@@ -62,7 +62,7 @@ class NodeLifecycle(Protocol):
 
 
 class SupervisorApi:
-    def __init__(self, facts: NodeFacts, lifecycle: NodeLifecycle, lock: ManagerLock) -> None:
+    def __init__(self, facts: NodeFacts, lifecycle: NodeLifecycle, lock: ManagerAutolock) -> None:
         self._facts = facts
         self._lifecycle = lifecycle
         self._lock = lock
@@ -70,16 +70,16 @@ class SupervisorApi:
 
     async def open(self, bus: Bus, path: str) -> None:
         table = Table(trusted=True)
-        table.on_feed(supervise.ORDERS, self._orders)
-        table.on_call(supervise.READY, self._ready)
-        table.on_call(supervise.MANAGERS_SEEN, self._managers)
-        table.on_call(supervise.NODE_SEEN, self._node)
-        table.on_call(supervise.STATUS, self._status)
-        table.on_call(supervise.UNLOCK, self._unlock)
-        table.on_call(supervise.LOCKED_UNDER, self._locked_under)
-        table.on_call(supervise.METRICS, self._metrics)
-        table.on_call(supervise.STOP, self._stop)
-        table.on_call(supervise.START_PROCESS, self._start)
+        table.on_feed(supervise.ORDERS, self._stream_node_facts)
+        table.on_call(supervise.READY, self._handle_child_ready)
+        table.on_call(supervise.MANAGERS_SEEN, self._handle_managers_report)
+        table.on_call(supervise.NODE_SEEN, self._handle_node_report)
+        table.on_call(supervise.STATUS, self._handle_status)
+        table.on_call(supervise.UNLOCK, self._handle_unlock)
+        table.on_call(supervise.LOCKED_UNDER, self._handle_unlock_key_report)
+        table.on_call(supervise.METRICS, self._handle_metrics_report)
+        table.on_call(supervise.STOP, self._handle_stop_node)
+        table.on_call(supervise.START_PROCESS, self._handle_start_child)
         self._listener = await bus.listen_local(path, table)
 
     async def close(self) -> None:
@@ -87,7 +87,7 @@ class SupervisorApi:
         if self._listener is not None:
             await self._listener.close()
 
-    async def _orders(self, context: Context, attach: Attach) -> AsyncIterator[Order]:
+    async def _stream_node_facts(self, context: Context, attach: Attach) -> AsyncIterator[Order]:
         """Stream the node's ``Facts`` (its identity, managers, and so on) to a child.
 
         The first message is sent when the child can start, and another follows each change.
@@ -99,7 +99,7 @@ class SupervisorApi:
             while True:
                 has_started = sent is not None and sent.identity_serial > 0
                 ready = frozenset(CHILDREN) if has_started else self._lifecycle.ready_children
-                facts = self._facts.for_child(attach.process, ready)
+                facts = self._facts.get_facts_for_child(attach.process, ready)
                 if facts is not None and facts != sent:
                     sent = facts
                     yield Order(facts=facts)
@@ -108,38 +108,38 @@ class SupervisorApi:
         finally:
             self._lifecycle.child_disconnected(attach.process, attach.pid)
 
-    async def _ready(self, context: Context, report: ReadyReport) -> Empty:
-        self._lifecycle.child_ready(report.process)
+    async def _handle_child_ready(self, context: Context, report: ReadyReport) -> Empty:
+        self._lifecycle.on_child_ready(report.process)
         return Empty()
 
-    async def _managers(self, context: Context, report: ManagersReport) -> Empty:
-        self._lifecycle.managers_seen(report.managers)
+    async def _handle_managers_report(self, context: Context, report: ManagersReport) -> Empty:
+        self._lifecycle.update_known_managers(report.managers)
         return Empty()
 
-    async def _node(self, context: Context, report: NodeReport) -> Empty:
-        self._lifecycle.node_seen(report)
+    async def _handle_node_report(self, context: Context, report: NodeReport) -> Empty:
+        self._lifecycle.apply_node_report(report)
         return Empty()
 
-    async def _status(self, context: Context, request: Empty) -> StatusReply:
+    async def _handle_status(self, context: Context, request: Empty) -> StatusReply:
         return self._lifecycle.status()
 
-    async def _unlock(self, context: Context, request: UnlockRequest) -> Empty:
+    async def _handle_unlock(self, context: Context, request: UnlockRequest) -> Empty:
         self._lock.unlock(parse_unlock_key(request.unlock_key))
         return Empty()
 
-    async def _locked_under(self, context: Context, report: LockReport) -> Empty:
-        self._lock.apply_report(report)
+    async def _handle_unlock_key_report(self, context: Context, report: LockReport) -> Empty:
+        self._lock.apply_new_unlock_key(report)
         return Empty()
 
-    async def _metrics(self, context: Context, request: MetricsReport) -> Empty:
+    async def _handle_metrics_report(self, context: Context, request: MetricsReport) -> Empty:
         self._lifecycle.record_metrics(request)
         return Empty()
 
-    async def _stop(self, context: Context, request: StopRequest) -> Empty:
+    async def _handle_stop_node(self, context: Context, request: StopRequest) -> Empty:
         self._lifecycle.request_stop(request)
         return Empty()
 
-    async def _start(self, context: Context, request: StartProcessRequest) -> Empty:
+    async def _handle_start_child(self, context: Context, request: StartProcessRequest) -> Empty:
         if request.process not in OPTIONAL:
             raise PermissionDenied(f"{request.process!r} is not an optional process of a node")
         self._lifecycle.start_child(request.process)

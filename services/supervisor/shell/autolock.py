@@ -9,20 +9,20 @@ unlock key decrypts both files. A wrong key changes nothing.
 
 from __future__ import annotations
 
-from swarmbus.kit.bus.node_key import is_sealed_file, load_key
+from swarmbus.kit.bus.node_key import is_key_file_encrypted, load_key
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages.supervise import LockReport
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.sealed_key import unseal
-from swarmbus.supervisor.shell.enrollment import Enrollment
+from swarmbus.kit.runtime.sealed_key import decrypt_keys
+from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 from swarmbus.supervisor.shell.layout import Layout
 from swarmbus.supervisor.shell.node_facts import NodeFacts
 
 
-class ManagerLock:
-    def __init__(self, facts: NodeFacts, enrollment: Enrollment, layout: Layout) -> None:
+class ManagerAutolock:
+    def __init__(self, facts: NodeFacts, enrollment: NodeEnrollment, layout: Layout) -> None:
         self._facts = facts
         self._enrollment = enrollment
         self._layout = layout
@@ -36,8 +36,8 @@ class ManagerLock:
 
         Returns immediately if no file is encrypted. Raises FailedPrecondition if the given key is wrong.
         """
-        files = (self._enrollment.key_file, *((self._layout.store_key,) if role is Role.MANAGER else ()))
-        if not any(is_sealed_file(path) for path in files):
+        files = (self._enrollment.key_file, *((self._layout.raft_data_key_path,) if role is Role.MANAGER else ()))
+        if not any(is_key_file_encrypted(path) for path in files):
             return
         self.is_locked = True
         if given:
@@ -47,7 +47,7 @@ class ManagerLock:
                 raise FailedPrecondition(str(error)) from None
         if self.is_locked:
             self._log.warning("node is locked", remedy="supervisor unlock --state-dir DIR")
-            self._facts.changes.announce()
+            self._facts.changes.notify_all()
         while self.is_locked:
             await self._facts.changes.wait()
         self._log.info("node is unlocked")
@@ -58,9 +58,9 @@ class ManagerLock:
         """
         if not self.is_locked:
             raise FailedPrecondition("this node is not locked")
-        if is_sealed_file(self._layout.store_key):
-            unseal(self._layout.store_key.read_bytes(), key)
-        if is_sealed_file(self._enrollment.key_file):
+        if is_key_file_encrypted(self._layout.raft_data_key_path):
+            decrypt_keys(self._layout.raft_data_key_path.read_bytes(), key)
+        if is_key_file_encrypted(self._enrollment.key_file):
             try:
                 load_key(self._enrollment.key_file, (key,))
             except FailedPrecondition:
@@ -68,7 +68,7 @@ class ManagerLock:
         self.is_locked = False
         self._facts.set_unlock_key(key, drop_older=True)
 
-    def apply_report(self, report: LockReport) -> None:
+    def apply_new_unlock_key(self, report: LockReport) -> None:
         """Record the new unlock key that the raft process reports, and re-encrypt the node's private key to match.
 
         Until the raft process has finished switching, both the old and the new unlock key decrypt the private key. If
@@ -78,5 +78,5 @@ class ManagerLock:
         identity = self._facts.identity
         assert identity is not None, "a node with a store has an identity"
         should_encrypt = bool(report.unlock_key) and self._facts.role is Role.MANAGER
-        if should_encrypt or is_sealed_file(self._enrollment.key_file):
+        if should_encrypt or is_key_file_encrypted(self._enrollment.key_file):
             self._enrollment.store_key(identity, self._facts.unlock_keys if should_encrypt else ())

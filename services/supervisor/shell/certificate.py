@@ -27,8 +27,8 @@ from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.supervisor.core.renewal import CurrentCertificate, Renewal
-from swarmbus.supervisor.shell.enrollment import Enrollment
+from swarmbus.supervisor.core.renewal import CertificateRenewalSchedule, CurrentCertificate
+from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 from swarmbus.supervisor.shell.node_facts import NodeFacts
 
 CONFIRM_FIRST_S, CONFIRM_MAX_S = 0.2, 30.0
@@ -41,7 +41,7 @@ class CertificateRenewer:
     def __init__(
         self,
         facts: NodeFacts,
-        enrollment: Enrollment,
+        enrollment: NodeEnrollment,
         *,
         clock: Clock,
         rng: random.Random,
@@ -51,7 +51,7 @@ class CertificateRenewer:
         self._enrollment = enrollment
         self._clock = clock
         self._adopt = adopt
-        self._renewal = Renewal(rng)
+        self._renewal = CertificateRenewalSchedule(rng)
         self._distrusted = asyncio.Event()
         self._log = Log("certificate")
 
@@ -63,25 +63,29 @@ class CertificateRenewer:
     def apply(self, report: NodeReport) -> None:
         identity = self._facts.identity
         if identity is not None and report.root_bundle and report.root_bundle != identity.roots:
-            self._trust(identity, report.root_bundle)
+            self._install_root_bundle(identity, report.root_bundle)
         if report.distrusts:
             self._distrusted.set()
         if report.role is not None:
-            self._renewal.set_desired(report.role, rotate=report.rotate_certificate, now=self._clock.wall())
-            self._facts.changes.announce()
+            self._renewal.set_desired_role_and_rotation(
+                report.role, rotate=report.rotate_certificate, now=self._clock.wall()
+            )
+            self._facts.changes.notify_all()
 
-    async def confirm(self) -> None:
+    async def report_installed_certificates(self) -> None:
         """Report each new certificate and address to the cluster, for as long as the node runs."""
         reported: tuple[bytes, str] | None = None
         failures = 0
         while True:
-            identity, facts = self._facts.identity, self._facts.latest
+            identity, facts = self._facts.identity, self._facts.latest_facts
             current = None if identity is None else (identity.certificate, facts.remote_addr)
             if identity is None or current == reported:
-                await self._wait(RECHECK_S)
+                await self._wait_for_change_or_timeout(RECHECK_S)
                 continue
             try:
-                await self._enrollment.report_installed(identity, facts.managers, remote_addr=facts.remote_addr)
+                await self._enrollment.report_installed_certificate(
+                    identity, facts.managers, remote_addr=facts.remote_addr
+                )
             except Unimplemented:
                 reported = current
             except SwarmError as error:
@@ -100,9 +104,9 @@ class CertificateRenewer:
             self._distrusted.clear()
             identity = self._facts.identity
             if identity is not None:
-                roots = await self._enrollment.fetch_verified_roots(identity, self._facts.latest.managers)
+                roots = await self._enrollment.fetch_verified_roots(identity, self._facts.latest_facts.managers)
                 if roots and identity is self._facts.identity:
-                    self._trust(identity, roots)
+                    self._install_root_bundle(identity, roots)
 
     async def run(self) -> None:
         """Renew the certificate for as long as the node runs.
@@ -110,13 +114,13 @@ class CertificateRenewer:
         Raises Unauthenticated if the cluster rejects the node.
         """
         while True:
-            due_in_s = self._renewal.due_in(self._clock.wall())
+            due_in_s = self._renewal.seconds_until_due(self._clock.wall())
             if due_in_s != 0:
-                await self._wait(RECHECK_S if due_in_s is None else min(due_in_s, RECHECK_S))
+                await self._wait_for_change_or_timeout(RECHECK_S if due_in_s is None else min(due_in_s, RECHECK_S))
                 continue
             await self._renew()
 
-    async def _wait(self, seconds: float) -> None:
+    async def _wait_for_change_or_timeout(self, seconds: float) -> None:
         try:
             async with asyncio.timeout(seconds):
                 await self._facts.changes.wait()
@@ -124,28 +128,28 @@ class CertificateRenewer:
             return
 
     async def _renew(self) -> None:
-        facts, identity = self._facts.latest, self._facts.identity
+        facts, identity = self._facts.latest_facts, self._facts.identity
         assert identity is not None, "only a node that has joined a cluster renews"
-        expired = self._renewal.is_invalid(self._clock.wall())
+        expired = self._renewal.is_certificate_invalid(self._clock.wall())
         try:
-            fresh = await self._enrollment.renew(
+            fresh = await self._enrollment.renew_certificate(
                 identity, facts.managers, remote_addr=facts.remote_addr, expired=expired
             )
         # Also retry after an OSError. If a full disk can't store the new certificate, the current one is still valid.
         except (SwarmError, OSError) as error:
-            if _is_final(error, expired=expired):
+            if _is_permanent_error(error, expired=expired):
                 raise Unauthenticated(
                     f"the cluster permanently rejected this node's certificate renewal: {error}"
                 ) from error
             if isinstance(error, Distrusted):
                 self._distrusted.set()
-            self._renewal.failed(self._clock.wall())
+            self._renewal.on_renewal_failed(self._clock.wall())
             self._log.warning("failed to renew certificate", cause=str(error), expired=expired)
         else:
             self._log.info("certificate renewed", role=fresh.role, serves_until=fresh.not_after)
             self._adopt(fresh)
 
-    def _trust(self, identity: Identity, roots: bytes) -> None:
+    def _install_root_bundle(self, identity: Identity, roots: bytes) -> None:
         """Install a new root bundle, unless this node's certificate doesn't chain to it."""
         try:
             fresh = Identity(identity.key, identity.certificate, roots)
@@ -161,7 +165,7 @@ class CertificateRenewer:
         self._adopt(fresh)
 
 
-def _is_final(error: SwarmError | OSError, *, expired: bool) -> bool:
+def _is_permanent_error(error: SwarmError | OSError, *, expired: bool) -> bool:
     """Return whether a renewal error is permanent, so that a retry is pointless.
 
     A node with an expired certificate authenticates with its key alone, so an authentication failure is permanent in

@@ -24,35 +24,35 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.processes import watch_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.supervisor.core.child import (
-    Child,
+    ChildDisconnected,
     ChildEvent,
+    ChildExited,
+    ChildReady,
     ChildState,
-    Disconnected,
-    Exited,
-    FailNode,
-    Kill,
-    LogExit,
-    Ready,
-    Spawn,
-    Start,
-    Stop,
-    Terminate,
-    Timer,
+    ChildStateMachine,
+    FailNodeAction,
+    KillAction,
+    LogExitAction,
+    SpawnAction,
+    StartRequested,
+    StopRequested,
+    TerminateAction,
+    TimerExpired,
 )
 from swarmbus.supervisor.core.plan import OPTIONAL
 from swarmbus.supervisor.release_snapshot import INSTALLED
-from swarmbus.supervisor.shell.fork_server_client import Forked, ForkServerClient, ForkServerProcess
-from swarmbus.supervisor.shell.orphans import ChildrenLock
+from swarmbus.supervisor.shell.fork_server_client import ForkedProcess, ForkServerClient, ForkServerProcess
+from swarmbus.supervisor.shell.orphans import ChildProcessFileLock
 
 Command = Callable[[str], list[str]]
 
 
-def python_module(name: str) -> list[str]:
+def build_child_command(name: str) -> list[str]:
     """Return the command line of a child."""
     return [sys.executable, "-P", "-m", f"swarmbus.{name}"]
 
 
-class Children:
+class ChildProcesses:
     """The children of one node. ``changed`` is called after each event, and ``on_fatal`` when a restart can't help."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Children:
         rng: random.Random,
         run_dir: Path,
         environment: Mapping[str, str],
-        lock: ChildrenLock,
+        lock: ChildProcessFileLock,
         changed: Callable[[], None],
         on_fatal: Callable[[ExitCode, str], None],
         command: Command | None = None,
@@ -80,11 +80,11 @@ class Children:
         self._lock = lock
         self._changed = changed
         self._on_fatal = on_fatal
-        self._command = command or python_module
+        self._command = command or build_child_command
         self._template = None if command else ForkServerClient(run_dir, self._environment, self._on_forked, template)
         self._log = Log("children")
-        self._children: dict[str, Child] = {}
-        self._processes: dict[str, subprocess.Popen[bytes] | Forked] = {}
+        self._children: dict[str, ChildStateMachine] = {}
+        self._processes: dict[str, subprocess.Popen[bytes] | ForkedProcess] = {}
         self._signalled_early: dict[str, signal.Signals] = {}
         """Signals that were requested before a child's process existed.
 
@@ -102,24 +102,24 @@ class Children:
         for name in names:
             child = self._children.get(name)
             if child is None or child.state in {ChildState.STOPPED, ChildState.FAILED}:
-                self._children[name] = Child(name, self._rng, has_served=node_runs)
+                self._children[name] = ChildStateMachine(name, self._rng, has_served=node_runs)
                 self._exited[name] = asyncio.Event()
-                self._step(name, Start())
+                self._dispatch_event(name, StartRequested())
 
     def mark_ready(self, name: str) -> None:
         if name in self._children:
-            self._step(name, Ready())
+            self._dispatch_event(name, ChildReady())
 
     def mark_disconnected(self, name: str, pid: int) -> None:
         if name in self._processes and self._processes[name].pid == pid:
-            self._step(name, Disconnected())
+            self._dispatch_event(name, ChildDisconnected())
 
     async def stop(self, stages: tuple[tuple[str, ...], ...]) -> None:
         """Stop the named children stage by stage, and wait until their processes have exited."""
         for stage in stages:
             names = [name for name in stage if name in self._children]
             for name in names:
-                self._step(name, Stop())
+                self._dispatch_event(name, StopRequested())
             await asyncio.gather(*(self._exited[name].wait() for name in names))
 
     async def remove(self, name: str) -> None:
@@ -134,7 +134,7 @@ class Children:
 
     def kill(self) -> None:
         for name in self._children:
-            self._step(name, Stop(force=True))
+            self._dispatch_event(name, StopRequested(force=True))
 
     @property
     def ready(self) -> frozenset[str]:
@@ -154,45 +154,45 @@ class Children:
 
     # -- internals
 
-    def _step(self, name: str, event: ChildEvent) -> None:
+    def _dispatch_event(self, name: str, event: ChildEvent) -> None:
         child = self._children[name]
         for action in child.step(self._clock.monotonic(), event):
             match action:
-                case Spawn():
+                case SpawnAction():
                     self._spawn(name)
-                case Terminate():
-                    self._signal(name, signal.SIGTERM)
-                case Kill():
+                case TerminateAction():
+                    self._send_signal(name, signal.SIGTERM)
+                case KillAction():
                     self._log.warning("killing child process", child=name)
-                    self._signal(name, signal.SIGKILL)
-                case LogExit():
+                    self._send_signal(name, signal.SIGKILL)
+                case LogExitAction():
                     self._log.error(action.event, child=name, cause=action.cause, restart_in_s=action.restart_in_s)
-                case FailNode() if name in OPTIONAL:
+                case FailNodeAction() if name in OPTIONAL:
                     self._log.error("process failed permanently", child=name, cause=action.reason)
-                case FailNode():
+                case FailNodeAction():
                     self._on_fatal(action.code, action.reason)
         if child.state in {ChildState.STOPPED, ChildState.FAILED}:
             self._exited[name].set()
-        self._arm(name, child)
+        self._schedule_deadline_timer(name, child)
         self._changed()
 
     def _spawn(self, name: str) -> None:
         # Discard any pending signal, which was meant for an earlier process that failed to start.
         self._signalled_early.pop(name, None)
         if self._template is None:
-            self._execute(name)
+            self._spawn_without_fork_server(name)
         else:
-            self._template.start(name, self._lock.descriptor)
+            self._template.start_process(name, self._lock.descriptor)
 
-    def _on_forked(self, name: str, process: Forked | None) -> None:
+    def _on_forked(self, name: str, process: ForkedProcess | None) -> None:
         if process is None:
-            self._execute(name)
+            self._spawn_without_fork_server(name)
         else:
-            self._watch(name, process)
+            self._watch_for_exit(name, process)
         if self._template is not None:
             self._template.reap_orphans([running.pid for running in self._processes.values()])
 
-    def _execute(self, name: str) -> None:
+    def _spawn_without_fork_server(self, name: str) -> None:
         try:
             process = subprocess.Popen(
                 self._command(name),
@@ -205,11 +205,11 @@ class Children:
             )
         except OSError as error:
             self._log.error("failed to start process", child=name, cause=str(error))
-            asyncio.get_running_loop().call_soon(self._step, name, Exited(code=ExitCode.CRASH))
+            asyncio.get_running_loop().call_soon(self._dispatch_event, name, ChildExited(code=ExitCode.CRASH))
             return
-        self._watch(name, process)
+        self._watch_for_exit(name, process)
 
-    def _watch(self, name: str, process: subprocess.Popen[bytes] | Forked) -> None:
+    def _watch_for_exit(self, name: str, process: subprocess.Popen[bytes] | ForkedProcess) -> None:
         self._processes[name] = process
         watch_exit(process.pid, lambda: self._reap(name))
         self._log.debug("process started", child=name, child_pid=process.pid)
@@ -217,22 +217,24 @@ class Children:
             process.send_signal(self._signalled_early.pop(name))
 
     def _reap(self, name: str) -> None:
-        self._step(name, Exited(code=self._processes.pop(name).wait()))
+        self._dispatch_event(name, ChildExited(code=self._processes.pop(name).wait()))
 
-    def _signal(self, name: str, number: signal.Signals) -> None:
+    def _send_signal(self, name: str, number: signal.Signals) -> None:
         if name in self._processes:
             self._processes[name].send_signal(number)
         elif self._template is not None:
             self._signalled_early[name] = number
 
-    def _arm(self, name: str, child: Child) -> None:
+    def _schedule_deadline_timer(self, name: str, child: ChildStateMachine) -> None:
         timer = self._timers.pop(name, None)
         if timer is not None:
             timer.cancel()
         deadline = child.deadline()
         if deadline is not None:
             delay_s = max(0.0, deadline - self._clock.monotonic())
-            self._timers[name] = asyncio.get_running_loop().call_later(delay_s, self._step, name, Timer())
+            self._timers[name] = asyncio.get_running_loop().call_later(
+                delay_s, self._dispatch_event, name, TimerExpired()
+            )
 
 
 def child_environment(settings: Mapping[str, str], release: Path = INSTALLED) -> dict[str, str]:
@@ -241,7 +243,7 @@ def child_environment(settings: Mapping[str, str], release: Path = INSTALLED) ->
 
     The children import their code from ``release``, and fall back to the installation if that doesn't exist.
     """
-    inherited = {name: value for name, value in os.environ.items() if _is_inherited(name)}
+    inherited = {name: value for name, value in os.environ.items() if _is_inherited_env_var(name)}
     python_path = os.pathsep.join(dict.fromkeys((str(release), str(INSTALLED))))
     variables = {f"{ENVIRONMENT_PREFIX}{name.upper()}": value for name, value in settings.items()}
     return {**inherited, "PYTHONPATH": python_path, "PYTHONUTF8": "1", **variables}
@@ -255,5 +257,5 @@ _SECRET_SUFFIXES = ("_TOKEN", "_KEY", "_PASSPHRASE", "_PASSWORD")
 """The name suffixes of variables that hold secrets, which are never passed on."""
 
 
-def _is_inherited(name: str) -> bool:
+def _is_inherited_env_var(name: str) -> bool:
     return name in _INHERITED or (name.startswith(_INHERITED_PREFIXES) and not name.endswith(_SECRET_SUFFIXES))

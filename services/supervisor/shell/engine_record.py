@@ -13,7 +13,7 @@ from swarmbus.supervisor.config import NodeSettings
 FILE_NAME = "engine-addr"
 
 
-def recorded_engine(settings: NodeSettings) -> str:
+def read_last_engine_address(settings: NodeSettings) -> str:
     """Return the recorded address, or an empty string if there is none."""
     try:
         return (settings.run_dir / FILE_NAME).read_text(errors="surrogateescape")
@@ -21,10 +21,10 @@ def recorded_engine(settings: NodeSettings) -> str:
         return ""
 
 
-def record_engine(settings: NodeSettings) -> None:
+def save_engine_address(settings: NodeSettings) -> None:
     """Record the address if it has changed. A full disk doesn't prevent the node from starting."""
     try:
-        if recorded_engine(settings) != settings.engine_addr:
+        if read_last_engine_address(settings) != settings.engine_addr:
             write_atomic(settings.run_dir / FILE_NAME, settings.engine_addr.encode(errors="surrogateescape"))
     except OSError as error:
         Log("supervisor").warning("failed to record container engine address", cause=str(error))

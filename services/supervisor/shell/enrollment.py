@@ -19,12 +19,12 @@ from swarmbus.kit.bus.identity import (
     Identity,
     load_identity,
     look_at_identity,
-    save_node,
-    save_roots,
+    save_key_and_certificate,
+    save_root_certificates,
 )
 from swarmbus.kit.bus.join_endpoint import fetch_join_info
-from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, is_sealed_file, new_key, save_key
-from swarmbus.kit.bus.ports import node_ports, parse_address
+from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, generate_key, is_key_file_encrypted, save_key
+from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import DataLoss, DeadlineExceeded, InvalidArgument, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages import identity as messages
@@ -33,13 +33,13 @@ from swarmbus.kit.messages.method import MANAGER, Call
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.model.security.tokens import parse_token, root_digest
+from swarmbus.kit.model.security.tokens import compute_root_ca_digest, parse_token
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.runtime.log import Log
-from swarmbus.supervisor.core.identity import StateFiles
+from swarmbus.supervisor.core.identity import ExistingStateFiles
 
 ATTEMPTS_MAX = 8
 BACK_OFF_FIRST_S = 0.1
@@ -59,7 +59,7 @@ ResultT = TypeVar("ResultT")
 _UNREACHABLE_ERRORS = (Unavailable, DeadlineExceeded)
 
 
-class Enrollment:
+class NodeEnrollment:
     def __init__(
         self,
         directory: Path,
@@ -77,31 +77,33 @@ class Enrollment:
         self._unlock_keys = unlock_keys
         self._log = Log("enrolment")
 
-    def scan_files(self, *, has_store: bool) -> StateFiles:
+    def scan_identity_files(self, *, has_store: bool) -> ExistingStateFiles:
         """Report which identity files exist. A certificate whose replacement was interrupted counts as present."""
         roots = self._read(ROOTS_FILE)
-        key = self._has(KEY_FILE)
-        return StateFiles(
+        key = self._file_exists(KEY_FILE)
+        return ExistingStateFiles(
             root_certificate=bool(roots),
-            root_key=self._has(ROOT_KEY_FILE),
-            node_certificate=self._has(CERTIFICATE_FILE) or (key and self._has(f".{CERTIFICATE_FILE}")),
+            root_key=self._file_exists(ROOT_KEY_FILE),
+            node_certificate=self._file_exists(CERTIFICATE_FILE) or (key and self._file_exists(f".{CERTIFICATE_FILE}")),
             node_key=key,
             store=has_store,
-            root_digest=root_digest(roots) if roots else "",
+            root_digest=compute_root_ca_digest(roots) if roots else "",
             former_digests=frozenset(self._read(FORMER_ROOTS_FILE).decode(errors="replace").split()),
         )
 
-    def load_public(self) -> Identity:
+    def load_public_identity(self) -> Identity:
         """Load the identity on disk, omitting the key if it is encrypted.
 
         Raises DataLoss if the identity is corrupt.
         """
-        return look_at_identity(self._directory) if is_sealed_file(self.key_file) else self.load()
+        return (
+            look_at_identity(self._directory) if is_key_file_encrypted(self.key_file) else self.load_stored_identity()
+        )
 
-    def load(self) -> Identity:
+    def load_stored_identity(self) -> Identity:
         """Load the identity on disk. Raises DataLoss if it is corrupt."""
         identity = load_identity(self._directory, unlock_keys=self._unlock_keys())
-        if identity.role != MANAGER and is_sealed_file(self.key_file):
+        if identity.role != MANAGER and is_key_file_encrypted(self.key_file):
             # Finish an interrupted demotion by storing the key unencrypted, because only managers encrypt it.
             self.store_key(identity, ())
         return identity
@@ -114,9 +116,9 @@ class Enrollment:
         """Save the node's key, encrypted with these unlock keys, or unencrypted if there are none."""
         save_key(self.key_file, identity.key, unlock_keys)
 
-    async def bootstrap(self, ca_socket: str) -> Identity:
+    async def bootstrap_cluster(self, ca_socket: str) -> Identity:
         """Bootstrap a cluster with the local ca process, which issues this node's certificate as the first manager."""
-        key = new_key()
+        key = generate_key()
         connection = await self._bus.dial(LocalAddress(path=ca_socket))
         try:
             issued = await connection.call(
@@ -140,25 +142,27 @@ class Enrollment:
         rotated, and Unavailable if no manager responds within the retries.
         """
         parsed = parse_token(token)
-        key = new_key()
+        key = generate_key()
         request = messages.IssueRequest(
             token=str(parsed), availability=availability, request_id=self._ids.new("request"), remote_addr=remote_addr
         )
 
-        async def join_at(address: str) -> tuple[Identity, tuple[ManagerPeer, ...]]:
+        async def join_via_address(address: str) -> tuple[Identity, tuple[ManagerPeer, ...]]:
             reply = await self._query_join_endpoint(address)
-            if root_digest(reply.roots) != parsed.digest:
+            if compute_root_ca_digest(reply.roots) != parsed.digest:
                 raise Unauthenticated(
                     f"the root certificate at {address} does not match the join token: {_ROOT_MISMATCH_CAUSES}"
                 )
             self._bus.set_identity(Identity.joining(reply.roots, key))
-            issued = await self._try_each(reply.managers, lambda peer: self._call(peer, messages.ISSUE, request))
+            issued = await self._try_each_manager(
+                reply.managers, lambda peer: self._call_manager(peer, messages.ISSUE, request)
+            )
             return self._store_identity(key, issued, reply.roots), reply.managers
 
         problem: SwarmError | None = None
         for attempt in range(ATTEMPTS_MAX):
             try:
-                return await self._try_each(addresses, join_at)
+                return await self._try_each_manager(addresses, join_via_address)
             except (Unavailable, DeadlineExceeded) as error:
                 problem = error
                 self._log.info("no manager responded", attempt=attempt + 1, cause=str(error))
@@ -166,7 +170,7 @@ class Enrollment:
             await asyncio.sleep(delay_s * (0.5 + self._rng.random() / 2))
         raise Unavailable(f"no manager responded at {', '.join(addresses)}: {problem}")
 
-    async def renew(
+    async def renew_certificate(
         self, current: Identity, managers: tuple[ManagerPeer, ...], *, remote_addr: str, expired: bool
     ) -> Identity:
         """Request a new certificate for the same key from any manager. Its role is the node's observed role.
@@ -174,22 +178,26 @@ class Enrollment:
         If the certificate is ``expired``, the node authenticates with its key alone.
         """
 
-        def send(peer: ManagerPeer) -> Awaitable[Issued]:
+        def send_renewal_request(peer: ManagerPeer) -> Awaitable[Issued]:
             if expired:
-                return self._call(
+                return self._call_manager(
                     peer, messages.RETURN, messages.ReturnRequest(remote_addr=remote_addr), returning=True
                 )
-            return self._call(peer, messages.RENEW, messages.RenewRequest(remote_addr=remote_addr))
+            return self._call_manager(peer, messages.RENEW, messages.RenewRequest(remote_addr=remote_addr))
 
-        issued = await self._try_each(managers, send, (*_UNREACHABLE_ERRORS, Unauthenticated))
-        return self._store_identity(current.key, issued, _roots_for(current.key, self._read(ROOTS_FILE), issued))
+        issued = await self._try_each_manager(managers, send_renewal_request, (*_UNREACHABLE_ERRORS, Unauthenticated))
+        return self._store_identity(
+            current.key, issued, _select_root_certificates(current.key, self._read(ROOTS_FILE), issued)
+        )
 
-    async def report_installed(
+    async def report_installed_certificate(
         self, identity: Identity, managers: tuple[ManagerPeer, ...], *, remote_addr: str
     ) -> None:
         """Report the certificate in use and the node's address. Raises a manager's error if none accepts the report."""
         request = messages.InstalledRequest(issuer=identity.issuer, remote_addr=remote_addr)
-        await self._try_each(managers, lambda peer: self._call(peer, messages.INSTALLED, request), (SwarmError,))
+        await self._try_each_manager(
+            managers, lambda peer: self._call_manager(peer, messages.INSTALLED, request), (SwarmError,)
+        )
 
     async def fetch_verified_roots(self, identity: Identity, managers: tuple[ManagerPeer, ...]) -> bytes:
         """Fetch the current root certificates from the managers' join endpoints. Return empty bytes if none are new and
@@ -210,18 +218,18 @@ class Enrollment:
     async def discover_managers(self, addresses: tuple[str, ...]) -> tuple[ManagerPeer, ...]:
         """Fetch the list of managers from join endpoints. The dialer later verifies that they belong to the cluster."""
         try:
-            return (await self._try_each(addresses, self._query_join_endpoint, (SwarmError,))).managers
+            return (await self._try_each_manager(addresses, self._query_join_endpoint, (SwarmError,))).managers
         except SwarmError:
             return ()
 
     async def _query_join_endpoint(self, address: str) -> JoinInfo:
-        endpoint = node_ports(address).join
+        endpoint = derive_node_ports(address).join
         try:
             return await fetch_join_info(self._bus, endpoint)
         except InvalidArgument:
             raise Unavailable(f"the server at {endpoint} is not a manager's join endpoint") from None
 
-    async def _try_each(
+    async def _try_each_manager(
         self,
         managers: Iterable[ManagerT],
         send: Callable[[ManagerT], Awaitable[ResultT]],
@@ -243,7 +251,7 @@ class Enrollment:
                     problem = error
         raise problem or Unavailable("no manager is known: this node has no manager address")
 
-    async def _call(
+    async def _call_manager(
         self, peer: ManagerPeer, method: Call[RequestT, ResponseT], request: RequestT, *, returning: bool = False
     ) -> ResponseT:
         """Send a request to a manager.
@@ -266,19 +274,21 @@ class Enrollment:
         """Verify the issued certificate, and then save the identity."""
         identity = Identity(key, issued.certificate, roots)
         self.store_roots(roots)
-        save_node(self._directory, key, issued.certificate, self._unlock_keys() if identity.role == MANAGER else ())
+        save_key_and_certificate(
+            self._directory, key, issued.certificate, self._unlock_keys() if identity.role == MANAGER else ()
+        )
         return identity
 
     def store_roots(self, roots: bytes) -> None:
         """Save these roots as trusted. The previous roots' digest is retained, because old join tokens refer to it."""
         before = self._read(ROOTS_FILE)
         if before and before != roots:
-            digests = [*self._read(FORMER_ROOTS_FILE).decode(errors="replace").split(), root_digest(before)]
+            digests = [*self._read(FORMER_ROOTS_FILE).decode(errors="replace").split(), compute_root_ca_digest(before)]
             text = "".join(f"{digest}\n" for digest in digests[-FORMER_ROOTS_MAX:])
             write_atomic(self._directory / FORMER_ROOTS_FILE, text.encode(), mode=0o644)
-        save_roots(self._directory, roots)
+        save_root_certificates(self._directory, roots)
 
-    def _has(self, name: str) -> bool:
+    def _file_exists(self, name: str) -> bool:
         return (self._directory / name).exists()
 
     def _read(self, name: str) -> bytes:
@@ -286,7 +296,7 @@ class Enrollment:
         return path.read_bytes() if path.exists() else b""
 
 
-def _roots_for(key: NodeKey, held: bytes, issued: Issued) -> bytes:
+def _select_root_certificates(key: NodeKey, held: bytes, issued: Issued) -> bytes:
     """Return the root certificates to store with a newly issued certificate.
 
     These are the node's current roots if the certificate chains to them. Otherwise, the roots were rotated while this

@@ -35,11 +35,11 @@ class SocketStore:
         self._receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._receiver.bind(str(path))
         self._receiver.setblocking(False)
-        asyncio.get_running_loop().add_reader(self._receiver, self._receive, self._receiver)
+        asyncio.get_running_loop().add_reader(self._receiver, self._receive_socket, self._receiver)
         if os.environ.get("LISTEN_PID") == str(os.getpid()):
             for descriptor in range(_FIRST_PASSED, _FIRST_PASSED + int(os.environ["LISTEN_FDS"])):
                 os.set_inheritable(descriptor, False)
-                self._add(socket.socket(fileno=descriptor))
+                self._store_socket(socket.socket(fileno=descriptor))
 
     def close(self) -> None:
         """Close the sockets. The files of sockets that systemd stores aren't removed. Idempotent."""
@@ -49,28 +49,28 @@ class SocketStore:
             self._receiver.close()
             self._receiver = None
         for path, (listening, inode) in self._sockets.items():
-            if not self._systemd and _inode(path) == inode:
+            if not self._systemd and _get_inode(path) == inode:
                 os.unlink(path)
             listening.close()
         self._sockets.clear()
 
-    def _receive(self, receiver: socket.socket) -> None:
+    def _receive_socket(self, receiver: socket.socket) -> None:
         path, descriptors, _, _ = socket.recv_fds(receiver, PATH_BYTES_MAX, 1)
         for passed in (socket.socket(fileno=descriptor) for descriptor in descriptors):
             if passed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                self._add(passed)
+                self._store_socket(passed)
                 continue
             with passed, suppress(OSError):  # Ignore a failed send, because the requesting process may have exited.
                 listening, inode = self._sockets.get(path.decode(), (None, 0))
-                if listening is not None and inode and _inode(path.decode()) == inode:
+                if listening is not None and inode and _get_inode(path.decode()) == inode:
                     socket.send_fds(passed, [b"."], [listening.fileno()])
 
-    def _add(self, listening: socket.socket) -> None:
+    def _store_socket(self, listening: socket.socket) -> None:
         path = listening.getsockname()
         former, _ = self._sockets.pop(path, (None, 0))
         if former is not None:
             former.close()
-        self._sockets[path] = (listening, _inode(path))
+        self._sockets[path] = (listening, _get_inode(path))
         name = path.replace(":", "_")
         self._send_to_systemd(f"FDSTOREREMOVE=1\nFDNAME={name}")
         self._send_to_systemd(f"FDSTORE=1\nFDNAME={name}", listening.fileno())
@@ -81,7 +81,7 @@ class SocketStore:
                 send(self._systemd, text, *descriptors)
 
 
-def _inode(path: str) -> int:
+def _get_inode(path: str) -> int:
     """Return a file's inode, or 0 if the file doesn't exist."""
     try:
         return os.stat(path).st_ino

@@ -31,7 +31,7 @@ It is restored here, because CLI commands raise it while they import modules.
 """
 
 
-class Forked:
+class ForkedProcess:
     """A process that the fork server forked. It is a direct child of this process."""
 
     def __init__(self, pid: int) -> None:
@@ -100,7 +100,7 @@ class ForkServerClient:
         self,
         run_dir: Path,
         environment: Mapping[str, str],
-        on_started: Callable[[str, Forked | None], None],
+        on_started: Callable[[str, ForkedProcess | None], None],
         first: ForkServerProcess | None,
     ) -> None:
         self._run_dir = run_dir
@@ -112,7 +112,7 @@ class ForkServerClient:
         self._pending: list[str] = []
         self._orphans: set[int] = set()
 
-    def start(self, name: str, lock: int) -> None:
+    def start_process(self, name: str, lock: int) -> None:
         if self._process is None:
             try:
                 self._start_server(lock)
@@ -122,7 +122,7 @@ class ForkServerClient:
                 return
         assert self._process is not None
         self._pending.append(name)
-        _adopt_orphans(wanted=True)
+        _set_child_subreaper(wanted=True)
         try:
             self._process.connection.send(name.encode())
         except OSError:
@@ -164,9 +164,9 @@ class ForkServerClient:
             process.stop()
             raise
         self._process = process
-        asyncio.get_running_loop().add_reader(process.connection, self._receive)
+        asyncio.get_running_loop().add_reader(process.connection, self._receive_reply)
 
-    def _receive(self) -> None:
+    def _receive_reply(self) -> None:
         assert self._process is not None
         try:
             reply = self._process.connection.recv(_REPLY_BYTES_MAX).decode()
@@ -180,8 +180,8 @@ class ForkServerClient:
         if reason:
             self._log.warning("fork server failed to load the code of a node process", process=name, cause=reason[0])
         if not self._pending:
-            _adopt_orphans(wanted=False)
-        self._on_started(name, None if reason else Forked(int(pid)))
+            _set_child_subreaper(wanted=False)
+        self._on_started(name, None if reason else ForkedProcess(int(pid)))
 
     def _on_server_lost(self) -> None:
         """Handle the fork server's death.
@@ -190,12 +190,12 @@ class ForkServerClient:
         """
         self._log.warning("lost connection to the fork server, which starts node processes")
         self.close()
-        _adopt_orphans(wanted=False)
+        _set_child_subreaper(wanted=False)
         pending, self._pending = self._pending, []
         for name in pending:
             self._on_started(name, None)
 
 
-def _adopt_orphans(*, wanted: bool) -> None:
+def _set_child_subreaper(*, wanted: bool) -> None:
     """Enable or disable subreaper mode, in which this process adopts orphaned descendants instead of PID 1."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(wanted), 0, 0, 0)

@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 
 from swarmbus.kit.runtime.host import system_commands
-from swarmbus.kit.runtime.host.system_commands import ProgramFailed
+from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
 
 _SYSTEMD = Path("/run/systemd/system")
@@ -22,7 +22,7 @@ _CONTAINER_INITS = frozenset({"docker-init", "podman-init", "catatonit", "tini",
 
 async def tasks_keep_running() -> bool:
     """Return whether tasks keep running after this process exits."""
-    if os.getpid() == 1 or _init_name() in _CONTAINER_INITS:
+    if os.getpid() == 1 or _read_init_process_name() in _CONTAINER_INITS:
         return False
     return not (_has_systemd() and await _is_host_shutting_down())
 
@@ -31,7 +31,7 @@ def _has_systemd() -> bool:
     return _SYSTEMD.exists()
 
 
-def _init_name() -> str:
+def _read_init_process_name() -> str:
     try:
         return _INIT_COMM.read_text(encoding="utf-8").strip()
     except OSError:
@@ -41,7 +41,7 @@ def _init_name() -> str:
 async def _is_host_shutting_down() -> bool:
     try:
         state = await system_commands.run("systemctl", "show", "--property=SystemState", "--value")
-    except ProgramFailed as error:
+    except SystemCommandFailed as error:
         Log("surroundings").warning("failed to determine whether the host is shutting down", cause=str(error))
         return False
     return state.strip() == "stopping"

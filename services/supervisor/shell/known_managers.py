@@ -18,14 +18,14 @@ from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.supervisor.config import MESH_PORT, NodeSettings
 
 
-class _Peer(msgspec.Struct, frozen=True, kw_only=True):
+class _StoredManagerPeer(msgspec.Struct, frozen=True, kw_only=True):
     node_id: NodeId
     addr: str
     certificate: str
 
 
 class _StateFile(msgspec.Struct, frozen=True, kw_only=True):
-    managers: tuple[_Peer, ...] = ()
+    managers: tuple[_StoredManagerPeer, ...] = ()
     mesh_port: int = 0
     """The default port for connections from other nodes' gateways.
 
@@ -51,7 +51,7 @@ def load_managers(path: Path) -> tuple[ManagerPeer, ...]:
 
 def default_mesh_port(settings: NodeSettings) -> int:
     """Return a node's default mesh port, which is the default of the release that created the node."""
-    if not settings.has_joined:
+    if not settings.has_joined_cluster:
         return MESH_PORT
     try:
         return msgspec.json.decode((settings.state_dir / "state.json").read_bytes(), type=_StateFile).mesh_port
@@ -61,7 +61,8 @@ def default_mesh_port(settings: NodeSettings) -> int:
 
 def save_managers(path: Path, managers: tuple[ManagerPeer, ...], mesh_port: int) -> None:
     peers = tuple(
-        _Peer(node_id=peer.node_id, addr=peer.addr, certificate=peer.certificate.decode()) for peer in managers
+        _StoredManagerPeer(node_id=peer.node_id, addr=peer.addr, certificate=peer.certificate.decode())
+        for peer in managers
     )
     write_atomic(
         path,

@@ -17,9 +17,9 @@ import shutil
 from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.runtime.files import FileLock, make_directory
-from swarmbus.kit.runtime.host.ownership import ownership_problem
+from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
 
 DIRECTORIES = (("certificates", 0o755), ("raft", 0o700), ("worker", 0o700), ("run", 0o700))
@@ -69,7 +69,7 @@ class Layout:
             own = "; start the node as root, or use a directory that you own: --state-dir ~/.local/state/swarmbus"
             hint = own if isinstance(error, PermissionError) else ""
             reason = f"cannot use the state directory {self.state_dir}: {error.strerror}{hint}"
-            is_disk = exit_code_of(error) is ExitCode.DISK_FULL
+            is_disk = exit_code_from_error(error) is ExitCode.DISK_FULL
             raise (DiskUnavailable if is_disk else FailedPrecondition)(reason) from None
 
     def _check_owner(self, others: tuple[Path, ...]) -> None:
@@ -81,8 +81,8 @@ class Layout:
         self._make_private()
         trusted = [self.state_dir / name for name in ("", *dict(DIRECTORIES), *DRIVERS)]
         trusted += [program for name in DRIVERS for program in (self.state_dir / name).glob("*")]
-        inside = {ownership_problem(path, below=self.state_dir) for path in trusted}
-        above = {ownership_problem(path, is_shared=True) for path in (self.state_dir.parent, *others)}
+        inside = {find_ownership_problem(path, below=self.state_dir) for path in trusted}
+        above = {find_ownership_problem(path, is_shared=True) for path in (self.state_dir.parent, *others)}
         is_node = (self.certificates / "swarm-node.crt").exists()
         for why in sorted((inside if is_node else inside | above) - {""}):
             raise FailedPrecondition(f"the node's files are not safe from changes by other users: {why}")
@@ -118,12 +118,12 @@ class Layout:
         return any(path.name != "lost+found" for path in self._raft.iterdir())
 
     @property
-    def store_key(self) -> Path:
+    def raft_data_key_path(self) -> Path:
         return self._raft / "data.key"
 
     def clear_store(self) -> None:
         """Empty ``raft/``. A demoted node doesn't need its Raft state."""
-        _empty(self._raft)
+        _delete_directory_contents(self._raft)
 
     def release(self) -> None:
         """Release the lock for the next supervisor. Idempotent."""
@@ -138,8 +138,8 @@ class Layout:
             worker = self.state_dir / "worker"
             for path in (*worker.glob("*"), self._raft, self.run_dir, self.state_file, self.certificates):
                 if path.exists() and path != worker / VOLUMES:
-                    _remove(path)
-            _remove_empty(worker)
+                    _remove_path(path)
+            _remove_directory_if_empty(worker)
 
     def undo_claim(self) -> None:
         """Undo ``claim`` after a failed first start. Empty directories are removed, and existing files are kept."""
@@ -148,21 +148,21 @@ class Layout:
         if self._created_run:
             shutil.rmtree(self.run_dir, ignore_errors=True)
         for name, _ in DIRECTORIES:
-            _remove_empty(self.state_dir / name)
+            _remove_directory_if_empty(self.state_dir / name)
         if self._created and {path.name for path in self.state_dir.iterdir()} == {".lock"}:
             (self.state_dir / ".lock").unlink()
             self.state_dir.rmdir()
 
 
-def _remove(path: Path) -> None:
+def _remove_path(path: Path) -> None:
     if path.is_dir() and not path.is_symlink():
-        _empty(path)
-        _remove_empty(path)
+        _delete_directory_contents(path)
+        _remove_directory_if_empty(path)
     else:
         path.unlink()
 
 
-def _empty(directory: Path) -> None:
+def _delete_directory_contents(directory: Path) -> None:
     for path in directory.iterdir():
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
@@ -170,7 +170,7 @@ def _empty(directory: Path) -> None:
             path.unlink()
 
 
-def _remove_empty(path: Path) -> None:
+def _remove_directory_if_empty(path: Path) -> None:
     """Remove a directory if it is empty and isn't a mount point."""
     if path.is_dir() and not any(path.iterdir()):
         try:

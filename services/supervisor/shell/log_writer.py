@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.languages.value_parsing import duration_s, size_bytes
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s, parse_size_bytes
 from swarmbus.kit.runtime.host.processes import watch_exit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.supervisor.config import NodeSettings
@@ -33,8 +33,8 @@ class LogWriter:
             file.open("a").close()
         except OSError as error:
             raise FailedPrecondition(f"cannot write --log-file {file}: {error.strerror}") from None
-        size = size_bytes(settings.log_file_size, "log_file_size")
-        age_s = duration_s(settings.log_file_age, "log_file_age")
+        size = parse_size_bytes(settings.log_file_size, "log_file_size")
+        age_s = parse_duration_s(settings.log_file_age, "log_file_age")
         args = (settings.log_file, size, age_s, settings.log_files)
         self._command = (sys.executable, "-P", "-m", "swarmbus.supervisor.log_file", *map(str, args))
         self._lines, write_end = os.pipe()

@@ -13,16 +13,16 @@ from swarmbus.kit.messages.method import Empty
 
 async def until_manager_serves(bus: Bus, *, raft: str, control_socket: str) -> None:
     """Wait until the manager is ready. Raises a SwarmError if its state can't be determined yet."""
-    async with _connected(bus, raft) as connection, connection.open(store.STATUS_FEED, Empty()) as statuses:
+    async with _open_local_connection(bus, raft) as connection, connection.open(store.STATUS_FEED, Empty()) as statuses:
         async for status in statuses:
             if status.state != "joining":
                 break
-    async with _connected(bus, control_socket) as connection:
+    async with _open_local_connection(bus, control_socket) as connection:
         await connection.call(control.GET_CLUSTER, control.GetRequest(ref="default"))
 
 
 @asynccontextmanager
-async def _connected(bus: Bus, path: str) -> AsyncIterator[Connection]:
+async def _open_local_connection(bus: Bus, path: str) -> AsyncIterator[Connection]:
     connection = await bus.dial(LocalAddress(path=path))
     try:
         yield connection

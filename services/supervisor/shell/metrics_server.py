@@ -16,8 +16,8 @@ from swarmbus.kit.messages.supervise import MetricFamily, MetricsReport, StatusR
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.telemetry import metrics
-from swarmbus.kit.runtime.telemetry.exposition import CONTENT_TYPE, exposition
-from swarmbus.kit.runtime.telemetry.http_server import HttpListener, Page
+from swarmbus.kit.runtime.telemetry.exposition import CONTENT_TYPE, format_prometheus_metrics
+from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
 
 METRICS_INTERVAL_S = 5.0
 REPORT_TTL_S = 4 * METRICS_INTERVAL_S
@@ -29,7 +29,7 @@ class MetricsServer:
     def __init__(self, status: Callable[[], StatusReply], clock: Clock) -> None:
         self._status = status
         self._clock = clock
-        self._http = HttpListener("metrics", self._page)
+        self._http = HttpListener("metrics", self._render_page)
         self._reports: dict[str, tuple[float, tuple[MetricFamily, ...]]] = {}
 
     async def open(self, address: str) -> None:
@@ -53,11 +53,13 @@ class MetricsServer:
         since = self._clock.monotonic() - REPORT_TTL_S
         self._reports = {name: each for name, each in self._reports.items() if each[0] >= since}
         by_child = {name: families for name, (_, families) in self._reports.items()}
-        return exposition(merge_families({**by_child, "supervisor": metrics.families()}))
+        return format_prometheus_metrics(merge_families({**by_child, "supervisor": metrics.collect_metric_families()}))
 
-    async def _page(self, path: str) -> Page:
+    async def _render_page(self, path: str) -> PageResponse:
         return (
-            Page(self.text(), CONTENT_TYPE) if path == "/metrics" else Page("metrics are at /metrics\n", is_found=False)
+            PageResponse(self.text(), CONTENT_TYPE)
+            if path == "/metrics"
+            else PageResponse("metrics are at /metrics\n", is_found=False)
         )
 
 

@@ -1,6 +1,6 @@
 """Runs one node by managing its child processes, as SwarmKit's Node object does with goroutines.
 
-Call ``start`` once and ``stop`` any number of times, and wait with ``ready`` and ``err``. The manager processes (raft,
+Call ``start`` once and ``stop`` any number of times, and wait with ``ready`` and ``wait_until_closed``. The manager processes (raft,
 ca, dispatcher) run while the certificate has the manager role, and the agent processes (gateway, agent) always run. A
 child's unrecoverable failure stops the whole node.
 
@@ -17,7 +17,7 @@ from enum import StrEnum
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.ports import node_ports
+from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Problem, SwarmError, Unavailable
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
@@ -32,34 +32,44 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.runtime.log import Log, set_node
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.supervisor import release_snapshot
 from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.core.identity import (
     NO_TOKEN,
-    Bootstrap,
+    BootstrapClusterPlan,
     IdentityPlan,
-    Join,
-    Load,
-    Reject,
-    RequireToken,
+    JoinClusterPlan,
+    LoadIdentityPlan,
+    RejectStartupPlan,
+    RequireJoinTokenPlan,
+    choose_identity_source,
     force_new_cluster_error,
     lost_store_error,
-    plan_identity,
 )
-from swarmbus.supervisor.core.plan import MANAGER_STOP_STAGES, STOP_STAGES, optional, wanted
-from swarmbus.supervisor.core.shutdown_notice import shutdown_notice
-from swarmbus.supervisor.core.startup_status import ITS_ADDRESS, waits_for
-from swarmbus.supervisor.shell.addresses import advertised, check_free, missing_address, own_addresses
+from swarmbus.supervisor.core.plan import (
+    MANAGER_STOP_STAGES,
+    STOP_STAGES,
+    list_optional_processes,
+    list_processes_for_role,
+)
+from swarmbus.supervisor.core.shutdown_notice import build_shutdown_notice
+from swarmbus.supervisor.core.startup_status import ITS_ADDRESS, describe_startup_wait
+from swarmbus.supervisor.shell.addresses import (
+    check_free,
+    find_unassigned_address,
+    resolve_advertise_address,
+    watch_node_address,
+)
 from swarmbus.supervisor.shell.api import SupervisorApi
-from swarmbus.supervisor.shell.autolock import ManagerLock
+from swarmbus.supervisor.shell.autolock import ManagerAutolock
 from swarmbus.supervisor.shell.certificate import CertificateRenewer
-from swarmbus.supervisor.shell.children import Children, Command, child_environment
+from swarmbus.supervisor.shell.children import ChildProcesses, Command, child_environment
 from swarmbus.supervisor.shell.children_settings import children_settings
 from swarmbus.supervisor.shell.debug_server import DebugServer
-from swarmbus.supervisor.shell.engine_record import record_engine
-from swarmbus.supervisor.shell.enrollment import Enrollment
+from swarmbus.supervisor.shell.engine_record import save_engine_address
+from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 from swarmbus.supervisor.shell.fd_store import SocketStore
 from swarmbus.supervisor.shell.fork_server_client import ForkServerProcess
 from swarmbus.supervisor.shell.host_shutdown import tasks_keep_running
@@ -67,9 +77,9 @@ from swarmbus.supervisor.shell.known_managers import default_mesh_port, load_man
 from swarmbus.supervisor.shell.layout import Layout
 from swarmbus.supervisor.shell.manager_readiness import until_manager_serves
 from swarmbus.supervisor.shell.metrics_server import MetricsServer
-from swarmbus.supervisor.shell.node_facts import NodeFacts, bootstrap_settings, role_of
-from swarmbus.supervisor.shell.orphans import ChildrenLock
-from swarmbus.supervisor.shell.systemd import Systemd
+from swarmbus.supervisor.shell.node_facts import NodeFacts, build_bootstrap_options, get_certificate_role
+from swarmbus.supervisor.shell.orphans import ChildProcessFileLock
+from swarmbus.supervisor.shell.systemd import SystemdNotifier
 
 MANAGER_RETRY_S = 0.05
 ADDRESS_RETRY_S = 1.0
@@ -94,7 +104,7 @@ class NodeStage(StrEnum):
     CLOSED = "closed"
 
 
-class NodeEnded(SwarmError):
+class FatalChildError(SwarmError):
     """The node stopped because a child process can't continue."""
 
     def __init__(self, exit_code: ExitCode, reason: str) -> None:
@@ -130,40 +140,40 @@ class Node:
         self._fatal = asyncio.Event()
         self._was_ready = False
         self._missing_address = ""
-        self._stage_changed = Changes()
-        self.ports = node_ports(settings.listen_remote_api)
-        remote_addr = self._advertised()
+        self._stage_changed = ChangeNotifier()
+        self.ports = derive_node_ports(settings.listen_remote_api)
+        remote_addr = self._get_advertise_address()
         self._layout = Layout(settings.state_dir)
-        self._children_lock = ChildrenLock(self._layout.run_dir)
+        self._children_lock = ChildProcessFileLock(self._layout.run_dir)
         self._socket_store = SocketStore()
         self._bus = ZmqBus(process="supervisor", clock=clock)
         self._facts = NodeFacts(certificates=self._layout.certificates, remote_addr=remote_addr)
         self._metrics = MetricsServer(self.status, clock)
         self._debug = DebugServer(self.status, self._layout.run_dir)
-        self._systemd = Systemd(self.status, self._facts.changes)
-        self._enrollment = Enrollment(
+        self._systemd = SystemdNotifier(self.status, self._facts.changes)
+        self._enrollment = NodeEnrollment(
             self._layout.certificates, self._bus, ids=ids, rng=rng, unlock_keys=lambda: self._facts.unlock_keys
         )
-        self._lock = ManagerLock(self._facts, self._enrollment, self._layout)
+        self._lock = ManagerAutolock(self._facts, self._enrollment, self._layout)
         self._api = SupervisorApi(self._facts, self, self._lock)
         self._certificates = CertificateRenewer(
             self._facts,
             self._enrollment,
             clock=clock,
             rng=rng,
-            adopt=lambda identity: self._adopt(identity, self._facts.managers),
+            adopt=lambda identity: self._adopt_identity(identity, self._facts.managers),
         )
         self._saved_managers: tuple[ManagerPeer, ...] = ()
         self._default_mesh_port = default_mesh_port(settings)
         settings = replace(settings, mesh_port=settings.mesh_port or self._default_mesh_port)
         self._release = release_snapshot.snapshot_path(self._layout.run_dir / "releases")
-        self._children = Children(
+        self._children = ChildProcesses(
             clock=clock,
             rng=rng,
             run_dir=self._layout.run_dir,
             environment=child_environment(children_settings(settings), self._release),
             lock=self._children_lock,
-            changed=self._facts.changes.announce,
+            changed=self._facts.changes.notify_all,
             on_fatal=self._on_child_fatal,
             command=command,
             template=template,
@@ -189,7 +199,7 @@ class Node:
         if self.stage is NodeStage.CREATED:
             raise FailedPrecondition("the node was not started")
         self.request_stop()
-        await self.err()
+        await self.wait_until_closed()
 
     async def ready(self) -> None:
         """Wait until the node is ready. If it stops first, raise the error that stopped it."""
@@ -198,7 +208,7 @@ class Node:
                 raise self._error or Unavailable("the node was stopped before it was ready")
             await self._stage_changed.wait()
 
-    async def err(self) -> BaseException | None:
+    async def wait_until_closed(self) -> BaseException | None:
         """Wait until the node is closed. Return the error that stopped it, or None after a requested stop."""
         while self.stage is not NodeStage.CLOSED:
             await self._stage_changed.wait()
@@ -217,16 +227,16 @@ class Node:
 
     @property
     def known_managers(self) -> tuple[ManagerPeer, ...]:
-        return self._facts.latest.managers
+        return self._facts.latest_facts.managers
 
-    def child_ready(self, child: str) -> None:
+    def on_child_ready(self, child: str) -> None:
         self._log.debug("child process is ready", child=child)
         self._children.mark_ready(child)
 
     def child_disconnected(self, child: str, pid: int) -> None:
         self._children.mark_disconnected(child, pid)
 
-    def managers_seen(self, managers: tuple[ManagerPeer, ...]) -> None:
+    def update_known_managers(self, managers: tuple[ManagerPeer, ...]) -> None:
         if managers:
             self._facts.set_managers(managers)
         if self._facts.managers == self._saved_managers:
@@ -238,12 +248,12 @@ class Node:
         except OSError as error:
             self._log.error("failed to save the list of manager addresses", cause=str(error))
 
-    def node_seen(self, report: NodeReport) -> None:
+    def apply_node_report(self, report: NodeReport) -> None:
         """Apply the cluster's report about this node. A role change triggers a certificate renewal."""
         self._certificates.apply(report)
         self._problem = self._problem if report.trouble is None else report.trouble
         self._has_alerts = self._has_alerts if report.has_alerts is None else report.has_alerts
-        self._facts.changes.announce()
+        self._facts.changes.notify_all()
 
     def record_metrics(self, report: MetricsReport) -> None:
         self._metrics.apply(report)
@@ -253,16 +263,16 @@ class Node:
         return StatusReply(
             node_id=NodeId(identity.node_id if identity else ""),
             cluster_id=ClusterId(identity.cluster_id if identity else ""),
-            role=role_of(identity) if identity else Role.MANAGER,
+            role=get_certificate_role(identity) if identity else Role.MANAGER,
             state="locked" if self._lock.is_locked else self.stage.value,
             pid=os.getpid(),
-            remote_addr=self._facts.latest.remote_addr,
+            remote_addr=self._facts.latest_facts.remote_addr,
             control_socket=self._settings.control_socket,
             processes=self._children.statuses(),
             certificate_not_after=identity.not_after if identity else 0.0,
             waits_for=ITS_ADDRESS.format(self._missing_address)
             if self._missing_address
-            else waits_for(
+            else describe_startup_wait(
                 is_locked=self._lock.is_locked,
                 is_joining=bool(self._settings.join_addr),
                 was_ready=self._was_ready,
@@ -306,8 +316,8 @@ class Node:
             if failure.done() and self._error is None:
                 self._error = failure.result()
         await self._work.close()
-        self._systemd.stopping()
-        self._shutdown_notice = shutdown_notice(
+        self._systemd.notify_stopping()
+        self._shutdown_notice = build_shutdown_notice(
             self._stop_request,
             grace_s=self._settings.restart_grace_s,
             tasks_keep_running=await tasks_keep_running(),
@@ -322,30 +332,35 @@ class Node:
             self._set_stage(NodeStage.CLOSED)
 
     async def _start_up(self) -> None:
-        self._layout.claim(self._settings.local_sockets)
-        record_engine(self._settings)
+        self._layout.claim(self._settings.unix_socket_paths)
+        save_engine_address(self._settings)
         await self._children_lock.acquire()
-        await self._snapshot_release()
+        await self._copy_release_to_state_dir()
         self._socket_store.open(self._layout.run_dir / "keeper.sock")
         await self._api.open(self._bus, self._settings.supervisor_socket)
         await self._wait_for_addresses()
         check_free(self.ports)
         await self._metrics.open(self._settings.listen_metrics)
         await self._debug.open(self._settings.listen_debug)
-        await self._enroll()
+        await self._load_or_obtain_identity()
         if self._facts.role is Role.WORKER:
             self._layout.clear_store()  # Remove any Raft state that an interrupted demotion left behind.
-        self._children.start((*wanted(self._facts.role), *optional(listen_http=self._settings.listen_http)))
+        self._children.start(
+            (
+                *list_processes_for_role(self._facts.role),
+                *list_optional_processes(listen_http=self._settings.listen_http),
+            )
+        )
         self._work.spawn("certificate", self._certificates.run())
-        self._work.spawn("confirmation", self._certificates.confirm())
+        self._work.spawn("confirmation", self._certificates.report_installed_certificates())
         self._work.spawn("trust", self._certificates.refresh_roots())
-        self._work.spawn("halves", self._follow_role(self._facts.role))
-        self._work.spawn("alerts", self._run_alerts())
+        self._work.spawn("halves", self._watch_role_changes(self._facts.role))
+        self._work.spawn("alerts", self._supervise_alerts_process())
         self._work.spawn("address", self._watch_address())
-        self._work.spawn("directory", self._watch_directory())
-        await self._become_ready()
+        self._work.spawn("directory", self._watch_state_directory())
+        await self._wait_and_announce_ready()
 
-    async def _snapshot_release(self) -> None:
+    async def _copy_release_to_state_dir(self) -> None:
         try:
             await asyncio.to_thread(release_snapshot.create_snapshot, self._release)
         # Continue without a snapshot, because a full disk must not prevent the node from running.
@@ -354,7 +369,7 @@ class Node:
                 "failed to copy the running release; restart the node after you install another release",
                 cause=str(error),
             )
-        release_snapshot.load_from(str(self._release))
+        release_snapshot.redirect_imports_to(str(self._release))
 
     async def _wait_for_addresses(self) -> None:
         """Wait until the host has the node's listen addresses.
@@ -364,53 +379,57 @@ class Node:
         """
         settings = self._settings
         listen = (settings.listen_remote_api, settings.listen_metrics, settings.listen_discovery, settings.listen_dns)
-        while settings.has_joined and (missing := missing_address(listen)):
+        while settings.has_joined_cluster and (missing := find_unassigned_address(listen)):
             if missing != self._missing_address:
                 self._log.warning("waiting for the listen address to become available", addr=missing)
                 self._missing_address = missing
-                self._facts.changes.announce()
+                self._facts.changes.notify_all()
             await asyncio.sleep(ADDRESS_RETRY_S)
         self._missing_address = ""
 
-    async def _enroll(self) -> None:
+    async def _load_or_obtain_identity(self) -> None:
         """Load or obtain the node's identity. The children that the node needs in any case start in the meantime."""
         token = self._settings.join_token.get_secret_value()
         token_digest = parse_token(token).digest if token else ""
-        found = self._enrollment.scan_files(has_store=self._layout.has_store())
-        plan = plan_identity(found, token_digest=token_digest, has_join_addr=bool(self._settings.join_addr))
-        if found.root_key or isinstance(plan, Bootstrap):
-            self._facts.bootstrap_settings = bootstrap_settings(self._settings, self._ids.secret("unlock", KEY_BYTES))
+        found = self._enrollment.scan_identity_files(has_store=self._layout.has_store())
+        plan = choose_identity_source(found, token_digest=token_digest, has_join_addr=bool(self._settings.join_addr))
+        if found.root_key or isinstance(plan, BootstrapClusterPlan):
+            self._facts.bootstrap_settings = build_bootstrap_options(
+                self._settings, self._ids.generate_secret("unlock", KEY_BYTES)
+            )
         match plan:
-            case Reject(reason=reason):
+            case RejectStartupPlan(reason=reason):
                 raise FailedPrecondition(reason)
-            case RequireToken():
+            case RequireJoinTokenPlan():
                 raise InvalidArgument.of((Problem(path="--join-token", reason=NO_TOKEN),))
-            case Load():
-                seen, managers = self._enrollment.load_public(), load_managers(self._layout.state_file)
+            case LoadIdentityPlan():
+                seen, managers = self._enrollment.load_public_identity(), load_managers(self._layout.state_file)
                 others = any(peer.node_id != seen.node_id for peer in managers)
-                self._check_force(plan, seen)
+                self._check_force_new_cluster(plan, seen)
                 lost = lost_store_error(found, is_manager=seen.role == MANAGER, knows_others=others)
                 if lost:
                     raise DataLoss(lost)
                 self._public_identity = seen
-                await self._lock.wait_until_unlocked(role_of(seen), self._settings.unlock_key.get_secret_value())
-                self._adopt(self._enrollment.load(), managers)
+                await self._lock.wait_until_unlocked(
+                    get_certificate_role(seen), self._settings.unlock_key.get_secret_value()
+                )
+                self._adopt_identity(self._enrollment.load_stored_identity(), managers)
                 self._work.spawn("manager discovery", self._find_managers())
-            case Bootstrap():
-                self._children.start(wanted(Role.MANAGER))
+            case BootstrapClusterPlan():
+                self._children.start(list_processes_for_role(Role.MANAGER))
                 self._facts.start_bootstrap()
-                await self._until_ready("ca")
-                self._adopt(await self._enrollment.bootstrap(self._socket("ca")), ())
-            case Join():
-                self._check_force(plan, None)
-                self._children.start(wanted(None))
+                await self._wait_for_children_ready("ca")
+                self._adopt_identity(await self._enrollment.bootstrap_cluster(self._socket("ca")), ())
+            case JoinClusterPlan():
+                self._check_force_new_cluster(plan, None)
+                self._children.start(list_processes_for_role(None))
                 identity, managers = await self._enrollment.join(
                     token=token,
                     addresses=self._settings.join_addr,
                     availability=self._settings.availability,
-                    remote_addr=self._facts.latest.remote_addr,
+                    remote_addr=self._facts.latest_facts.remote_addr,
                 )
-                self._adopt(identity, managers)
+                self._adopt_identity(identity, managers)
 
     async def _find_managers(self) -> None:
         """Add the managers that ``--join-addr`` reports, because all stored managers may have been demoted while the
@@ -423,39 +442,41 @@ class Node:
             found = await self._enrollment.discover_managers(self._settings.join_addr)
             if found:
                 known = {peer.node_id: peer for peer in (*self.known_managers, *found)}
-                self.managers_seen(tuple(known.values()))
+                self.update_known_managers(tuple(known.values()))
                 return
             attempts += 1
             await asyncio.sleep(back_off_s(attempts, first_s=DISCOVERY_FIRST_S, max_s=DISCOVERY_MAX_S))
 
-    def _check_force(self, plan: IdentityPlan, identity: Identity | None) -> None:
+    def _check_force_new_cluster(self, plan: IdentityPlan, identity: Identity | None) -> None:
         reason = force_new_cluster_error(plan, is_manager=identity is not None and identity.role == MANAGER)
         if self._settings.force_new_cluster and reason:
             raise FailedPrecondition(reason)
 
-    def _adopt(self, identity: Identity, managers: tuple[ManagerPeer, ...]) -> None:
+    def _adopt_identity(self, identity: Identity, managers: tuple[ManagerPeer, ...]) -> None:
         set_node(identity.node_id)
         self._bus.set_identity(identity)
         self._facts.set_identity(identity)
         self._certificates.set_identity(identity)
-        self.managers_seen(managers)
+        self.update_known_managers(managers)
         self._log.info("node identity loaded", cluster=identity.cluster_id, role=identity.role)
 
-    async def _until_ready(self, *names: str) -> None:
+    async def _wait_for_children_ready(self, *names: str) -> None:
         while not self._children.ready.issuperset(names):
             await self._facts.changes.wait()
 
-    async def _become_ready(self) -> None:
+    async def _wait_and_announce_ready(self) -> None:
         """Announce once that the node is ready, when every child is ready and, on a manager, the control API responds."""
-        while not self._children.ready.issuperset(wanted(self._facts.role)):
+        while not self._children.ready.issuperset(list_processes_for_role(self._facts.role)):
             await self._facts.changes.wait()
-        await self._until_manager_serves()
+        await self._wait_for_control_api()
         self._was_ready = True
         self._set_stage(NodeStage.READY)
-        self._facts.changes.announce()
-        self._log.info("node is ready", addr=self._facts.latest.remote_addr, control=self._settings.control_socket)
+        self._facts.changes.notify_all()
+        self._log.info(
+            "node is ready", addr=self._facts.latest_facts.remote_addr, control=self._settings.control_socket
+        )
 
-    async def _follow_role(self, role: Role | None) -> None:
+    async def _watch_role_changes(self, role: Role | None) -> None:
         """Start and stop the manager processes as the certificate's role changes.
 
         The agent processes are unaffected.
@@ -466,14 +487,14 @@ class Node:
             role = self._facts.role
             self._log.info("node role changed", role=role.value if role else "")
             if role is Role.MANAGER:
-                self._children.start(wanted(role), node_runs=True)
+                self._children.start(list_processes_for_role(role), node_runs=True)
             else:
                 await self._children.stop(MANAGER_STOP_STAGES)
                 self._has_alerts = False
                 self._layout.clear_store()
                 self._facts.set_unlock_key(b"", drop_older=True)
 
-    async def _run_alerts(self) -> None:
+    async def _supervise_alerts_process(self) -> None:
         """Run the alerts process while this node is a manager and an alert exists."""
         is_running = False
         while True:
@@ -488,15 +509,15 @@ class Node:
 
     async def _watch_address(self) -> None:
         """Advertise the new address when the host's address changes. The agent restarts, and its tasks keep running."""
-        async for now in own_addresses(self._advertised):
-            if now == self._facts.latest.remote_addr:
+        async for now in watch_node_address(self._get_advertise_address):
+            if now == self._facts.latest_facts.remote_addr:
                 continue
             self._log.info("node address changed", addr=now)
             self._facts.set_remote_addr(now)
             await self._children.stop((("agent",),))
             self._children.start(("agent",), node_runs=True)
 
-    async def _watch_directory(self) -> None:
+    async def _watch_state_directory(self) -> None:
         """Stop the node if its state directory is removed or unmounted.
 
         Otherwise, no task could start, and a manager would acknowledge writes that aren't stored anywhere.
@@ -505,11 +526,11 @@ class Node:
             await asyncio.sleep(DIRECTORY_CHECK_S)
         raise DataLoss(STATE_DIR_GONE.format(self._settings.state_dir))
 
-    def _advertised(self) -> str:
+    def _get_advertise_address(self) -> str:
         settings = self._settings
-        return advertised(self.ports.remote, settings.advertise_remote_api, settings.join_addr)
+        return resolve_advertise_address(self.ports.remote, settings.advertise_remote_api, settings.join_addr)
 
-    async def _until_manager_serves(self) -> None:
+    async def _wait_for_control_api(self) -> None:
         while self._facts.role is Role.MANAGER:
             try:
                 await until_manager_serves(
@@ -537,12 +558,12 @@ class Node:
     def _set_stage(self, stage: NodeStage) -> None:
         self.stage = stage
         self._log.debug("node lifecycle stage changed", stage=stage.value)
-        self._stage_changed.announce()
+        self._stage_changed.notify_all()
 
     def _socket(self, process: str) -> str:
         return str(self._layout.run_dir / f"{process}.sock")
 
     def _on_child_fatal(self, code: ExitCode, reason: str) -> None:
         self._log.error("stopping node after a fatal error", cause=reason)
-        self._error = self._error or NodeEnded(code, reason)
+        self._error = self._error or FatalChildError(code, reason)
         self._fatal.set()

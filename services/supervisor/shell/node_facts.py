@@ -20,20 +20,20 @@ from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec, NetworkingCo
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.supervisor.config import NodeSettings
-from swarmbus.supervisor.core.plan import may_start
+from swarmbus.supervisor.core.plan import can_start_process
 
 UNLOCK_KEYS_MAX = 2
 
 
-def role_of(identity: Identity) -> Role:
+def get_certificate_role(identity: Identity) -> Role:
     return Role.MANAGER if identity.role == MANAGER else Role.WORKER
 
 
 class NodeFacts:
     def __init__(self, *, certificates: Path, remote_addr: str) -> None:
-        self.changes = Changes()
+        self.changes = ChangeNotifier()
         self.identity: Identity | None = None
         self.bootstrapping = False
         self.unlock_keys: tuple[bytes, ...] = ()
@@ -52,16 +52,16 @@ class NodeFacts:
     @property
     def role(self) -> Role | None:
         """The role in the certificate, or None before there is one."""
-        return None if self.identity is None else role_of(self.identity)
+        return None if self.identity is None else get_certificate_role(self.identity)
 
     @property
-    def latest(self) -> Facts:
+    def latest_facts(self) -> Facts:
         return self._facts
 
     def start_bootstrap(self) -> None:
         """Allow the ca to start without an identity."""
         self.bootstrapping = True
-        self.changes.announce()
+        self.changes.notify_all()
 
     def set_identity(self, identity: Identity) -> None:
         self.identity = identity
@@ -77,7 +77,7 @@ class NodeFacts:
         """Record the store's current unlock key. An empty key means that the store isn't locked."""
         older = () if drop_older else tuple(known for known in self.unlock_keys if known != key)
         self.unlock_keys = (*((key,) if key else ()), *older)[:UNLOCK_KEYS_MAX]
-        self.changes.announce()
+        self.changes.notify_all()
 
     def set_managers(self, managers: tuple[ManagerPeer, ...]) -> None:
         managers = tuple(sorted(managers, key=lambda peer: peer.node_id))
@@ -85,10 +85,10 @@ class NodeFacts:
             self.managers = managers
             self._publish()
 
-    def for_child(self, child: str, ready: frozenset[str]) -> Facts | None:
+    def get_facts_for_child(self, child: str, ready: frozenset[str]) -> Facts | None:
         """Return the facts for a child, or None if it isn't allowed to start yet."""
         has_identity = self.identity is not None
-        can_start = may_start(child, has_identity=has_identity, bootstrapping=self.bootstrapping, ready=ready)
+        can_start = can_start_process(child, has_identity=has_identity, bootstrapping=self.bootstrapping, ready=ready)
         if not can_start:
             return None
         match child:
@@ -105,7 +105,7 @@ class NodeFacts:
 
     def _publish(self) -> None:
         self._facts = self._build_facts()
-        self.changes.announce()
+        self.changes.notify_all()
 
     def _build_facts(self) -> Facts:
         identity = self.identity
@@ -126,7 +126,7 @@ class NodeFacts:
         )
 
 
-def bootstrap_settings(settings: NodeSettings, unlock_key: bytes) -> BootstrapOptions:
+def build_bootstrap_options(settings: NodeSettings, unlock_key: bytes) -> BootstrapOptions:
     """Return the initial settings of a new cluster. ``unlock_key`` is used only if autolock is enabled."""
     networking = NetworkingConfig()
     if settings.default_addr_pool:

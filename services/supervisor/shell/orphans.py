@@ -26,7 +26,7 @@ _POLL_INTERVAL_S = 0.02
 """The interval for polling the lock. A blocking wait isn't used, because it would tie up a thread."""
 
 
-class ChildrenLock:
+class ChildProcessFileLock:
     """A file lock that the supervisor and every child that it starts hold together."""
 
     def __init__(self, run_dir: Path, *, orphans_end_s: float = ORPHAN_EXIT_TIMEOUT_S) -> None:
@@ -42,11 +42,11 @@ class ChildrenLock:
         self.descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if await self._acquire_within(self._orphans_end_s):
             return
-        for pid in self._orphans():
+        for pid in self._find_orphan_pids():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         if not await self._acquire_within(_KILL_TIMEOUT_S):
-            pids = ", ".join(map(str, self._orphans()))
+            pids = ", ".join(map(str, self._find_orphan_pids()))
             raise FailedPrecondition(
                 f"processes from an earlier run did not exit: {pids or 'their PIDs are not visible'}"
             )
@@ -59,17 +59,17 @@ class ChildrenLock:
 
     async def _acquire_within(self, time_s: float) -> bool:
         for _ in range(1 + round(time_s / _POLL_INTERVAL_S)):
-            if not self._is_taken():
+            if not self._is_held_by_other_process():
                 return True
             await asyncio.sleep(_POLL_INTERVAL_S)
         return False
 
-    def _is_taken(self) -> bool:
+    def _is_held_by_other_process(self) -> bool:
         try:
             fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return True
         return False
 
-    def _orphans(self) -> list[int]:
+    def _find_orphan_pids(self) -> list[int]:
         return [pid for pid in holders({os.readlink(f"/proc/self/fd/{self.descriptor}")}) if pid != os.getpid()]

@@ -11,18 +11,18 @@ import sys
 from typing import NoReturn
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.processes import hide_from_oom_killer
-from swarmbus.kit.runtime.ids import SystemIds, system_rng
+from swarmbus.kit.runtime.ids import SystemIds, create_system_rng
 from swarmbus.kit.runtime.log import Log, set_up
 from swarmbus.supervisor.config import NodeSettings
 from swarmbus.supervisor.settings_subprocess import SettingsSubprocess
-from swarmbus.supervisor.shell.children import Command, python_module
+from swarmbus.supervisor.shell.children import Command, build_child_command
 from swarmbus.supervisor.shell.fork_server_client import ForkServerProcess
 from swarmbus.supervisor.shell.layout import DiskUnavailable
 from swarmbus.supervisor.shell.log_writer import LogWriter
-from swarmbus.supervisor.shell.node import Node, NodeEnded
+from swarmbus.supervisor.shell.node import FatalChildError, Node
 
 
 def run_node(
@@ -32,16 +32,16 @@ def run_node(
     try:
         writer = LogWriter(settings) if settings.log_file else None
     except FailedPrecondition as error:
-        return exit_code_of(error), str(error)
+        return exit_code_from_error(error), str(error)
     set_up("supervisor", settings.log_level, settings.effective_log_format)
     faulthandler.enable()
     if settings.no_fork:
-        command = command or python_module
+        command = command or build_child_command
     if command and template:
         template.stop()
         template = None
     try:
-        return asyncio.run(_run(settings, command, template, writer))
+        return asyncio.run(_run_node_until_stopped(settings, command, template, writer))
     finally:
         if writer is not None:
             writer.close()
@@ -50,7 +50,7 @@ def run_node(
 def run_from_environment() -> NoReturn:
     hide_from_oom_killer()
     try:
-        settings = SettingsSubprocess(_environment).get()
+        settings = SettingsSubprocess(_load_settings_from_environment).wait_for_settings()
     except InvalidArgument as error:
         sys.stderr.write(f"supervisor: {error}\n")
         sys.exit(ExitCode.USAGE)
@@ -60,22 +60,24 @@ def run_from_environment() -> NoReturn:
     sys.exit(code)
 
 
-def _environment() -> NodeSettings:
-    from swarmbus.supervisor.settings_reader import settings_from, with_secrets  # noqa: PLC0415 - the module is large
+def _load_settings_from_environment() -> NodeSettings:
+    from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files  # noqa: PLC0415 - the module is large
 
-    return with_secrets(settings_from({}, None), ())
+    return load_secret_files(load_node_settings({}, None), ())
 
 
-async def _run(
+async def _run_node_until_stopped(
     settings: NodeSettings, command: Command | None, template: ForkServerProcess | None, writer: LogWriter | None
 ) -> tuple[ExitCode, str]:
     if writer is not None:
         writer.start()
-    node = Node(settings, clock=SystemClock(), ids=SystemIds(), rng=system_rng(), command=command, template=template)
+    node = Node(
+        settings, clock=SystemClock(), ids=SystemIds(), rng=create_system_rng(), command=command, template=template
+    )
     log = Log("supervisor")
     signals = 0
 
-    def signalled(number: signal.Signals) -> None:
+    def on_stop_signal(number: signal.Signals) -> None:
         nonlocal signals
         signals += 1
         log.info("signal received", name=number.name, force=signals > 1)
@@ -85,19 +87,19 @@ async def _run(
             node.request_stop()
 
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, signalled, number)
+        asyncio.get_running_loop().add_signal_handler(number, on_stop_signal, number)
     node.start()
-    error = await node.err()
+    error = await node.wait_until_closed()
     if error is None:
         return ExitCode.OK, ""
     if not isinstance(error, SwarmError):
         log.crash("broken invariant" if isinstance(error, AssertionError) else "unexpected error", error)
-    return _code(error), str(error) or type(error).__name__
+    return _error_to_exit_code(error), str(error) or type(error).__name__
 
 
-def _code(error: BaseException) -> ExitCode:
-    if isinstance(error, NodeEnded):
+def _error_to_exit_code(error: BaseException) -> ExitCode:
+    if isinstance(error, FatalChildError):
         return error.exit_code
     if isinstance(error, DiskUnavailable):
         return ExitCode.DISK_FULL
-    return ExitCode.UNREACHABLE if isinstance(error, Unavailable) else exit_code_of(error)
+    return ExitCode.UNREACHABLE if isinstance(error, Unavailable) else exit_code_from_error(error)

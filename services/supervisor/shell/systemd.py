@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from swarmbus.kit.messages.supervise import StatusReply
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import Changes
+from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 VARIABLE = "NOTIFY_SOCKET"
 START_TIMEOUT_S = 30.0
@@ -25,9 +25,9 @@ It is a third of systemd's own 90-second timeout, and gives a joining node enoug
 _SEND_S = 1.0
 
 
-class Systemd:
+class SystemdNotifier:
     def __init__(
-        self, status: Callable[[], StatusReply], changes: Changes, *, start_timeout_s: float = START_TIMEOUT_S
+        self, status: Callable[[], StatusReply], changes: ChangeNotifier, *, start_timeout_s: float = START_TIMEOUT_S
     ) -> None:
         self._status = status
         self._changes = changes
@@ -49,7 +49,7 @@ class Systemd:
             self._send("READY=1", self._state())
             await self._changes.wait()
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         self._send("STOPPING=1", "STATUS=stopping")
 
     def _state(self) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, format_count, format_times
+from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, format_count, format_occurrence_count
 from swarmbus.spec.json import Json
 
 LINES_MAX = 60
@@ -30,7 +30,7 @@ _STATE_PHRASES = {
 
 
 @dataclass(slots=True)
-class _Line:
+class _FeedEntry:
     health: str
     singular: str
     plural: str
@@ -44,10 +44,10 @@ class _Line:
         count = self.times.total() if self.health == BAD else 0
         if len(self.times) > 1:
             text = f"{service}: {format_count(len(self.times), 'task')} {self.plural}"
-            text += f", {format_times(count)} in total" if count > len(self.times) else ""
+            text += f", {format_occurrence_count(count)} in total" if count > len(self.times) else ""
         else:
             text = f"{next(iter(self.times))} {self.singular}"
-            text += f" {format_times(count)}, last" if count > 1 else ""
+            text += f" {format_occurrence_count(count)}, last" if count > 1 else ""
             text += f" on {self.where}" if self.where else ""
         return {"at": self.at, "standing": self.health, "text": text + (f": {self.why}" if self.why else "")}
 
@@ -62,50 +62,54 @@ class ActivityFeed:
 
     def __init__(self) -> None:
         self._last: Json | None = None
-        self._lines: dict[tuple[str, str, float], _Line] = {}
+        self._lines: dict[tuple[str, str, float], _FeedEntry] = {}
         """The feed's lines, keyed by subject, event, and time of the first occurrence."""
 
-    def history(self, state: Json, now: float) -> list[Json]:
+    def update_and_list_entries(self, state: Json, now: float) -> list[Json]:
         """Add the changes in a new state, and return all lines, newest first."""
         before, self._last = self._last, state
         if before is None:
             known = (task for task in state["tasks"] if task["since"])
             for task in sorted(known, key=lambda task: task["since"])[-INITIAL_TASKS_MAX:]:
-                self._add_task(task, task["since"])
+                self._add_task_event(task, task["since"])
         else:
-            self._compare(before, state, now)
+            self._record_state_changes(before, state, now)
         lines = sorted(self._lines.items(), key=lambda item: item[1].at)[-LINES_MAX:]
         self._lines = dict(lines)
         return [line.to_json(subject) for (subject, _, _), line in reversed(lines)]
 
-    def _compare(self, before: Json, state: Json, now: float) -> None:
+    def _record_state_changes(self, before: Json, state: Json, now: float) -> None:
         states = {task["id"]: _state(task) for task in before["tasks"]}
         for task in state["tasks"]:
             if states.get(task["id"]) != _state(task):
-                self._add_task(task, now)
+                self._add_task_event(task, now)
         nodes = {node["id"]: node for node in before["nodes"]}
         for node in state["nodes"]:
             previous = nodes.pop(node["id"], None)
             if previous is None:
-                self._add(f"node {node['name']}", now, (GOOD, "joined", ""))
+                self._add_or_merge_entry(f"node {node['name']}", now, (GOOD, "joined", ""))
             elif (previous["state"], previous["availability"]) != (node["state"], node["availability"]):
                 availability = "" if node["availability"] == "active" else f", set to {node['availability']}"
-                self._add(f"node {node['name']}", now, (node["standing"], f"is {node['state']}{availability}", ""))
+                self._add_or_merge_entry(
+                    f"node {node['name']}", now, (node["standing"], f"is {node['state']}{availability}", "")
+                )
         for node in nodes.values():
-            self._add(f"node {node['name']}", now, (DONE, "was removed", ""))
+            self._add_or_merge_entry(f"node {node['name']}", now, (DONE, "was removed", ""))
         if before["leader"] != state["leader"]:
             leader = state["leader"]
-            self._add(leader or "the leader", now, (GOOD, "became the leader", "") if leader else (BAD, "was lost", ""))
+            self._add_or_merge_entry(
+                leader or "the leader", now, (GOOD, "became the leader", "") if leader else (BAD, "was lost", "")
+            )
 
-    def _add_task(self, task: Json, at: float) -> None:
+    def _add_task_event(self, task: Json, at: float) -> None:
         phrases = _STATE_PHRASES.get(_state(task))
         if phrases is not None:
-            line = self._add(task["service"], at, phrases, task["name"])
+            line = self._add_or_merge_entry(task["service"], at, phrases, task["name"])
             if task["state"] == "failed":
                 line.times[task["name"]] = max(line.times[task["name"]], task["attempt"] + 1)
             line.where, line.why = task["node_name"], task["why"] if phrases[0] != GOOD else ""
 
-    def _add(self, subject: str, at: float, phrases: tuple[str, str, str], name: str = "") -> _Line:
+    def _add_or_merge_entry(self, subject: str, at: float, phrases: tuple[str, str, str], name: str = "") -> _FeedEntry:
         health, singular, plural = phrases
         found = next(
             (
@@ -116,7 +120,7 @@ class ActivityFeed:
             None,
         )
         if found is None:
-            found = self._lines[subject, singular, at] = _Line(health=health, singular=singular, plural=plural)
+            found = self._lines[subject, singular, at] = _FeedEntry(health=health, singular=singular, plural=plural)
         found.at = max(found.at, at)
         found.times[name or subject] += 1
         return found

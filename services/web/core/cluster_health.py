@@ -9,7 +9,7 @@ from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, WARN
 from swarmbus.spec.json import Json
 
 
-def verdict(
+def summarize_cluster_health(
     *,
     leader: str,
     managers: int,
@@ -54,7 +54,7 @@ def verdict(
             f"{format_count(health_counts[WAIT], 'service')} {'is' if health_counts[WAIT] == 1 else 'are'} converging",
         )
     else:
-        health, text = GOOD, _all_healthy(len(services))
+        health, text = GOOD, _format_all_healthy_message(len(services))
     facts = [
         f"{leader} is the leader" if leader else "",
         f"{reachable} of {format_count(managers, 'manager')} reachable",
@@ -64,7 +64,7 @@ def verdict(
     return {"standing": health, "text": text[:1].upper() + text[1:], "facts": " · ".join(filter(None, facts))}
 
 
-def _all_healthy(services: int) -> str:
+def _format_all_healthy_message(services: int) -> str:
     if not services:
         return "no services yet"
     return "the service is healthy" if services == 1 else f"all {services} services are healthy"

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from swarmbus.kit.messages.control import ServiceStatus
-from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, build_spec_version_id
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.security.host_access import service_host_access
@@ -19,19 +19,19 @@ from swarmbus.kit.model.specs import GlobalJob, PortConfig, ReplicatedJob, Resou
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status import health_summary, node_status_messages
-from swarmbus.kit.model.status.display_text import display_text
+from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.spec.json import Json
 from swarmbus.web.core import jobs, storage_view
-from swarmbus.web.core.cluster_health import verdict
-from swarmbus.web.core.times import valid_timestamp
-from swarmbus.web.core.to_docker import mode_name, state_name
+from swarmbus.web.core.cluster_health import summarize_cluster_health
+from swarmbus.web.core.times import sanitize_timestamp
+from swarmbus.web.core.to_docker import get_service_mode_name, get_task_state_name
 
 RUNS_MAX = 80
 TASKS_MAX = 4000
 """The maximum number of tasks in the dashboard state. Stopped tasks are omitted first."""
 
 
-def dashboard_state(
+def build_dashboard_state(
     nodes: Iterable[Node],
     services: Iterable[Service],
     statuses: Iterable[ServiceStatus],
@@ -51,22 +51,26 @@ def dashboard_state(
     names = {node.id: node.spec.annotations.name or node.description.hostname for node in all_nodes}
     templates = {spec.id: spec for spec in specs}
     counts = {status.service_id: status for status in statuses}
-    visible = sorted(tasks, key=lambda task: (not health_summary.is_wanted(task), task.service_id, task.slot, task.id))
+    visible = sorted(
+        tasks, key=lambda task: (not health_summary.should_task_run(task), task.service_id, task.slot, task.id)
+    )
     del visible[TASKS_MAX:]
-    errors = health_summary.newest_errors(visible)
-    rows = [_task(task, owners, names, health_summary.task_reason(task, errors, now), now) for task in visible]
+    errors = health_summary.latest_errors_by_slot(visible)
+    rows = [
+        _task(task, owners, names, health_summary.get_task_failure_reason(task, errors, now), now) for task in visible
+    ]
     of_service: defaultdict[ServiceId, list[tuple[Task, Json]]] = defaultdict(list)
     for task, each in zip(visible, rows, strict=True):
         of_service[task.service_id].append((task, each))
     without_data = {problem.service: problem.what for problem in reversed(data.problems) if problem.tasks}
     managers = [node for node in all_nodes if node.manager_status is not None]
-    reserved = _reserved(visible, templates)
+    reserved = _sum_reservations_by_node(visible, templates)
     parts: Json = {
         "leader": next((names[node.id] for node in managers if node.manager_status and node.manager_status.leader), ""),
         "managers": len(managers),
-        "reachable": sum(_reachable(node) for node in managers),
-        "nodes": _worst_first(_node(node, names[node.id], reserved[node.id]) for node in all_nodes),
-        "services": _worst_first(
+        "reachable": sum(_is_reachable_manager(node) for node in managers),
+        "nodes": _sort_unhealthy_first(_node_to_json(node, names[node.id], reserved[node.id]) for node in all_nodes),
+        "services": _sort_unhealthy_first(
             _service(
                 service,
                 counts.get(service.id, ServiceStatus(service_id=service.id, desired=0, running=0)),
@@ -92,35 +96,37 @@ def dashboard_state(
         }
         for each in data.problems
     ]
-    is_unsteady = any(health_summary.is_unsteady(task, now) for task in visible)
-    state = {**parts, "verdict": verdict(**parts), "unsteady": is_unsteady, "tasks": rows}
-    state |= storage_view.storage_state(data, tuple(owners.values()), parts["services"], names)
-    return {**state, "next": jobs.upcoming(state["services"], state["volumes"])}
+    is_unsteady = any(health_summary.has_recently_restarted(task, now) for task in visible)
+    state = {**parts, "verdict": summarize_cluster_health(**parts), "unsteady": is_unsteady, "tasks": rows}
+    state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names)
+    return {**state, "next": jobs.list_upcoming_runs(state["services"], state["volumes"])}
 
 
-def _worst_first(items: Iterable[Json]) -> list[Json]:
-    return sorted(items, key=lambda item: (health_summary.RANKS[item["standing"]], _natural(item["name"]), item["id"]))
+def _sort_unhealthy_first(items: Iterable[Json]) -> list[Json]:
+    return sorted(
+        items, key=lambda item: (health_summary.RANKS[item["standing"]], _natural_sort_key(item["name"]), item["id"])
+    )
 
 
-def _natural(name: str) -> list[tuple[int, str]]:
+def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     """Return a natural sort key, which puts job-2 before job-10."""
     return [(int(part) if part.isdecimal() else 0, part) for part in re.split(r"(\d+)", name)]
 
 
-def _cut(text: str, limit: int) -> str:
+def _truncate_text(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
-def _reachable(node: Node) -> bool:
+def _is_reachable_manager(node: Node) -> bool:
     return node.manager_status is not None and node.manager_status.reachability is Reachability.REACHABLE
 
 
-def _reserved(
+def _sum_reservations_by_node(
     tasks: Iterable[Task], templates: Mapping[SpecVersionId, SpecVersion]
 ) -> Mapping[NodeId | None, Mapping[str, int]]:
     total: defaultdict[NodeId | None, Counter[str]] = defaultdict(Counter)
     for task in tasks:
-        spec = templates.get(spec_version_id(task.service_id, task.spec_version))
+        spec = templates.get(build_spec_version_id(task.service_id, task.spec_version))
         if not task.status.state.terminal and spec is not None:
             needs: Resources = spec.task.resources.reservations
             total[task.node_id]["cpus"] += needs.nano_cpus
@@ -128,20 +134,20 @@ def _reserved(
     return total
 
 
-def _node(node: Node, name: str, reserved: Mapping[str, int]) -> Json:
+def _node_to_json(node: Node, name: str, reserved: Mapping[str, int]) -> Json:
     description = node.description
     resources = description.resources
     return {
         "id": node.id,
         "name": name,
-        "standing": health_summary.node_health(node),
+        "standing": health_summary.compute_node_health(node),
         "role": node.role.value,
         "leader": node.manager_status is not None and node.manager_status.leader,
         "state": "away" if node.status.archived else node_status_messages.format_node_state(node).lower(),
         "availability": node.spec.availability.value,
         "addr": node.status.addr,
-        "since": valid_timestamp(node.status.since),
-        "message": display_text(node.status.message),
+        "since": sanitize_timestamp(node.status.since),
+        "message": format_status_message(node.status.message),
         "platform": " ".join(filter(None, (description.platform.os, description.platform.architecture))),
         "engine": " ".join(filter(None, (description.engine.name, description.engine.version))),
         "drivers": ", ".join(description.drivers),
@@ -169,34 +175,34 @@ def _service(
     update = service.update_status
     argv = (*container.command, *container.args) if show_arguments else container.command[:1]
     own = [health_summary.Stand(each["wanted"], each["standing"], each["why"]) for _, each in tasks]
-    health, why = health_summary.service_health(service, status, own, errors, without_data)
+    health, why = health_summary.compute_service_health(service, status, own, errors, without_data)
     unsteady = sum(each["state"] == "running" and each["standing"] == health_summary.BAD for _, each in tasks)
     return {
         "id": service.id,
         "name": spec.annotations.name,
         "stack": spec.annotations.labels.get(STACK_LABEL, ""),
         "standing": health,
-        "why": display_text(why),
-        "mode": mode_name(spec),
+        "why": format_status_message(why),
+        "mode": get_service_mode_name(spec),
         "running": max(0, status.running - unsteady - (status.unknown if without_data else 0)),
         "desired": status.desired,
         "completed": status.completed if isinstance(spec.mode, ReplicatedJob | GlobalJob) else None,
-        "runs": container.image or _cut(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
+        "runs": container.image or _truncate_text(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
         "ports": [[port.published_port, port.target_port, port.protocol.value] for port in ports],
-        "websites": _websites(ports, spec.annotations.labels),
-        "certificate": next(iter(storage_view.certificates_of(spec)), ""),
-        "schedule": jobs.job(service, tasks, now),
+        "websites": _build_http_port_urls(ports, spec.annotations.labels),
+        "certificate": next(iter(storage_view.list_tls_secret_names(spec)), ""),
+        "schedule": jobs.summarize_job(service, tasks, now),
         "update": ""
         if update is None
-        else display_text(health_summary.format_update_message(update.message)) or update.state.value,
-        "update_started": 0 if update is None else valid_timestamp(update.started_at),
+        else format_status_message(health_summary.format_update_message(update.message)) or update.state.value,
+        "update_started": 0 if update is None else sanitize_timestamp(update.started_at),
         "version": service.spec_version,
         "changed": service.meta.version,
         "reach": service_host_access(service),
     }
 
 
-def _websites(ports: Iterable[PortConfig], labels: Mapping[str, str]) -> Json:
+def _build_http_port_urls(ports: Iterable[PortConfig], labels: Mapping[str, str]) -> Json:
     """Return the URL of each HTTP port, with its scheme and, if it routes by them, its first hostname and path."""
     found = {}
     for port in ports:
@@ -219,12 +225,12 @@ def _task(task: Task, services: Mapping[ServiceId, Service], names: Mapping[Node
         "slot": task.slot,
         "node": task.node_id or "",
         "node_name": node_name,
-        "state": state_name(task.status.state),
-        "standing": health_summary.task_health(task, why, now),
-        "wanted": health_summary.is_wanted(task),
+        "state": get_task_state_name(task.status.state),
+        "standing": health_summary.compute_task_health(task, why, now),
+        "wanted": health_summary.should_task_run(task),
         "why": why,
         "attempt": task.attempt,
-        "since": valid_timestamp(task.status.timestamp),
-        "created": valid_timestamp(task.meta.created_at),
+        "since": sanitize_timestamp(task.status.timestamp),
+        "created": sanitize_timestamp(task.meta.created_at),
         "version": task.spec_version,
     }

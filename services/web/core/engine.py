@@ -17,14 +17,14 @@ _ENDS_CONNECTION = b"close"
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class SocketPeerCredentials:
     """The credentials of the process at the other end of a local socket."""
 
     uid: int
     groups: Collection[int]
 
 
-def permits(mode: int, owner: int, group: int, peer: Peer, wanted: int) -> bool:
+def file_mode_permits(mode: int, owner: int, group: int, peer: SocketPeerCredentials, wanted: int) -> bool:
     """Return whether a file's mode grants a peer read (4), write (2), or execute (1) permission."""
     shift = 6 if peer.uid == owner else 3 if group in peer.groups else 0
     return peer.uid == 0 or bool(mode >> shift & wanted)

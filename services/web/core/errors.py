@@ -27,11 +27,11 @@ class NetworkNameTaken(AlreadyExists):
     """A network with this name already exists. Docker's daemon reports this error without an RPC code."""
 
 
-class PredefinedNetwork(PermissionDenied):
+class PredefinedNetworkError(PermissionDenied):
     """The operation isn't allowed on a predefined network. Docker's daemon reports this error without an RPC code."""
 
 
-class WrongNode(Unavailable):
+class WrongNodeStateError(Unavailable):
     """This node isn't in the state that the request requires, and waiting for the cluster won't change that."""
 
 
@@ -47,7 +47,7 @@ _STATUS: tuple[tuple[type[SwarmError], int, str], ...] = (
     (NetworkNameTaken, 409, ""),
     (AlreadyExists, 409, "AlreadyExists"),
     (Conflict, 500, "Unknown"),
-    (PredefinedNetwork, 403, ""),
+    (PredefinedNetworkError, 403, ""),
     (PermissionDenied, 403, "PermissionDenied"),
     (Unauthenticated, 401, "Unauthenticated"),
     (ResourceExhausted, 503, "ResourceExhausted"),
@@ -79,7 +79,7 @@ def to_http_error(error: SwarmError) -> tuple[int, str]:
     return 500, f"rpc error: code = Internal desc = {error}"
 
 
-def no_leader(missing: str) -> NoLeader:
+def make_no_leader_error(missing: str) -> NoLeader:
     return NoLeader(
         "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half"
         " of the managers are online."
@@ -87,9 +87,9 @@ def no_leader(missing: str) -> NoLeader:
     )
 
 
-def not_a_manager(managers: Iterable[str]) -> WrongNode:
+def make_not_a_manager_error(managers: Iterable[str]) -> WrongNodeStateError:
     known = ", ".join(managers)
-    return WrongNode(
+    return WrongNodeStateError(
         "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run"
         " this command on a manager node"
         + (f" ({known})" if known else "")
@@ -97,22 +97,22 @@ def not_a_manager(managers: Iterable[str]) -> WrongNode:
     )
 
 
-def part_of_a_swarm(state_dir: str, command: str) -> WrongNode:
-    return WrongNode(
+def make_already_in_swarm_error(state_dir: str, command: str) -> WrongNodeStateError:
+    return WrongNodeStateError(
         f"This node is already part of a swarm. On its host, run `supervisor leave --state-dir {state_dir}` to "
         f"leave, and then `{command}` to start or join another one."
     )
 
 
-def not_found(noun: str, ref: str) -> NotFound:
+def make_not_found_error(noun: str, ref: str) -> NotFound:
     return NotFound(f"{noun} {ref} not found")
 
 
-def name_taken(noun: str, name: str) -> AlreadyExists:
+def make_name_conflict_error(noun: str, name: str) -> AlreadyExists:
     return AlreadyExists(f"name conflicts with an existing object: {noun} {name} already exists")
 
 
-def in_use(noun: str, name: str, error: InvalidArgument) -> InvalidArgument:
+def make_in_use_error(noun: str, name: str, error: InvalidArgument) -> InvalidArgument:
     """Return Docker's error for an object that services still use.
 
     The service names are parsed from the reason of ``error``, which has the form ``… is used by services a, b``.
@@ -121,7 +121,7 @@ def in_use(noun: str, name: str, error: InvalidArgument) -> InvalidArgument:
     return InvalidArgument(f"{noun} '{name}' is in use by the following {kind}: {users}") if users else error
 
 
-def only_labels(noun: str, error: InvalidArgument) -> InvalidArgument:
+def make_immutable_data_error(noun: str, error: InvalidArgument) -> InvalidArgument:
     """Return Docker's error for changing the data of a secret or config, with a hint.
 
     Other errors are returned unchanged.

@@ -11,7 +11,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, GOOD, WAIT
 from swarmbus.spec.json import Json
-from swarmbus.web.core.times import valid_timestamp
+from swarmbus.web.core.times import sanitize_timestamp
 
 RUNS_MAX = 10
 UPCOMING_MAX = 6
@@ -21,7 +21,7 @@ _EVERY_DAY = "every day"
 _MORNING, _EVENING = 6, 21
 
 
-def job(service: Service, tasks: Iterable[tuple[Task, Json]], now: float) -> Json | None:
+def summarize_job(service: Service, tasks: Iterable[tuple[Task, Json]], now: float) -> Json | None:
     """Return a job's schedule and recent runs, or None if the service isn't a job.
 
     ``tasks`` pairs each task with its JSON entry in the dashboard state.
@@ -34,44 +34,45 @@ def job(service: Service, tasks: Iterable[tuple[Task, Json]], now: float) -> Jso
         "words": "once" if schedule is None else describe_cron(schedule.cron),
         "cron": "" if schedule is None else schedule.cron,
         "zone": "" if schedule is None else schedule.time_zone,
-        "next": 0 if schedule is None else next_run(schedule, now),
-        "runs": _runs(tasks),
+        "next": 0 if schedule is None else compute_next_run_time(schedule, now),
+        "runs": _summarize_job_runs(tasks),
     }
 
 
-def next_run(schedule: CronSchedule, now: float) -> float:
+def compute_next_run_time(schedule: CronSchedule, now: float) -> float:
     """Return the next time that a schedule is due, or 0 if it is never due."""
     if schedule.suspended:
         return 0
-    return parse_cron(schedule.cron).next_after(now, parse_zone(schedule.time_zone)) or 0
+    return parse_cron(schedule.cron).next_due_time(now, parse_zone(schedule.time_zone)) or 0
 
 
-def _runs(tasks: Iterable[tuple[Task, Json]]) -> list[Json]:
+def _summarize_job_runs(tasks: Iterable[tuple[Task, Json]]) -> list[Json]:
     """Return the recorded runs, newest first. The last task in each slot or on each node determines a run's result."""
     found: defaultdict[int, dict[object, tuple[Task, Json]]] = defaultdict(dict)
     started_at: dict[int, float] = {}
     for task, row in sorted(tasks, key=lambda each: (each[0].meta.created_at, each[0].attempt, each[0].id)):
         found[task.job_iteration][task.slot or task.node_id] = (task, row)
-        started_at.setdefault(task.job_iteration, valid_timestamp(task.meta.created_at))
+        started_at.setdefault(task.job_iteration, sanitize_timestamp(task.meta.created_at))
     return [
-        _run(started_at[number], tuple(found[number].values())) for number in sorted(found, reverse=True)[:RUNS_MAX]
+        _summarize_job_run(started_at[number], tuple(found[number].values()))
+        for number in sorted(found, reverse=True)[:RUNS_MAX]
     ]
 
 
-def _run(started_at: float, last: Sequence[tuple[Task, Json]]) -> Json:
+def _summarize_job_run(started_at: float, last: Sequence[tuple[Task, Json]]) -> Json:
     failed = [row for _, row in last if row["standing"] == BAD]
     is_over = all(task.status.state.terminal for task, _ in last)
     return {
         "at": started_at,
         "standing": BAD if failed else GOOD if is_over else WAIT,
         "why": failed[0]["why"] if failed else "",
-        "took": max(0.0, max(valid_timestamp(task.status.timestamp) for task, _ in last) - started_at)
+        "took": max(0.0, max(sanitize_timestamp(task.status.timestamp) for task, _ in last) - started_at)
         if is_over
         else 0,
     }
 
 
-def upcoming(services: Iterable[Json], volumes: Iterable[Json]) -> list[Json]:
+def list_upcoming_runs(services: Iterable[Json], volumes: Iterable[Json]) -> list[Json]:
     """Return the upcoming scheduled runs, earliest first. Both arguments are in the format of the dashboard state."""
     by_backup_job = {volume["backup"]["job"]: volume for volume in volumes if volume["backup"]}
     found = []

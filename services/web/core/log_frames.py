@@ -9,7 +9,7 @@ from urllib.parse import quote_plus
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import LogStream
-from swarmbus.web.core.times import rfc3339
+from swarmbus.web.core.times import format_rfc3339
 
 _NUMBER = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
 MULTIPLEXED = "application/vnd.docker.multiplexed-stream"
@@ -19,7 +19,7 @@ _SYSTEM_ERROR = 3
 _SWARM = "com.docker.swarm"
 
 
-def log_bytes(line: LogLine, *, timestamps: bool, details: Mapping[str, str] | None, tty: bool) -> bytes:
+def encode_log_line(line: LogLine, *, timestamps: bool, details: Mapping[str, str] | None, tty: bool) -> bytes:
     """Encode a log line. If ``details`` isn't None, prefix the line with them and with its node, service, and task IDs."""
     text = line.data if line.unfinished else line.data + (b"\r\n" if tty else b"\n")
     if details is not None:
@@ -28,24 +28,24 @@ def log_bytes(line: LogLine, *, timestamps: bool, details: Mapping[str, str] | N
         prefix = ",".join(f"{quote_plus(name)}={quote_plus(facts[name])}" for name in sorted(facts))
         text = prefix.encode() + b" " + text
     if timestamps:
-        text = rfc3339(line.timestamp).encode() + b" " + text
-    return text if tty else _framed(_NUMBER[line.stream], text)
+        text = format_rfc3339(line.timestamp).encode() + b" " + text
+    return text if tty else _encode_frame(_NUMBER[line.stream], text)
 
 
-def error_bytes(cause: str, *, tty: bool) -> bytes:
+def encode_stream_error(cause: str, *, tty: bool) -> bytes:
     """Encode the final error message of an incomplete log stream."""
     text = f"Error grabbing logs: {cause}\n".encode()
-    return text if tty else _framed(_SYSTEM_ERROR, text)
+    return text if tty else _encode_frame(_SYSTEM_ERROR, text)
 
 
-def _framed(stream: int, text: bytes) -> bytes:
+def _encode_frame(stream: int, text: bytes) -> bytes:
     return struct.pack(">BxxxL", stream, len(text)) + text
 
 
-def details_of(task: TaskSpec) -> dict[str, str]:
+def get_log_details(task: TaskSpec) -> dict[str, str]:
     """Return the details that the log driver options ``labels=a,b`` and ``env=C`` add to each line."""
     options, container = task.log_driver.options, task.container
-    known = dict(_pairs(container.env)), container.labels
+    known = dict(_parse_key_value_pairs(container.env)), container.labels
     return {
         name: values[name]
         for option, values in zip(("env", "labels"), known, strict=True)
@@ -54,7 +54,7 @@ def details_of(task: TaskSpec) -> dict[str, str]:
     }
 
 
-def _pairs(lines: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _parse_key_value_pairs(lines: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     for line in lines:
         name, _, value = line.partition("=")
         yield name, value

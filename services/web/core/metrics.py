@@ -13,7 +13,7 @@ from swarmbus.kit.model.states import NodeState, Role, TaskState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Inventory:
+class ClusterMetricsInput:
     node_id: str
     cluster_id: str
     nodes: tuple[Node, ...]
@@ -23,7 +23,7 @@ class Inventory:
     configs: int
 
 
-def families(inventory: Inventory) -> list[MetricFamily]:
+def build_metric_families(inventory: ClusterMetricsInput) -> list[MetricFamily]:
     own = next((node for node in inventory.nodes if node.id == inventory.node_id), None)
     leads = own is not None and own.manager_status is not None and own.manager_status.leader
     tasks: Counter[TaskState] = Counter()
@@ -33,36 +33,40 @@ def families(inventory: Inventory) -> list[MetricFamily]:
     nodes = Counter(node.status.state for node in present)
     running = {each.service_id: each.tasks for each in inventory.tasks if each.state is TaskState.RUNNING}
     return [
-        _gauge("swarm_manager_leader", "Whether this manager is the leader", {(): leads}),
-        _gauge("swarm_manager_nodes", "Nodes by state", {(s.name.lower(),): nodes[s] for s in NodeState}, "state"),
-        _gauge(
+        _build_gauge_family("swarm_manager_leader", "Whether this manager is the leader", {(): leads}),
+        _build_gauge_family(
+            "swarm_manager_nodes", "Nodes by state", {(s.name.lower(),): nodes[s] for s in NodeState}, "state"
+        ),
+        _build_gauge_family(
             "swarmbus_nodes_archived",
             "Workers that were archived after a long absence; no other metric counts them",
             {(): len(inventory.nodes) - len(present)},
         ),
-        _gauge(
+        _build_gauge_family(
             "swarm_manager_tasks_total",
             "Tasks by observed state",
             {(s.name.lower(),): tasks[s] for s in TaskState if s is not TaskState.REMOVE},
             "state",
         ),
-        _gauge("swarm_manager_services_total", "Services", {(): len(inventory.services)}),
-        _gauge("swarm_manager_secrets_total", "Secrets", {(): inventory.secrets}),
-        _gauge("swarm_manager_configs_total", "Configs", {(): inventory.configs}),
-        _gauge("swarm_node_info", "This node", {(inventory.cluster_id, inventory.node_id): 1}, "swarm_id", "node_id"),
-        _gauge("swarm_node_manager", "Whether this node is a manager", {(): _manages(own)}),
-        _gauge(
+        _build_gauge_family("swarm_manager_services_total", "Services", {(): len(inventory.services)}),
+        _build_gauge_family("swarm_manager_secrets_total", "Secrets", {(): inventory.secrets}),
+        _build_gauge_family("swarm_manager_configs_total", "Configs", {(): inventory.configs}),
+        _build_gauge_family(
+            "swarm_node_info", "This node", {(inventory.cluster_id, inventory.node_id): 1}, "swarm_id", "node_id"
+        ),
+        _build_gauge_family("swarm_node_manager", "Whether this node is a manager", {(): _is_manager(own)}),
+        _build_gauge_family(
             "swarmbus_managers_reachable",
             "Managers that their peers can reach",
-            {(): sum(map(_reachable, inventory.nodes))},
+            {(): sum(map(_is_reachable_manager, inventory.nodes))},
         ),
-        _gauge(
+        _build_gauge_family(
             "swarmbus_service_tasks_running",
             "Running tasks by service",
             {(each.spec.annotations.name,): running.get(each.id, 0) for each in inventory.services},
             "service",
         ),
-        _gauge(
+        _build_gauge_family(
             "swarmbus_certificate_expiry_seconds",
             "Expiry time of a node's certificate, in seconds since the epoch",
             {(node.description.hostname,): round(node.certificate.not_after) for node in present},
@@ -71,14 +75,14 @@ def families(inventory: Inventory) -> list[MetricFamily]:
     ]
 
 
-def _manages(node: Node | None) -> bool:
+def _is_manager(node: Node | None) -> bool:
     return node is not None and node.role is Role.MANAGER
 
 
-def _reachable(node: Node) -> bool:
+def _is_reachable_manager(node: Node) -> bool:
     return node.manager_status is not None and node.manager_status.reachability.value == "reachable"
 
 
-def _gauge(name: str, text: str, values: Mapping[tuple[str, ...], int], *labels: str) -> MetricFamily:
+def _build_gauge_family(name: str, text: str, values: Mapping[tuple[str, ...], int], *labels: str) -> MetricFamily:
     samples = tuple(MetricSample(value=value, labels=each) for each, value in values.items())
     return MetricFamily(name=name, text=text, kind="gauge", labels=labels, samples=samples)

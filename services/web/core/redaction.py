@@ -29,10 +29,10 @@ _PLAIN = frozenset({str, int, float, bool, type(None)})
 
 def redact(value: Any) -> Any:
     """Return a JSON value with the same structure and its sensitive values redacted."""
-    return _redact(value, "", {})
+    return _redact_value(value, "", {})
 
 
-def _redact(value: Any, key: str, seen: dict[int, Json]) -> Any:
+def _redact_value(value: Any, key: str, seen: dict[int, Json]) -> Any:
     """Redact the value that is stored under ``key``.
 
     ``seen`` caches the results for objects that appear more than once, because tasks share templates and networks.
@@ -40,7 +40,7 @@ def _redact(value: Any, key: str, seen: dict[int, Json]) -> Any:
     if isinstance(value, dict):
         if key in _MAPPINGS:
             return dict.fromkeys(value, REDACTED)
-        return seen[id(value)] if id(value) in seen else _object(value, seen)
+        return seen[id(value)] if id(value) in seen else _redact_object(value, seen)
     match value:
         case list() if key in _LINES:
             return [f"{line.partition('=')[0]}={REDACTED}" for line in value]
@@ -49,18 +49,18 @@ def _redact(value: Any, key: str, seen: dict[int, Json]) -> Any:
         case list() if key in _ARGUMENTS:
             return [REDACTED] * bool(value)
         case list():
-            return [each if each.__class__ in _PLAIN else _redact(each, "", seen) for each in value]
+            return [each if each.__class__ in _PLAIN else _redact_value(each, "", seen) for each in value]
         case str() if key in _DATA:
             return _REDACTED_DATA
         case _:
             return value
 
 
-def _object(value: Json, seen: dict[int, Json]) -> Json:
+def _redact_object(value: Json, seen: dict[int, Json]) -> Json:
     redacted = seen[id(value)] = value.copy()
     for name, each in value.items():
         if each and (each.__class__ not in _PLAIN or name in _DATA):
-            redacted[name] = _redact(each, name, seen)
+            redacted[name] = _redact_value(each, name, seen)
     return redacted
 
 

@@ -26,7 +26,7 @@ class ResourceUsage:
         if before is not None and measured.at > before.at:
             self._cpus[task] = max(0.0, measured.cpu_s - before.cpu_s) / (measured.at - before.at)
 
-    def retain(self, tasks: Iterable[TaskId]) -> None:
+    def retain_only_tasks(self, tasks: Iterable[TaskId]) -> None:
         """Discard the measurements of all other tasks."""
         for gone in self._last.keys() - set(tasks):
             del self._last[gone]

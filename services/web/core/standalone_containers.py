@@ -18,8 +18,8 @@ from swarmbus.kit.model.networking.engine_names import (
     NAME_LABEL,
     NETWORK_LABEL,
     STANDALONE_LABEL,
-    engine_network,
     is_cluster_network,
+    to_engine_network_name,
 )
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
 from swarmbus.kit.model.specs import NetworkAttachmentConfig
@@ -32,33 +32,33 @@ _ADDRESSES = ("IPv4Address", "IPv6Address")
 
 def networks_of_container(wanted: Json) -> tuple[str, ...]:
     """Return the user-defined networks of a new container, by the names in its request."""
-    mode = str(_part(wanted, "HostConfig").get("NetworkMode") or "")
-    names = dict.fromkeys((mode, *map(str, _endpoints(wanted))))
+    mode = str(_get_dict_field(wanted, "HostConfig").get("NetworkMode") or "")
+    names = dict.fromkeys((mode, *map(str, _get_endpoints_config(wanted))))
     own = {*ENGINE_BUILTIN_NETWORKS, "", "default"}
     return tuple(name for name in names if name not in own and not name.startswith(_OTHER_CONTAINERS))
 
 
-def admission_request(wanted: Json, name: str, networks: Iterable[str]) -> AttachContainer:
+def build_attach_request(wanted: Json, name: str, networks: Iterable[str]) -> AttachContainer:
     """Return the cluster admission request for a new container."""
-    host, endpoints = _part(wanted, "HostConfig"), _endpoints(wanted)
+    host, endpoints = _get_dict_field(wanted, "HostConfig"), _get_endpoints_config(wanted)
     return AttachContainer(
-        networks=tuple(attachment(each, endpoints.get(each)) for each in networks),
+        networks=tuple(parse_network_attachment(each, endpoints.get(each)) for each in networks),
         name=name.lstrip("/"),
         image=str(wanted.get("Image") or ""),
         hostname=str(wanted.get("Hostname") or ""),
-        name_servers=_strings(host, "Dns"),
-        dns_search=_strings(host, "DnsSearch"),
-        dns_options=_strings(host, "DnsOptions"),
+        name_servers=_get_string_list_field(host, "Dns"),
+        dns_search=_get_string_list_field(host, "DnsSearch"),
+        dns_options=_get_string_list_field(host, "DnsOptions"),
     )
 
 
-def attachment(network: str, endpoint: object) -> NetworkAttachmentConfig:
+def parse_network_attachment(network: str, endpoint: object) -> NetworkAttachmentConfig:
     """Return a container's requested attachment to a network, with any addresses that it specifies."""
     config = endpoint if isinstance(endpoint, Mapping) else {}
-    addresses = _part(config, "IPAMConfig")
+    addresses = _get_dict_field(config, "IPAMConfig")
     return NetworkAttachmentConfig(
         target=NetworkId(network),
-        aliases=_strings(config, "Aliases"),
+        aliases=_get_string_list_field(config, "Aliases"),
         addresses=tuple(str(addresses[key]) for key in _ADDRESSES if addresses.get(key)),
     )
 
@@ -71,19 +71,19 @@ def engine_create_request(
     ``attachments`` has the allocated attachments, by the network names in the request. ``resolver`` is the path of the
     container's resolv.conf on the node, or empty if there is none.
     """
-    host, endpoints = {**_part(wanted, "HostConfig")}, {**_endpoints(wanted)}
+    host, endpoints = {**_get_dict_field(wanted, "HostConfig")}, {**_get_endpoints_config(wanted)}
     mode = str(host.get("NetworkMode") or "")
     if mode in attachments:
-        host["NetworkMode"] = engine_network(attachments[mode].network_id)
+        host["NetworkMode"] = to_engine_network_name(attachments[mode].network_id)
         endpoints.setdefault(mode, None)
     servers = [each.name_server for each in attachments.values() if each.name_server]
-    if resolver and set(networks_of_container(wanted)) == attachments.keys() and not _has_resolver(host):
-        host["Mounts"] = [*_list(host, "Mounts"), {"Type": "bind", "Source": resolver, "Target": RESOLVER}]
+    if resolver and set(networks_of_container(wanted)) == attachments.keys() and not _has_resolv_conf_mount(host):
+        host["Mounts"] = [*_get_list_field(host, "Mounts"), {"Type": "bind", "Source": resolver, "Target": RESOLVER}]
     elif servers:
         # Use only the cluster's DNS server, which forwards other queries to the servers that the user specified.
         host["Dns"] = servers[:1]
     joined = {
-        engine_network(attachments[name].network_id) if name in attachments else name: endpoint_on(
+        to_engine_network_name(attachments[name].network_id) if name in attachments else name: build_endpoint_settings(
             attachments.get(name), config
         )
         for name, config in endpoints.items()
@@ -91,12 +91,12 @@ def engine_create_request(
     return {
         **wanted,
         "HostConfig": host,
-        "Labels": {**_part(wanted, "Labels"), **labels},
+        "Labels": {**_get_dict_field(wanted, "Labels"), **labels},
         "NetworkingConfig": {"EndpointsConfig": joined},
     }
 
 
-def endpoint_on(allocated: ContainerAttachment | None, config: object) -> object:
+def build_endpoint_settings(allocated: ContainerAttachment | None, config: object) -> object:
     """Return the engine's endpoint settings for a container's network attachment.
 
     Aliases on overlay networks are omitted, so that the cluster's DNS resolves them. The engine's DNS would return only
@@ -106,7 +106,7 @@ def endpoint_on(allocated: ContainerAttachment | None, config: object) -> object
         return config
     known = config if isinstance(config, Mapping) else {}
     addresses = {f"IPv{ip_address(each).version}Address": each for each in allocated.addresses}
-    aliases = [] if allocated.name_server else [*_strings(known, "Aliases")]
+    aliases = [] if allocated.name_server else [*_get_string_list_field(known, "Aliases")]
     return {**known, "Aliases": aliases, "IPAMConfig": addresses}
 
 
@@ -115,7 +115,7 @@ def engine_network_name(ref: str, networks: Iterable[Json]) -> str:
     it.
     """
     for each in networks:
-        labels = _part(each, "Labels")
+        labels = _get_dict_field(each, "Labels")
         if ref in {labels.get(NETWORK_LABEL), labels.get(NAME_LABEL)}:
             return str(each["Name"])
     return ""
@@ -128,9 +128,11 @@ def with_cluster_network_names(container: Json, networks: Iterable[Json]) -> Jso
     choose the addresses.
     """
     engine_networks = {
-        each["Name"]: _part(each, "Labels") for each in networks if NETWORK_LABEL in _part(each, "Labels")
+        each["Name"]: _get_dict_field(each, "Labels")
+        for each in networks
+        if NETWORK_LABEL in _get_dict_field(each, "Labels")
     }
-    host, settings = _part(container, "HostConfig"), _part(container, "NetworkSettings")
+    host, settings = _get_dict_field(container, "HostConfig"), _get_dict_field(container, "NetworkSettings")
     mode = host.get("NetworkMode")
     joined = {
         engine_networks[name][NAME_LABEL] if name in engine_networks else name: (
@@ -138,7 +140,7 @@ def with_cluster_network_names(container: Json, networks: Iterable[Json]) -> Jso
             if name in engine_networks
             else endpoint
         )
-        for name, endpoint in _part(settings, "Networks").items()
+        for name, endpoint in _get_dict_field(settings, "Networks").items()
     }
     return {
         **container,
@@ -147,48 +149,50 @@ def with_cluster_network_names(container: Json, networks: Iterable[Json]) -> Jso
     }
 
 
-def labels_of(admitted: AttachContainerReply) -> Json:
+def build_attachment_labels(admitted: AttachContainerReply) -> Json:
     """Return the labels that record a container's attachments."""
-    attachments = msgspec.json.encode({engine_network(each.network_id): each for each in admitted.places}).decode()
+    attachments = msgspec.json.encode(
+        {to_engine_network_name(each.network_id): each for each in admitted.places}
+    ).decode()
     return {STANDALONE_LABEL: admitted.task_id, ATTACHMENTS_LABEL: attachments}
 
 
-def attachment_on(engine_name: str, container: Json) -> ContainerAttachment | None:
+def find_recorded_attachment(engine_name: str, container: Json) -> ContainerAttachment | None:
     """Return a container's recorded attachment to a cluster network, even if the container isn't connected now."""
-    encoded = _part(_part(container, "Config"), "Labels").get(ATTACHMENTS_LABEL)
+    encoded = _get_dict_field(_get_dict_field(container, "Config"), "Labels").get(ATTACHMENTS_LABEL)
     return msgspec.json.decode(encoded, type=dict[str, ContainerAttachment]).get(engine_name) if encoded else None
 
 
-def is_new(container: Json) -> bool:
+def is_never_started(container: Json) -> bool:
     """Return whether a container has never been started. Its attachments stay reserved until then."""
-    return _part(container, "State").get("Status") == "created"
+    return _get_dict_field(container, "State").get("Status") == "created"
 
 
 def task_if_last_network(engine_name: str, container: Json) -> TaskId | None:
     """Return the task that holds a container's attachments, if this is the container's only cluster network."""
-    joined = _part(_part(container, "NetworkSettings"), "Networks").keys() - {engine_name}
-    task_id = _part(_part(container, "Config"), "Labels").get(STANDALONE_LABEL)
+    joined = _get_dict_field(_get_dict_field(container, "NetworkSettings"), "Networks").keys() - {engine_name}
+    task_id = _get_dict_field(_get_dict_field(container, "Config"), "Labels").get(STANDALONE_LABEL)
     return TaskId(task_id) if task_id and not any(map(is_cluster_network, joined)) else None
 
 
-def _has_resolver(host: Json) -> bool:
-    targets = [each.get("Target") for each in _list(host, "Mounts") if isinstance(each, dict)]
-    return RESOLVER in targets or any(RESOLVER in bind.split(":") for bind in _strings(host, "Binds"))
+def _has_resolv_conf_mount(host: Json) -> bool:
+    targets = [each.get("Target") for each in _get_list_field(host, "Mounts") if isinstance(each, dict)]
+    return RESOLVER in targets or any(RESOLVER in bind.split(":") for bind in _get_string_list_field(host, "Binds"))
 
 
-def _endpoints(wanted: Json) -> Json:
-    return _part(_part(wanted, "NetworkingConfig"), "EndpointsConfig")
+def _get_endpoints_config(wanted: Json) -> Json:
+    return _get_dict_field(_get_dict_field(wanted, "NetworkingConfig"), "EndpointsConfig")
 
 
-def _part(value: Mapping[str, object], key: str) -> Json:
+def _get_dict_field(value: Mapping[str, object], key: str) -> Json:
     found = value.get(key)
     return found if isinstance(found, dict) else {}
 
 
-def _strings(value: Mapping[str, object], key: str) -> tuple[str, ...]:
-    return tuple(map(str, _list(value, key)))
+def _get_string_list_field(value: Mapping[str, object], key: str) -> tuple[str, ...]:
+    return tuple(map(str, _get_list_field(value, key)))
 
 
-def _list(value: Mapping[str, object], key: str) -> list[object]:
+def _get_list_field(value: Mapping[str, object], key: str) -> list[object]:
     found = value.get(key)
     return found if isinstance(found, list) else []

@@ -13,16 +13,16 @@ from msgspec import Struct
 
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE, LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.ingress import effective_port, ordered_certificates
+from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret
 from swarmbus.kit.model.objects import CertificateOrder, Config, Secret, Service, Volume
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of
-from swarmbus.kit.model.workloads.system_tasks import Backup, system_task
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
 from swarmbus.spec.json import Json
-from swarmbus.web.core.times import valid_timestamp
+from swarmbus.web.core.times import sanitize_timestamp
 
 
 class StorageObjects(Struct, frozen=True, kw_only=True):
@@ -40,19 +40,19 @@ class StorageObjects(Struct, frozen=True, kw_only=True):
 NO_STORAGE = StorageObjects()
 
 
-def certificates_of(spec: ServiceSpec) -> list[str]:
+def list_tls_secret_names(spec: ServiceSpec) -> list[str]:
     """Return the TLS secrets that a service's published ports serve."""
     ports = (effective_port(port, spec.annotations.labels).ingress for port in spec.endpoint.ports)
     return list(dict.fromkeys(ingress.tls_secret for ingress in ports if ingress.tls_secret))
 
 
-def storage_state(
+def build_storage_view(
     storage: StorageObjects, services: Sequence[Service], rows: Iterable[Json], names: Mapping[NodeId, str]
 ) -> Json:
     """Return the storage parts of the dashboard state. ``rows`` has the services in the format of that state."""
     service_rows = {each["id"]: each for each in rows}
     jobs = [service for service in services if service.spec.task.copies is not None]
-    tls_secrets = {service.name: found for service in services if (found := certificates_of(service.spec))}
+    tls_secrets = {service.name: found for service in services if (found := list_tls_secret_names(service.spec))}
     used: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for service in services:
         container = service.spec.task.container
@@ -71,23 +71,27 @@ def storage_state(
     configs = (each for each in storage.configs if not each.superseded_by)
     return {
         "volumes": [
-            *_worst_first(_local_volume(each, storage.problems, jobs, service_rows, names) for each in storage.local),
-            *_worst_first(_cluster_volume(each, used["volume", each.name.lower()]) for each in storage.cluster_volumes),
+            *_sort_unhealthy_first(
+                _local_volume_to_json(each, storage.problems, jobs, service_rows, names) for each in storage.local
+            ),
+            *_sort_unhealthy_first(
+                _cluster_volume_to_json(each, used["volume", each.name.lower()]) for each in storage.cluster_volumes
+            ),
         ],
-        "secrets": [_payload(each, used["secret", each.name.lower()]) for each in present],
-        "configs": [_payload(each, used["config", each.name.lower()]) for each in configs],
-        "certificates": _certificate_states(
+        "secrets": [_secret_or_config_to_json(each, used["secret", each.name.lower()]) for each in present],
+        "configs": [_secret_or_config_to_json(each, used["config", each.name.lower()]) for each in configs],
+        "certificates": _build_certificate_statuses(
             storage, services, {name for some in tls_secrets.values() for name in some}
         ),
     }
 
 
-def _worst_first(volumes: Iterable[Json]) -> list[Json]:
+def _sort_unhealthy_first(volumes: Iterable[Json]) -> list[Json]:
     return sorted(volumes, key=lambda each: (RANKS[each["standing"]] > RANKS[WARN], each["name"], each["node_name"]))
 
 
-def _payload(payload: Secret | Config, used_by: Sequence[str]) -> Json:
-    updated = valid_timestamp(payload.meta.created_at)
+def _secret_or_config_to_json(payload: Secret | Config, used_by: Sequence[str]) -> Json:
+    updated = sanitize_timestamp(payload.meta.created_at)
     return {
         "id": payload.id,
         "name": payload.name,
@@ -97,7 +101,7 @@ def _payload(payload: Secret | Config, used_by: Sequence[str]) -> Json:
     }
 
 
-def _local_volume(
+def _local_volume_to_json(
     entry: LocalVolumeEntry,
     problems: Iterable[VolumeProblem],
     jobs: Iterable[Service],
@@ -106,10 +110,14 @@ def _local_volume(
 ) -> Json:
     volume = entry.volume
     node = names.get(volume.node_id, "")
-    key = key_of(volume.held)
-    problem = next((each for each in problems if is_about(each, volume.name, node)), None) if volume.kept else None
-    job = next((each for each in jobs if _backs_up(each, key)), None) if volume.kept else None
-    backup = None if job is None else _backup(job, service_rows.get(job.id), entry.backup_state)
+    key = get_volume_key(volume.held)
+    problem = (
+        next((each for each in problems if is_problem_about_volume(each, volume.name, node)), None)
+        if volume.kept
+        else None
+    )
+    job = next((each for each in jobs if _is_backup_job_for_volume(each, key)), None) if volume.kept else None
+    backup = None if job is None else _build_backup_status(job, service_rows.get(job.id), entry.backup_state)
     health, why, remedy = (DONE if backup is None else GOOD), "", ""
     if problem is not None:
         health, why, remedy = (BAD if problem.tasks else WARN), problem.what, problem.mend
@@ -131,17 +139,17 @@ def _local_volume(
     }
 
 
-def is_about(problem: VolumeProblem, name: str, node: str) -> bool:
+def is_problem_about_volume(problem: VolumeProblem, name: str, node: str) -> bool:
     """Return whether a problem concerns this volume. One problem can concern several volumes on any nodes."""
     return name in problem.volume.split(", ") and problem.node in {node, ""}
 
 
-def _backs_up(job: Service, key: VolumeKey) -> bool:
-    backup = system_task(job.spec)
+def _is_backup_job_for_volume(job: Service, key: VolumeKey) -> bool:
+    backup = classify_system_task(job.spec)
     return isinstance(backup, Backup) and backup.volume == key
 
 
-def _backup(job: Service, job_row: Json | None, state: str) -> Json:
+def _build_backup_status(job: Service, job_row: Json | None, state: str) -> Json:
     """Return a volume's backup status, with its job and its most recent snapshots."""
     saved = () if job.job_status is None or state in BACKUPS_UNUSABLE else job.job_status.saved[::-1]
     schedule = (job_row or {}).get("schedule") or {}
@@ -150,14 +158,14 @@ def _backup(job: Service, job_row: Json | None, state: str) -> Json:
         "unusable": state if state in BACKUPS_UNUSABLE else "",
         "words": schedule.get("words", ""),
         "next": schedule.get("next", 0),
-        "last": valid_timestamp(saved[0].at) if saved else 0,
+        "last": sanitize_timestamp(saved[0].at) if saved else 0,
         "standing": (job_row or {}).get("standing", GOOD),
         "why": (job_row or {}).get("why", ""),
-        "saved": [{"id": each.id, "at": valid_timestamp(each.at), "size": each.size_bytes} for each in saved],
+        "saved": [{"id": each.id, "at": sanitize_timestamp(each.at), "size": each.size_bytes} for each in saved],
     }
 
 
-def _cluster_volume(volume: Volume, used_by: Sequence[str]) -> Json:
+def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str]) -> Json:
     driver = volume.spec.driver.name
     is_created = volume.info is not None and bool(volume.info.volume_id)
     return {
@@ -176,11 +184,13 @@ def _cluster_volume(volume: Volume, used_by: Sequence[str]) -> Json:
     }
 
 
-def _certificate_states(storage: StorageObjects, services: Iterable[Service], secret_names: Iterable[str]) -> Json:
+def _build_certificate_statuses(
+    storage: StorageObjects, services: Iterable[Service], secret_names: Iterable[str]
+) -> Json:
     """Return the status of the certificate in each TLS secret in use: issued, pending, or failed."""
     secrets_by_name = {each.name.lower(): each for each in storage.secrets if not each.superseded_by}
     orders = {each.secret.lower(): each for each in storage.orders}
-    ordered = {secret for service in services for secret in ordered_certificates(service.spec)}
+    ordered = {secret for service in services for secret in get_acme_hosts_by_secret(service.spec)}
     found: Json = {}
     for name in secret_names:
         secret, order = secrets_by_name.get(name.lower()), orders.get(name.lower())
@@ -188,7 +198,7 @@ def _certificate_states(storage: StorageObjects, services: Iterable[Service], se
         found[name] = {
             "standing": WARN if problem else GOOD if secret else WAIT,
             "why": problem,
-            "since": 0 if secret is None else valid_timestamp(secret.meta.created_at),
+            "since": 0 if secret is None else sanitize_timestamp(secret.meta.created_at),
             "renewed": name.lower() in ordered,
         }
     return found

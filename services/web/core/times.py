@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 from swarmbus.kit.errors import Problem
-from swarmbus.kit.model.languages.value_parsing import duration_s
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s
 from swarmbus.spec.json import BadRequest
 
 ZERO = "0001-01-01T00:00:00Z"
@@ -14,7 +14,7 @@ _LAST = 253_402_300_799.0
 """The end of the year 9999, the last representable date."""
 
 
-def valid_timestamp(seconds: float) -> float:
+def sanitize_timestamp(seconds: float) -> float:
     """Return a timestamp that a node reported, or 0 if it is unset or invalid.
 
     A node with a broken clock can report a value that can't be represented as a date or in JSON.
@@ -22,17 +22,17 @@ def valid_timestamp(seconds: float) -> float:
     return seconds if 0 < seconds <= _LAST else 0.0
 
 
-def rfc3339(seconds: float) -> str:
+def format_rfc3339(seconds: float) -> str:
     """Format a timestamp in UTC. An unset timestamp becomes Go's zero time."""
-    if not valid_timestamp(seconds):
+    if not sanitize_timestamp(seconds):
         return ZERO
     whole = int(seconds)
     nanos = round((seconds - whole) * 1e9) % 1_000_000_000
-    return f"{_second(whole)}.{nanos:09d}Z"
+    return f"{_format_whole_seconds(whole)}.{nanos:09d}Z"
 
 
 @lru_cache(maxsize=4096)  # Cache the result, because many tasks of a large cluster have timestamps in the same second.
-def _second(whole: int) -> str:
+def _format_whole_seconds(whole: int) -> str:
     return f"{datetime.fromtimestamp(whole, UTC):%Y-%m-%dT%H:%M:%S}"
 
 
@@ -58,4 +58,4 @@ def parse_time_or_age(text: str, path: str, now: float) -> float:
     try:
         return parse_time(text, path)
     except BadRequest:
-        return now - duration_s(text, path)
+        return now - parse_duration_s(text, path)

@@ -25,10 +25,10 @@ from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import GlobalJob, ServiceSpec
 from swarmbus.kit.model.states import NodeState, PublishMode, Reachability, Role, TaskState, UpdateState
 from swarmbus.spec.docker import to_docker
-from swarmbus.spec.json import Json, nanoseconds, without_empty
+from swarmbus.spec.json import Json, omit_empty_values, seconds_to_nanoseconds
 from swarmbus.web.core import tls_info
-from swarmbus.web.core.attachments import Networks
-from swarmbus.web.core.times import rfc3339
+from swarmbus.web.core.attachments import NetworkAddressFormatter
+from swarmbus.web.core.times import format_rfc3339
 
 DOCKER = "docker"
 _STATE_NAMES = {state: state.name.lower() for state in TaskState}
@@ -55,22 +55,22 @@ They aren't cluster settings, and each node's supervisor can override them.
 """
 
 
-def _head(object_id: str, meta: Meta) -> Json:
+def _build_metadata_fields(object_id: str, meta: Meta) -> Json:
     return {
         "ID": object_id,
         "Version": {"Index": meta.version},
-        "CreatedAt": rfc3339(meta.created_at),
-        "UpdatedAt": rfc3339(meta.updated_at),
+        "CreatedAt": format_rfc3339(meta.created_at),
+        "UpdatedAt": format_rfc3339(meta.updated_at),
     }
 
 
-def node(found: Node, root: RootCa) -> Json:
+def node_to_json(found: Node, root: RootCa) -> Json:
     description = found.description
     manager = found.manager_status
     return {
-        **_head(found.id, found.meta),
+        **_build_metadata_fields(found.id, found.meta),
         "Spec": {
-            **without_empty({"Name": found.spec.annotations.name}),
+            **omit_empty_values({"Name": found.spec.annotations.name}),
             "Labels": dict(found.spec.annotations.labels),
             "Role": found.spec.desired_role.value,
             "Availability": found.spec.availability.value,
@@ -78,13 +78,13 @@ def node(found: Node, root: RootCa) -> Json:
         "Description": {
             "Hostname": description.hostname,
             "Platform": {"Architecture": description.platform.architecture, "OS": description.platform.os},
-            "Resources": to_docker.resources(description.resources),
-            "Engine": _engine(description.engine),
-            "TLSInfo": tls_info.of_node(root, found.certificate),
+            "Resources": to_docker.resources_to_json(description.resources),
+            "Engine": _engine_description_to_json(description.engine),
+            "TLSInfo": tls_info.build_node_tls_info(root, found.certificate),
         },
         "Status": {
             "State": _NODE_STATES[found.status.state],
-            **without_empty({"Message": found.status.message}),
+            **omit_empty_values({"Message": found.status.message}),
             "Addr": found.status.addr,
         },
         **(
@@ -92,7 +92,7 @@ def node(found: Node, root: RootCa) -> Json:
             if manager is None
             else {
                 "ManagerStatus": {
-                    **without_empty({"Leader": manager.leader}),
+                    **omit_empty_values({"Leader": manager.leader}),
                     "Reachability": Reachability(manager.reachability).value,
                     "Addr": found.remote_addr,
                 }
@@ -101,26 +101,28 @@ def node(found: Node, root: RootCa) -> Json:
     }
 
 
-def _engine(found: EngineDescription) -> Json:
+def _engine_description_to_json(found: EngineDescription) -> Json:
     """Return the engine description.
 
     Docker has no field for an engine's name, so the name of an engine other than Docker is prepended to its version.
     """
     version = found.version if found.name in {"", DOCKER} else f"{found.name} {found.version}".strip()
     plugins = [{"Type": kind, "Name": name} for kind, _, name in (each.partition("/") for each in found.plugins)]
-    return {**without_empty({"EngineVersion": version, "Labels": dict(found.labels)}), "Plugins": plugins}
+    return {**omit_empty_values({"EngineVersion": version, "Labels": dict(found.labels)}), "Plugins": plugins}
 
 
-def service(found: Service, networks: Networks, status: ServiceStatus | None = None, *, defaults: bool = False) -> Json:
+def service_to_json(
+    found: Service, networks: NetworkAddressFormatter, status: ServiceStatus | None = None, *, defaults: bool = False
+) -> Json:
     ports = found.endpoint.ports if found.endpoint is not None else ()
     host_ports = [each for each in found.spec.endpoint.ports if each.publish_mode is PublishMode.HOST]
-    virtual = networks.virtual_ips(found.endpoint.virtual_ips if found.endpoint is not None else ())
+    virtual = networks.format_virtual_ips(found.endpoint.virtual_ips if found.endpoint is not None else ())
     result: Json = {
-        **_head(found.id, found.meta),
+        **_build_metadata_fields(found.id, found.meta),
         "Spec": to_docker.service_spec(found.spec, defaults=defaults),
         "Endpoint": {
-            "Spec": to_docker.endpoint_spec(found.spec.endpoint),
-            **without_empty(
+            "Spec": to_docker.endpoint_spec_to_json(found.spec.endpoint),
+            **omit_empty_values(
                 {"Ports": [*map(to_docker.port, dict.fromkeys((*ports, *host_ports)))], "VirtualIPs": virtual}
             ),
         },
@@ -131,14 +133,14 @@ def service(found: Service, networks: Networks, status: ServiceStatus | None = N
     if update is not None:
         result["UpdateStatus"] = {
             "State": _UPDATE_STATES[update.state],
-            "StartedAt": rfc3339(update.started_at),
-            **({"CompletedAt": rfc3339(update.completed_at)} if update.completed_at else {}),
+            "StartedAt": format_rfc3339(update.started_at),
+            **({"CompletedAt": format_rfc3339(update.completed_at)} if update.completed_at else {}),
             "Message": update.message,
         }
     if found.job_status is not None:
         result["JobStatus"] = {
             "JobIteration": {"Index": found.job_status.iteration},
-            "LastExecution": rfc3339(found.job_status.last_execution),
+            "LastExecution": format_rfc3339(found.job_status.last_execution),
         }
     if status is not None:
         # For a global job, exclude completed tasks from the desired count, because Docker's clients add them back.
@@ -152,48 +154,55 @@ def service(found: Service, networks: Networks, status: ServiceStatus | None = N
 
 
 def template(spec: SpecVersion | None) -> Json:
-    return {} if spec is None else to_docker.written_template(spec.task)
+    return {} if spec is None else to_docker.task_template_without_defaults(spec.task)
 
 
-def node_ports(spec: SpecVersion | None) -> frozenset[tuple[int, str]]:
+def get_host_mode_ports(spec: SpecVersion | None) -> frozenset[tuple[int, str]]:
     """Return the ports that a service publishes in host mode. Only these are reported for its tasks."""
     ports = () if spec is None else spec.endpoint.ports
     return frozenset((each.target_port, each.protocol.value) for each in ports if each.publish_mode is PublishMode.HOST)
 
 
-def task(found: Task, template: Json, networks: Networks, published: Container[tuple[int, str]] = ()) -> Json:
+def task(
+    found: Task, template: Json, networks: NetworkAddressFormatter, published: Container[tuple[int, str]] = ()
+) -> Json:
     """Convert a task. Empty fields are omitted, because a list can have many thousands of tasks."""
-    result: Json = {**_head(found.id, found.meta), "Labels": {}, "Spec": template, "ServiceID": found.service_id}
+    result: Json = {
+        **_build_metadata_fields(found.id, found.meta),
+        "Labels": {},
+        "Spec": template,
+        "ServiceID": found.service_id,
+    }
     if found.slot:
         result["Slot"] = found.slot
     if found.node_id:
         result["NodeID"] = found.node_id
-    result["Status"] = _task_status(found.status, published)
-    result["DesiredState"] = state_name(found.desired_state)
+    result["Status"] = _task_status_to_json(found.status, published)
+    result["DesiredState"] = get_task_state_name(found.desired_state)
     if found.networks:
-        result["NetworksAttachments"] = networks.attachments(found.networks)
+        result["NetworksAttachments"] = networks.format_attachments(found.networks)
     if _is_job_task(found):
         result["JobIteration"] = {"Index": found.job_iteration}
     return result
 
 
-def _task_status(status: TaskStatus, published: Container[tuple[int, str]]) -> Json:
-    result: Json = {"Timestamp": rfc3339(status.timestamp), "State": state_name(status.state)}
+def _task_status_to_json(status: TaskStatus, published: Container[tuple[int, str]]) -> Json:
+    result: Json = {"Timestamp": format_rfc3339(status.timestamp), "State": get_task_state_name(status.state)}
     if status.message:
         result["Message"] = status.message
     if status.error:
         result["Err"] = status.error
     if status.exit_code is not None or status.container_id or status.pid:
-        container = without_empty({"ContainerID": status.container_id, "PID": status.pid})
+        container = omit_empty_values({"ContainerID": status.container_id, "PID": status.pid})
         result["ContainerStatus"] = {**container, "ExitCode": status.exit_code or 0}
-    ports = [_task_port(each) for each in status.ports if (each.target_port, each.protocol) in published]
+    ports = [_task_port_to_json(each) for each in status.ports if (each.target_port, each.protocol) in published]
     result["PortStatus"] = {"Ports": ports} if ports else {}
     return result
 
 
-def _task_port(port: PortStatus) -> Json:
+def _task_port_to_json(port: PortStatus) -> Json:
     return {
-        **without_empty({"Name": port.name}),
+        **omit_empty_values({"Name": port.name}),
         "Protocol": port.protocol,
         "TargetPort": port.target_port,
         "PublishedPort": port.port,
@@ -214,21 +223,21 @@ def _is_job_task(found: Task) -> bool:
     return bool(found.job_iteration) or found.desired_state is TaskState.COMPLETE
 
 
-def state_name(state: TaskState) -> str:
+def get_task_state_name(state: TaskState) -> str:
     return _STATE_NAMES[state]
 
 
-def secret(found: Secret) -> Json:
+def secret_to_json(found: Secret) -> Json:
     """Convert a secret, omitting its data."""
     spec = found.spec
     return {
-        **_head(found.id, found.meta),
+        **_build_metadata_fields(found.id, found.meta),
         "Spec": {
             "Name": spec.annotations.name,
             "Labels": without_fingerprints(spec.annotations.labels),
-            **without_empty(
+            **omit_empty_values(
                 {
-                    "Driver": without_empty({"Name": spec.driver.name, "Options": dict(spec.driver.options)}),
+                    "Driver": omit_empty_values({"Name": spec.driver.name, "Options": dict(spec.driver.options)}),
                     "Templating": {"Name": spec.templating} if spec.templating else {},
                 }
             ),
@@ -236,30 +245,30 @@ def secret(found: Secret) -> Json:
     }
 
 
-def config(found: Config) -> Json:
+def config_to_json(found: Config) -> Json:
     spec = found.spec
     return {
-        **_head(found.id, found.meta),
+        **_build_metadata_fields(found.id, found.meta),
         "Spec": {
             "Name": spec.annotations.name,
             "Labels": dict(spec.annotations.labels),
             "Data": base64.b64encode(spec.data).decode(),
-            **without_empty({"Templating": {"Name": spec.templating} if spec.templating else {}}),
+            **omit_empty_values({"Templating": {"Name": spec.templating} if spec.templating else {}}),
         },
     }
 
 
-def swarm(cluster: Cluster, overlay_port: int, *, tokens: bool) -> Json:
+def swarm_to_json(cluster: Cluster, overlay_port: int, *, tokens: bool) -> Json:
     """Convert the cluster to Docker's ``Swarm`` object.
 
     ``tokens`` includes the join tokens, so set it only for authorized clients. ``overlay_port`` is the responding
     node's port.
     """
     result = {
-        **_head(cluster.id, cluster.meta),
-        "Spec": swarm_spec(cluster),
-        "TLSInfo": tls_info.of_swarm(cluster.root_ca),
-        "RootRotationInProgress": tls_info.is_rotating(cluster),
+        **_build_metadata_fields(cluster.id, cluster.meta),
+        "Spec": swarm_spec_to_json(cluster),
+        "TLSInfo": tls_info.build_swarm_tls_info(cluster.root_ca),
+        "RootRotationInProgress": tls_info.is_root_ca_rotating(cluster),
         "DefaultAddrPool": list(cluster.spec.networking.default_address_pools),
         "SubnetSize": cluster.spec.networking.subnet_size,
         "DataPathPort": overlay_port,
@@ -270,7 +279,7 @@ def swarm(cluster: Cluster, overlay_port: int, *, tokens: bool) -> Json:
     return result
 
 
-def swarm_spec(cluster: Cluster) -> Json:
+def swarm_spec_to_json(cluster: Cluster) -> Json:
     spec = cluster.spec
     return {
         "Name": spec.annotations.name,
@@ -283,10 +292,10 @@ def swarm_spec(cluster: Cluster) -> Json:
             "ElectionTick": _ELECTION_TICK,
             "HeartbeatTick": _HEARTBEAT_TICK,
         },
-        "Dispatcher": {"HeartbeatPeriod": nanoseconds(spec.dispatcher.heartbeat_period_s)},
+        "Dispatcher": {"HeartbeatPeriod": seconds_to_nanoseconds(spec.dispatcher.heartbeat_period_s)},
         "CAConfig": {
-            "NodeCertExpiry": nanoseconds(spec.ca.node_cert_expiry_s),
-            **without_empty(
+            "NodeCertExpiry": seconds_to_nanoseconds(spec.ca.node_cert_expiry_s),
+            **omit_empty_values(
                 {
                     "ExternalCAs": [
                         {
@@ -299,16 +308,16 @@ def swarm_spec(cluster: Cluster) -> Json:
                     ]
                 }
             ),
-            **without_empty({"ForceRotate": spec.ca.force_rotate}),
+            **omit_empty_values({"ForceRotate": spec.ca.force_rotate}),
         },
-        "TaskDefaults": without_empty(
-            {"LogDriver": without_empty({"Name": spec.log_driver.name, "Options": dict(spec.log_driver.options)})}
+        "TaskDefaults": omit_empty_values(
+            {"LogDriver": omit_empty_values({"Name": spec.log_driver.name, "Options": dict(spec.log_driver.options)})}
         ),
         "EncryptionConfig": {"AutoLockManagers": spec.auto_lock_managers},
     }
 
 
-def swarm_info(
+def build_swarm_info(
     facts: Facts, cluster: Cluster | None, nodes: tuple[Node, ...], error: str = "", *, overlay_port: int = 0
 ) -> Json:
     """Return the ``Swarm`` section of ``docker info``.
@@ -326,10 +335,10 @@ def swarm_info(
     if cluster is not None:
         info["Nodes"] = len(nodes)
         info["Managers"] = sum(each.role is Role.MANAGER for each in nodes)
-        info["Cluster"] = swarm(cluster, overlay_port, tokens=False)
+        info["Cluster"] = swarm_to_json(cluster, overlay_port, tokens=False)
     return info
 
 
-def mode_name(spec: ServiceSpec) -> str:
+def get_service_mode_name(spec: ServiceSpec) -> str:
     """Return the name of a service's mode, as used in the ``mode`` filter."""
     return str(type(spec.mode).__struct_config__.tag)

@@ -20,7 +20,7 @@ def format_version(version: tuple[int, int]) -> str:
     return f"{version[0]}.{version[1]}"
 
 
-def common_version(engine_version: str) -> str:
+def negotiate_api_version(engine_version: str) -> str:
     """Return the newest version that both swarmbus and an engine support, given the engine's newest version."""
     major, _, minor = engine_version.partition(".")
     return (
@@ -30,7 +30,7 @@ def common_version(engine_version: str) -> str:
     )
 
 
-def split_path(path: str) -> tuple[tuple[int, int], str]:
+def split_api_version_prefix(path: str) -> tuple[tuple[int, int], str]:
     """Split a path into its API version and the rest. Raises InvalidArgument with Docker's wording."""
     match = _PREFIX.fullmatch(path)
     if match is None:

@@ -14,16 +14,16 @@ from swarmbus.kit.bus.local_socket import BACKLOG, ClaimedSocket
 from swarmbus.kit.bus.ports import HostPort, parse_address
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.text_files import format_secret_path, read_file
 from swarmbus.web.config import WebSettings
 from swarmbus.web.shell.context import HandlerContext, ListenerKind
-from swarmbus.web.shell.engine import Engine
+from swarmbus.web.shell.engine import EngineProxy
 from swarmbus.web.shell.server import make_app
-from swarmbus.web.shell.standalone_containers import StandaloneContainers
+from swarmbus.web.shell.standalone_containers import ContainerAttachmentClient
 
 UNIX = "unix://"
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
@@ -36,7 +36,7 @@ LISTEN_RETRY_MAX_S = 10.0
 
 
 class WebApp:
-    def __init__(self, settings: WebSettings, runtime: Runtime) -> None:
+    def __init__(self, settings: WebSettings, runtime: AppDependencies) -> None:
         self._settings = settings
         self._runtime = runtime
         self._client = Client(
@@ -49,20 +49,20 @@ class WebApp:
         self._runners: list[web.AppRunner] = []
         self._sockets: list[ClaimedSocket] = []
         self._listeners: list[asyncio.Server] = []
-        self._engine = _engine(settings)
-        self._containers = StandaloneContainers(runtime, settings.control_socket)
+        self._engine = _create_engine_proxy(settings)
+        self._containers = ContainerAttachmentClient(runtime, settings.control_socket)
         self._owner = TaskOwner("web")
         self._log = Log("web")
 
     async def start(self) -> None:
-        if not self._settings.addresses:
-            raise _invalid_address("is empty", "", "use unix:///path or 127.0.0.1:2375")
-        token = _token(self._settings.token_file)
-        for address in self._settings.addresses:
+        if not self._settings.listen_addresses:
+            raise _make_invalid_address_error("is empty", "", "use unix:///path or 127.0.0.1:2375")
+        token = _read_token_file(self._settings.token_file)
+        for address in self._settings.listen_addresses:
             if address.startswith(UNIX):
-                await self._open_socket(Path(address.removeprefix(UNIX)))
+                await self._open_unix_listener(Path(address.removeprefix(UNIX)))
             else:
-                await self._open_tcp(parse_address(address.removeprefix("tcp://"), path="listen_http"), token)
+                await self._open_tcp_listener(parse_address(address.removeprefix("tcp://"), path="listen_http"), token)
 
     async def serve(self) -> None:
         await asyncio.Event().wait()
@@ -80,34 +80,40 @@ class WebApp:
         await self._containers.close()
         await self._client.close()
 
-    async def _open_socket(self, path: Path) -> None:
-        runner = await self._runner(ListenerKind.SOCKET)
+    async def _open_unix_listener(self, path: Path) -> None:
+        runner = await self._create_app_runner(ListenerKind.SOCKET)
         serve, loop = runner.server, asyncio.get_running_loop()
         assert serve is not None, "the runner is set up"
-        claimed = _claim_socket(path, self._settings.socket("keeper"))
+        claimed = _bind_unix_socket(path, self._settings.socket("keeper"))
         self._sockets.append(claimed)
         self._listeners.append(
-            await loop.create_server(lambda: self._engine.routing_protocol(serve), sock=claimed.socket, backlog=BACKLOG)
+            await loop.create_server(
+                lambda: self._engine.create_routing_protocol(serve), sock=claimed.socket, backlog=BACKLOG
+            )
         )
         self._log.info("listening for HTTP", addr=f"{UNIX}{path}")
 
-    async def _open_tcp(self, address: HostPort, token: str) -> None:
-        tls = _tls(self._settings.http_tls_dir)
+    async def _open_tcp_listener(self, address: HostPort, token: str) -> None:
+        tls = _create_tls_context(self._settings.http_tls_dir)
         if tls is None and address.host not in LOOPBACK:
-            raise _invalid_address(
+            raise _make_invalid_address_error(
                 "would be open to everyone without authentication",
                 str(address),
                 "listen on loopback, or set http_tls_dir to require client certificates",
             )
-        runner = await self._runner(ListenerKind.LOOPBACK if tls is None else ListenerKind.CERTIFICATE, token)
+        runner = await self._create_app_runner(
+            ListenerKind.LOOPBACK if tls is None else ListenerKind.CERTIFICATE, token
+        )
         try:
             await self._listen(runner, address, tls)
         # Retry in the background. Another process may have the port, or the host may not have the address yet.
         except OSError as error:
             self._log.error("failed to listen, retrying", addr=str(address), cause=error.strerror or str(error))
-            self._owner.spawn(f"listen on {address}", self._listen_later(runner, address, tls))
+            self._owner.spawn(f"listen on {address}", self._retry_listen_with_backoff(runner, address, tls))
 
-    async def _listen_later(self, runner: web.AppRunner, address: HostPort, tls: ssl.SSLContext | None) -> None:
+    async def _retry_listen_with_backoff(
+        self, runner: web.AppRunner, address: HostPort, tls: ssl.SSLContext | None
+    ) -> None:
         back_off = BackOff(max_s=LISTEN_RETRY_MAX_S)
         while True:
             await back_off.wait()
@@ -120,7 +126,7 @@ class WebApp:
         self._listeners.append(await loop.create_server(runner.server, address.host, address.port, ssl=tls))
         self._log.info("listening for HTTP", addr=str(address), tls=tls is not None)
 
-    async def _runner(self, kind: ListenerKind, token: str = "") -> web.AppRunner:
+    async def _create_app_runner(self, kind: ListenerKind, token: str = "") -> web.AppRunner:
         context = HandlerContext(
             client=self._client,
             clock=self._runtime.clock,
@@ -145,14 +151,14 @@ class WebApp:
         return runner
 
 
-def _engine(settings: WebSettings) -> Engine:
+def _create_engine_proxy(settings: WebSettings) -> EngineProxy:
     """Return the node's engine. If its socket is one of this process's own listeners, there is no engine."""
     path = Path(settings.docker_socket)
-    own = {Path(each.removeprefix(UNIX)).resolve() for each in settings.addresses if each.startswith(UNIX)}
-    return Engine(Path() if path.resolve() in own else path)
+    own = {Path(each.removeprefix(UNIX)).resolve() for each in settings.listen_addresses if each.startswith(UNIX)}
+    return EngineProxy(Path() if path.resolve() in own else path)
 
 
-def _claim_socket(path: Path, keeper: str) -> ClaimedSocket:
+def _bind_unix_socket(path: Path, keeper: str) -> ClaimedSocket:
     """Bind a Unix socket that this process's user and group can access."""
     try:
         if not path.parent.exists():  # Recreate the parent directory, because /run is emptied at each boot.
@@ -166,7 +172,7 @@ def _claim_socket(path: Path, keeper: str) -> ClaimedSocket:
     return ClaimedSocket(str(path), mode=SOCKET_MODE, keeper=keeper)
 
 
-def _token(path: Path | None) -> str:
+def _read_token_file(path: Path | None) -> str:
     if path is None:
         return ""
     try:
@@ -178,7 +184,7 @@ def _token(path: Path | None) -> str:
     return token
 
 
-def _tls(directory: str) -> ssl.SSLContext | None:
+def _create_tls_context(directory: str) -> ssl.SSLContext | None:
     """Return a TLS context that accepts only client certificates from the configured CA, or None if TLS is disabled.
 
     A client without a certificate must authenticate as a user. See ``HandlerContext.sign_in``.
@@ -197,5 +203,5 @@ def _tls(directory: str) -> ssl.SSLContext | None:
     return tls
 
 
-def _invalid_address(reason: str, value: str, hint: str) -> InvalidArgument:
+def _make_invalid_address_error(reason: str, value: str, hint: str) -> InvalidArgument:
     return InvalidArgument.of((Problem(path="listen_http", reason=reason, value=value, hint=hint),))

@@ -14,22 +14,22 @@ from aiohttp import web
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.logs import LogLine
-from swarmbus.kit.model.networking.ingress import ordered_certificates
+from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.display_text import display_text
-from swarmbus.kit.model.validation.validate import service_problems
-from swarmbus.spec.docker.from_docker import read_service
-from swarmbus.spec.json import BadRequest, Json, reading
-from swarmbus.web.core.spec_changes import differences, effects, versions_of
-from swarmbus.web.core.times import valid_timestamp
-from swarmbus.web.shell.context import HandlerContext, body_of, get_by_ref, json_response
+from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.validation.validate import validate_service_spec
+from swarmbus.spec.docker.from_docker import parse_service_spec
+from swarmbus.spec.json import BadRequest, Json, read_object_strictly
+from swarmbus.web.core.spec_changes import build_spec_history, describe_change_effects, diff_service_specs
+from swarmbus.web.core.times import sanitize_timestamp
+from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
 from swarmbus.web.shell.dashboard_stream import stream_dashboard_state
-from swarmbus.web.shell.services import Services
-from swarmbus.web.shell.stacks import Stacks
+from swarmbus.web.shell.services import ServiceHandlers
+from swarmbus.web.shell.stacks import StackHandlers
 from swarmbus.web.shell.stats_collector import StatsCollector
-from swarmbus.web.shell.streams import Streams
-from swarmbus.web.shell.terminals import TICKETS, Terminals
-from swarmbus.web.shell.users_alerts import Alerts, Users
+from swarmbus.web.shell.streams import StreamHandlers
+from swarmbus.web.shell.terminals import TICKETS, TerminalHandlers
+from swarmbus.web.shell.users_alerts import AlertHandlers, UserHandlers
 
 _TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 LOG_LINES = 200
@@ -42,8 +42,8 @@ _DIRECTORY = files("swarmbus.web").joinpath("dashboard")
 _NAMES = frozenset(each.name for each in _DIRECTORY.iterdir())
 
 
-class Dashboard:
-    def __init__(self, context: HandlerContext, streams: Streams, services: Services) -> None:
+class DashboardHandlers:
+    def __init__(self, context: HandlerContext, streams: StreamHandlers, services: ServiceHandlers) -> None:
         self._context = context
         self._streams = streams
         self._services = services
@@ -52,56 +52,56 @@ class Dashboard:
 
         They are separate so that no user sees another's measurements.
         """
-        self._stacks = Stacks(context, streams.owner)
-        self._people = Users(context)
-        self._alerts = Alerts(context)
-        self._terminals = Terminals(context, streams)
+        self._stacks = StackHandlers(context, streams.owner)
+        self._people = UserHandlers(context)
+        self._alerts = AlertHandlers(context)
+        self._terminals = TerminalHandlers(context, streams)
 
     def routes(self) -> tuple[Route, ...]:
         return (
-            ("GET", "/", self.index),
-            ("GET", "/ui/pictures", self.state_stream),
+            ("GET", "/", self.serve_index_page),
+            ("GET", "/ui/pictures", self.stream_cluster_state),
             ("GET", "/ui/logs", self.logs),
-            ("GET", "/ui/rights", self.permissions),
-            ("GET", "/ui/me", self.me),
+            ("GET", "/ui/rights", self.get_caller_permissions),
+            ("GET", "/ui/me", self.get_current_user),
             ("GET", "/ui/why/{ref}", self.why),
-            ("GET", "/ui/versions/{ref}", self.versions),
+            ("GET", "/ui/versions/{ref}", self.list_service_versions),
             ("GET", "/ui/settings/{ref}", self.settings),
-            ("POST", "/ui/plan", self.plan),
-            ("POST", "/ui/stack/plan", self._stacks.plan),
+            ("POST", "/ui/plan", self.preview_service_change),
+            ("POST", "/ui/stack/plan", self._stacks.preview_deploy),
             ("POST", "/ui/stack/deploy", self._stacks.deploy),
             ("POST", "/ui/stack/remove", self._stacks.remove),
-            ("POST", "/ui/volume/backup", self._stacks.backup),
-            ("POST", "/ui/{noun:secret|config}/{ref}", self.rotate),
+            ("POST", "/ui/volume/backup", self._stacks.schedule_volume_backup),
+            ("POST", "/ui/{noun:secret|config}/{ref}", self.rotate_secret_or_config),
             ("GET", "/ui/alerts", self._alerts.list),
             ("POST", "/ui/alerts", self._alerts.create),
-            ("POST", "/ui/alerts/{name}/test", self._alerts.test),
+            ("POST", "/ui/alerts/{name}/test", self._alerts.send_test_notification),
             ("DELETE", "/ui/alerts/{name}", self._alerts.remove),
             ("GET", "/ui/people", self._people.list),
             ("POST", "/ui/people", self._people.create),
             ("DELETE", "/ui/people/{name}", self._people.remove),
-            ("POST", "/ui/shell", self._terminals.create_ticket),
+            ("POST", "/ui/shell", self._terminals.issue_session_ticket),
             ("GET", f"{TICKETS}{{ticket}}", self._terminals.open),
-            ("GET", "/ui/{name}", self.file),
+            ("GET", "/ui/{name}", self.serve_static_file),
         )
 
-    async def index(self, request: web.Request) -> web.StreamResponse:
-        return _file("index.html")
+    async def serve_index_page(self, request: web.Request) -> web.StreamResponse:
+        return _static_file_response("index.html")
 
-    async def file(self, request: web.Request) -> web.StreamResponse:
+    async def serve_static_file(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info["name"]
-        return _file(name) if name in _NAMES else web.Response(status=404)
+        return _static_file_response(name) if name in _NAMES else web.Response(status=404)
 
-    async def permissions(self, request: web.Request) -> web.StreamResponse:
-        return json_response({"change": self._context.may_change(request), "token": bool(self._context.token)})
+    async def get_caller_permissions(self, request: web.Request) -> web.StreamResponse:
+        return json_response({"change": self._context.has_write_access(request), "token": bool(self._context.token)})
 
-    async def me(self, request: web.Request) -> web.StreamResponse:
+    async def get_current_user(self, request: web.Request) -> web.StreamResponse:
         """Return the signed-in user.
 
         A client with a certificate or the node's token is an admin without a name. A client without credentials has no
         role.
         """
-        caller = self._context.caller(request)
+        caller = self._context.get_caller(request)
         if caller is None:
             return json_response({"name": "", "role": "", "stacks": [], "ends_at": 0})
         return json_response(
@@ -112,18 +112,23 @@ class Dashboard:
         client = self._context.client
         reply = await client.why(request.match_info["ref"], stale=True)
         findings = [
-            {"about": each.about, "state": each.state, "waits_for": display_text(each.waits_for), "mend": each.mend}
+            {
+                "about": each.about,
+                "state": each.state,
+                "waits_for": format_status_message(each.waits_for),
+                "mend": each.mend,
+            }
             for each in reply.findings
         ]
         failed = next((each.failed_task for each in reply.findings if each.failed_task), "")
-        log_lines = await client.last_log_lines(failed) if failed and self._context.may_change(request) else ()
+        log_lines = await client.last_log_lines(failed) if failed and self._context.has_write_access(request) else ()
         return json_response({"findings": findings, "last_words": log_lines})
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         services, tasks = (tuple(request.query.getall(noun, ())) for noun in ("service", "task"))
         if not services and not tasks:
             raise BadRequest("specify at least one service or task to read logs from")
-        self._context.require_access(request, "logs")
+        self._context.require_write_access(request, "logs")
         client = self._context.client
         # Check that the objects exist before the stream starts, while an error response is still possible.
         for ref in services:
@@ -131,20 +136,22 @@ class Dashboard:
         for ref in tasks:
             await get_by_ref("task", ref, client.tasks.get)
         batches = client.log_batches(services=services, tasks=tasks, follow=True, tail=LOG_LINES)
-        response = _event_stream()
+        response = _create_sse_response()
         async with self._streams.open(request, response), aclosing(batches):
             await response.prepare(request)
             async for batch in batches:
                 if batch.lines:
-                    await response.write(f"data: {json.dumps([_line(line) for line in batch.lines])}\n\n".encode())
+                    await response.write(
+                        f"data: {json.dumps([_log_line_to_json(line) for line in batch.lines])}\n\n".encode()
+                    )
         return response
 
-    async def state_stream(self, request: web.Request) -> web.StreamResponse:
-        response = _event_stream()
+    async def stream_cluster_state(self, request: web.Request) -> web.StreamResponse:
+        response = _create_sse_response()
         client, clock = self._context.client, self._context.clock
         gauge = self._gauges.setdefault(IN_NAME_OF.get(), StatsCollector(client, clock))
         states = stream_dashboard_state(
-            client, clock, gauge, show_sensitive=self._context.may_change(request), with_issues=True
+            client, clock, gauge, show_sensitive=self._context.has_write_access(request), with_issues=True
         )
         async with self._streams.open(request, response), aclosing(states):
             async for state in states:
@@ -153,25 +160,28 @@ class Dashboard:
                 await response.write(f"data: {json.dumps(state)}\n\n".encode())
         return response
 
-    async def versions(self, request: web.Request) -> web.StreamResponse:
-        self._context.require_access(request, "versions of a service")
+    async def list_service_versions(self, request: web.Request) -> web.StreamResponse:
+        self._context.require_write_access(request, "versions of a service")
         client = self._context.client
         service = await get_by_ref("service", request.match_info["ref"], client.services.get)
         names = {node.id: node.description.hostname for node in await client.nodes.list(stale=True)}
-        return json_response(versions_of(service, (await client.history(service.id)).steps, names))
+        return json_response(build_spec_history(service, (await client.history(service.id)).steps, names))
 
-    async def plan(self, request: web.Request) -> web.StreamResponse:
+    async def preview_service_change(self, request: web.Request) -> web.StreamResponse:
         """Return the changes that a Docker service spec would make and their effects on tasks, without applying it."""
         client, ref = self._context.client, request.query.get("service", "")
         service = await get_by_ref("service", ref, client.services.get) if ref else None
-        spec = read_service(await body_of(request), None if service is None else service.spec)
-        if problems := service_problems(spec):
+        spec = parse_service_spec(await read_json_body(request), None if service is None else service.spec)
+        if problems := validate_service_spec(spec):
             raise InvalidArgument.of(problems)
         return json_response(
             {
-                "changes": differences(None if service is None else service.spec, spec),
-                "effects": effects(service, spec),
-                "warnings": (*(await self._services.warnings(spec) or ()), *await self._missing_acme_warnings(spec)),
+                "changes": diff_service_specs(None if service is None else service.spec, spec),
+                "effects": describe_change_effects(service, spec),
+                "warnings": (
+                    *(await self._services.get_compatibility_warnings(spec) or ()),
+                    *await self._missing_acme_warnings(spec),
+                ),
             }
         )
 
@@ -179,29 +189,32 @@ class Dashboard:
         """Return a warning if the service needs an ACME certificate but the cluster has no ACME server and would reject
         it.
         """
-        if not ordered_certificates(spec) or (await self._context.client.clusters.get(stale=True)).spec.acme.directory:
+        if (
+            not get_acme_hosts_by_secret(spec)
+            or (await self._context.client.clusters.get(stale=True)).spec.acme.directory
+        ):
             return ()
         command = "`swarmctl cluster update --acme-directory URL --acme-contact ADDRESS`"
         return (f"No ACME server is configured for the cluster yet. Set one with {command}.",)
 
     async def settings(self, request: web.Request) -> web.StreamResponse:
         """Return a service's non-default settings, in the same format as plans and versions."""
-        self._context.require_access(request, "settings of a service")
+        self._context.require_write_access(request, "settings of a service")
         service = await get_by_ref("service", request.match_info["ref"], self._context.client.services.get)
-        return json_response([each for each in differences(None, service.spec) if each["field"] != "Name"])
+        return json_response([each for each in diff_service_specs(None, service.spec) if each["field"] != "Name"])
 
-    async def rotate(self, request: web.Request) -> web.StreamResponse:
+    async def rotate_secret_or_config(self, request: web.Request) -> web.StreamResponse:
         """Create a new version of a secret or config. The services that use it are updated one at a time."""
         noun, client = request.match_info["noun"], self._context.client
-        with reading(await body_of(request)) as body:
-            data = body.text("data").encode()
+        with read_object_strictly(await read_json_body(request)) as body:
+            data = body.get_str("data").encode()
         rotation = await (client.secrets if noun == "secret" else client.configs).rotate(
             request.match_info["ref"], data
         )
         return json_response({"services": len(rotation.services)})
 
 
-def is_public(request: web.Request) -> bool:
+def is_auth_exempt(request: web.Request) -> bool:
     """Return whether a request needs no sign-in, because it is for a static dashboard file or has a terminal session
     ticket.
     """
@@ -209,21 +222,21 @@ def is_public(request: web.Request) -> bool:
     return request.method in {"GET", "HEAD"} and (is_file or request.path.startswith(TICKETS))
 
 
-def _event_stream() -> web.StreamResponse:
+def _create_sse_response() -> web.StreamResponse:
     return web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
 
 
-def _line(line: LogLine) -> Json:
+def _log_line_to_json(line: LogLine) -> Json:
     return {
         "service": line.service_id,
         "slot": line.slot,
         "node": line.node_id,
         "stream": line.stream.value,
-        "time": valid_timestamp(line.timestamp),
+        "time": sanitize_timestamp(line.timestamp),
         "text": line.data.decode(errors="replace"),
     }
 
 
-def _file(name: str) -> web.Response:
+def _static_file_response(name: str) -> web.Response:
     body = _DIRECTORY.joinpath(name).read_bytes()
     return web.Response(body=body, content_type=_TYPES[Path(name).suffix], charset="utf-8")

@@ -12,8 +12,8 @@ from swarmbus.kit.model.status.issues import Need
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.spec.json import Json
 from swarmbus.web.core.activity_feed import ActivityFeed
-from swarmbus.web.core.dashboard_state import TASKS_MAX, dashboard_state
-from swarmbus.web.core.issues import issue_fields
+from swarmbus.web.core.dashboard_state import TASKS_MAX, build_dashboard_state
+from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.storage_view import StorageObjects
 from swarmbus.web.shell.stats_collector import INTERVAL_S, StatsCollector
 
@@ -35,22 +35,22 @@ async def read_dashboard_state(
     nodes, services = await client.nodes.list(stale=True), await client.services.list(stale=True)
     tasks = await client.tasks.list_with_specs(stale=True, limit=TASKS_MAX)
     statuses = await client.services.statuses(stale=True) if services else ()
-    data = await _storage_objects(client)
+    data = await _fetch_storage_objects(client)
     if gauge is not None:
-        gauge.watch(tasks.tasks)
-    return dashboard_state(
+        gauge.set_measured_tasks(tasks.tasks)
+    return build_dashboard_state(
         nodes, services, statuses, tasks.tasks, tasks.specs, now=now, data=data, show_arguments=show_sensitive
     )
 
 
-async def _issues(client: Client, *, with_logs: bool) -> tuple[Need, ...]:
+async def _fetch_cluster_issues(client: Client, *, with_logs: bool) -> tuple[Need, ...]:
     try:
         return await client.issues.list(with_logs=with_logs, stale=True)
     except Unimplemented:  # A manager of an older release doesn't report issues.
         return ()
 
 
-async def _storage_objects(client: Client) -> StorageObjects:
+async def _fetch_storage_objects(client: Client) -> StorageObjects:
     local: tuple[LocalVolumeEntry, ...] = ()
     with suppress(Unimplemented):  # A manager of an older release doesn't track local volumes.
         local = await client.volumes.list_local(stale=True)
@@ -73,22 +73,30 @@ async def stream_dashboard_state(
     the cluster stops responding.
     """
     feed, is_first = ActivityFeed(), True
-    async with gauge.viewing(), watcher(client, tables=_TABLES) as changes:
+    async with gauge.register_viewer(), watcher(client, tables=_TABLES) as changes:
         await changes.next()
         while True:
             now = clock.wall()
             state = await read_dashboard_state(client, now, show_sensitive=show_sensitive, gauge=gauge)
-            gauge.note()
-            issues = await _issues(client, with_logs=show_sensitive and not is_first) if with_issues else ()
-            activity = feed.history(state, now)
-            yield {**state, **issue_fields(issues, state), "now": now, "news": activity, "use": gauge.use.to_json()}
+            gauge.record_node_usage_history()
+            issues = (
+                await _fetch_cluster_issues(client, with_logs=show_sensitive and not is_first) if with_issues else ()
+            )
+            activity = feed.update_and_list_entries(state, now)
+            yield {
+                **state,
+                **build_dashboard_issue_fields(issues, state),
+                "now": now,
+                "news": activity,
+                "use": gauge.use.to_json(),
+            }
             # Send the logs of failed tasks separately the first time, so that fetching them doesn't delay the first
             # update.
             if is_first and show_sensitive and issues:
-                yield issue_fields(await _issues(client, with_logs=True), state)
+                yield build_dashboard_issue_fields(await _fetch_cluster_issues(client, with_logs=True), state)
             is_first = False
             while await changes.next(timeout_s=INTERVAL_S) is None and not state["unsteady"]:
-                gauge.note()
+                gauge.record_node_usage_history()
                 yield {"now": clock.wall(), "use": gauge.use.to_json()}
             latest = clock.monotonic() + PACE_S
             while clock.monotonic() < latest and await changes.next(timeout_s=SETTLE_S) is not None:

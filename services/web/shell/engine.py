@@ -21,12 +21,12 @@ from urllib.parse import quote
 import aiohttp
 from aiohttp import web
 
-from swarmbus.kit.bus.local_connect import credentials_of
+from swarmbus.kit.bus.local_connect import get_peer_credentials
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.spec.json import BadRequest, Json
 from swarmbus.web.core import versions
-from swarmbus.web.core.engine import Peer, is_engine_request, permits, with_connection_close
+from swarmbus.web.core.engine import SocketPeerCredentials, file_mode_permits, is_engine_request, with_connection_close
 
 HEAD_BYTES_MAX = 64 << 10
 CHUNK_BYTES = 64 << 10
@@ -48,7 +48,7 @@ _HEAD_ENDS = b"\r\n\r\n"
 Protocols = Callable[[], asyncio.BaseProtocol]
 
 
-class Engine:
+class EngineProxy:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._owner = TaskOwner("engine")
@@ -65,7 +65,7 @@ class Engine:
         connected = None if transport is None else transport.get_extra_info("socket")
         if connected is None:
             return False
-        peer = _peer(connected)
+        peer = _get_peer_credentials(connected)
         try:
             path = self._path.resolve(strict=True)
             found = path.stat()
@@ -74,38 +74,38 @@ class Engine:
             return False
         return (
             stat.S_ISSOCK(found.st_mode)
-            and permits(found.st_mode, found.st_uid, found.st_gid, peer, _WRITE)
-            and all(permits(each.st_mode, each.st_uid, each.st_gid, peer, _EXECUTE) for each in parents)
+            and file_mode_permits(found.st_mode, found.st_uid, found.st_gid, peer, _WRITE)
+            and all(file_mode_permits(each.st_mode, each.st_uid, each.st_gid, peer, _EXECUTE) for each in parents)
         )
 
     # -- proxying whole connections --
 
-    def routing_protocol(self, cluster_protocol: Protocols) -> asyncio.Protocol:
+    def create_routing_protocol(self, cluster_protocol: Protocols) -> asyncio.Protocol:
         """Return the protocol for a new connection.
 
         ``cluster_protocol`` creates the protocol for requests that the cluster handles.
         """
         return _RequestRouter(self, cluster_protocol)
 
-    def connection(self) -> asyncio.BaseProtocol:
+    def create_proxy_protocol(self) -> asyncio.BaseProtocol:
         """Return a protocol that forwards a connection to the engine."""
 
         def on_connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._owner.spawn("connection", self._proxy(reader, writer))
+            self._owner.spawn("connection", self._relay_connection(reader, writer))
 
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(CHUNK_BYTES), on_connected)
 
-    async def _proxy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _relay_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Relay bytes in both directions until the engine closes the connection."""
         try:
             engine_reader, engine_writer = await asyncio.open_unix_connection(str(self._path))
         except OSError as error:
-            writer.write(_unavailable_response(str(self._unreachable(error))))
+            writer.write(_build_raw_503_response(str(self._make_unreachable_error(error))))
             writer.close()
             return
-        upload = self._owner.spawn("request", _relay(reader, engine_writer))
+        upload = self._owner.spawn("request", _relay_stream(reader, engine_writer))
         try:
-            await _relay(engine_reader, writer)
+            await _relay_stream(engine_reader, writer)
             await asyncio.wait({upload}, timeout=LINGER_S)
         finally:
             upload.cancel()
@@ -114,19 +114,19 @@ class Engine:
 
     # -- sending single requests --
 
-    async def query(self, path: str, *, method: str = "GET") -> Any:
+    async def request_json(self, path: str, *, method: str = "GET") -> Any:
         """Send a request to the engine and return its JSON response, or None if the request fails."""
         try:
             async with self._session.request(
-                method, _url(path), timeout=aiohttp.ClientTimeout(QUERY_TIMEOUT_S)
+                method, _build_engine_url(path), timeout=aiohttp.ClientTimeout(QUERY_TIMEOUT_S)
             ) as response:
                 return json.loads(await response.read()) if response.ok else None
         except (aiohttp.ClientError, TimeoutError, ValueError):
             return None
 
-    async def network(self, ref: str) -> Json | None:
+    async def find_network(self, ref: str) -> Json | None:
         """Return one of the engine's networks, by name or ID."""
-        found: Json | None = await self.query(f"/networks/{quote(ref, safe='')}") if ref else None
+        found: Json | None = await self.request_json(f"/networks/{quote(ref, safe='')}") if ref else None
         return found
 
     async def headers(self) -> Mapping[str, str]:
@@ -135,11 +135,13 @@ class Engine:
         If the engine doesn't respond promptly, return its previous headers.
         """
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with self._session.get(_url("/_ping"), timeout=aiohttp.ClientTimeout(PING_S)) as response:
+            async with self._session.get(
+                _build_engine_url("/_ping"), timeout=aiohttp.ClientTimeout(PING_S)
+            ) as response:
                 self._headers = response.headers
         return self._headers
 
-    async def forward(self, request: web.Request, *, new_body: object = None, path: str = "") -> web.Response:
+    async def forward_request(self, request: web.Request, *, new_body: object = None, path: str = "") -> web.Response:
         """Forward a request to the engine and return the response. The request's body may already have been read.
 
         ``new_body`` and ``path`` override the body and the path.
@@ -148,24 +150,24 @@ class Engine:
         headers = {"Content-Type": request.content_type} if body else {}
         try:
             async with self._session.request(
-                request.method, _url(path or request.raw_path), data=body or None, headers=headers
+                request.method, _build_engine_url(path or request.raw_path), data=body or None, headers=headers
             ) as response:
                 return web.Response(
                     status=response.status, body=await response.read(), content_type=response.content_type
                 )
         except aiohttp.ClientError as error:
-            raise self._unreachable(error) from None
+            raise self._make_unreachable_error(error) from None
 
     @asynccontextmanager
-    async def lines(self, request: web.Request) -> AsyncIterator[AsyncIterator[bytes]]:
+    async def stream_response_lines(self, request: web.Request) -> AsyncIterator[AsyncIterator[bytes]]:
         """Provide the lines of a streaming response. If the stream is interrupted, the iteration ends."""
         try:
-            async with self._session.get(_url(request.raw_path)) as response:
+            async with self._session.get(_build_engine_url(request.raw_path)) as response:
                 if not response.ok:
                     raise BadRequest((await response.json())["message"])
-                yield _until_error(response.content)
+                yield _iter_lines_until_error(response.content)
         except aiohttp.ClientError as error:
-            raise self._unreachable(error) from None
+            raise self._make_unreachable_error(error) from None
 
     @property
     def _session(self) -> aiohttp.ClientSession:
@@ -175,7 +177,7 @@ class Engine:
             self._cached_session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
         return self._cached_session
 
-    def _unreachable(self, error: Exception) -> Unavailable:
+    def _make_unreachable_error(self, error: Exception) -> Unavailable:
         return Unavailable(f"the container engine at {self._path} is not responding: {error}")
 
 
@@ -184,7 +186,7 @@ class _RequestRouter(asyncio.Protocol):
     handler.
     """
 
-    def __init__(self, engine: Engine, cluster_protocol: Protocols) -> None:
+    def __init__(self, engine: EngineProxy, cluster_protocol: Protocols) -> None:
         self._engine = engine
         self._cluster_protocol = cluster_protocol
         self._seen = b""
@@ -201,23 +203,23 @@ class _RequestRouter(asyncio.Protocol):
             return
         transport = self._transport
         assert transport is not None, "connection_made was called"
-        to_engine = _is_for_engine(head) and self._engine.is_open_to(transport)
-        protocol = self._engine.connection() if to_engine else self._cluster_protocol()
+        to_engine = _should_route_to_engine(head) and self._engine.is_open_to(transport)
+        protocol = self._engine.create_proxy_protocol() if to_engine else self._cluster_protocol()
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         assert isinstance(protocol, asyncio.Protocol), "both protocols are stream protocols"
         protocol.data_received(with_connection_close(head) + ends + rest)
 
 
-def _is_for_engine(head: bytes) -> bool:
+def _should_route_to_engine(head: bytes) -> bool:
     method, _, rest = head.partition(b"\r\n")[0].decode("latin-1").partition(" ")
     try:
-        return is_engine_request(method, versions.split_path(rest.partition(" ")[0].partition("?")[0])[1])
+        return is_engine_request(method, versions.split_api_version_prefix(rest.partition(" ")[0].partition("?")[0])[1])
     except BadRequest:
         return False
 
 
-async def _relay(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+async def _relay_stream(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
     """Relay data and end-of-file from the source to the target.
 
     If the target closes, keep reading and discarding the source's data. A client that is disconnected while it is still
@@ -239,7 +241,7 @@ async def _relay(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> 
         return
 
 
-async def _until_error(lines: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
+async def _iter_lines_until_error(lines: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
     try:
         async for line in lines:
             yield line
@@ -247,21 +249,21 @@ async def _until_error(lines: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
         return
 
 
-def _peer(connected: socket.socket) -> Peer:
-    _, uid, gid = credentials_of(connected)
+def _get_peer_credentials(connected: socket.socket) -> SocketPeerCredentials:
+    _, uid, gid = get_peer_credentials(connected)
     try:
         more = connected.getsockopt(socket.SOL_SOCKET, _PEER_GROUPS, _GROUPS_BYTES)
     # Use only the primary group if the kernel is too old or the supplementary groups don't fit in the buffer.
     except OSError:
         more = b""
-    return Peer(uid, (gid, *(number for (number,) in struct.iter_unpack("I", more))))
+    return SocketPeerCredentials(uid, (gid, *(number for (number,) in struct.iter_unpack("I", more))))
 
 
-def _url(path: str) -> str:
+def _build_engine_url(path: str) -> str:
     return f"http://engine{path}"
 
 
-def _unavailable_response(text: str) -> bytes:
+def _build_raw_503_response(text: str) -> bytes:
     body = json.dumps({"message": text}).encode()
     head = (
         "HTTP/1.1 503 Service Unavailable",

@@ -13,17 +13,17 @@ from swarmbus.kit.errors import AlreadyExists, Conflict, InvalidArgument
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.security.secret_fingerprints import (
     SALT_BYTES,
-    fingerprint,
-    fingerprint_labels,
+    compute_fingerprint,
+    select_fingerprint_labels,
     with_fingerprint,
 )
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, DriverConfig, SecretSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.runtime.ids import IdSource
-from swarmbus.spec.json import Json, reading
+from swarmbus.spec.json import Json, read_object_strictly
 from swarmbus.web.core import errors, to_docker
-from swarmbus.web.core.filters import Wanted, matches_labels, matches_prefix, read_filters
-from swarmbus.web.shell.context import body_of, done, get_by_ref, json_response, version_of
+from swarmbus.web.core.filters import Wanted, matches_labels, matches_prefix, parse_filters
+from swarmbus.web.shell.context import empty_response, get_by_ref, json_response, parse_object_version, read_json_body
 
 FILTERS = ("id", "label", "name", "names")
 
@@ -33,7 +33,7 @@ FoundT_co = TypeVar("FoundT_co", covariant=True)
 PayloadT = TypeVar("PayloadT", bound=Secret | Config)
 
 
-class Objects(Protocol[FoundT_co, SpecT]):
+class SecretOrConfigClient(Protocol[FoundT_co, SpecT]):
     """The client's API for secrets or for configs."""
 
     async def create(self, spec: SpecT) -> FoundT_co: ...
@@ -47,11 +47,11 @@ class Objects(Protocol[FoundT_co, SpecT]):
     async def remove(self, ref: str) -> FoundT_co: ...
 
 
-class Payloads(Generic[PayloadT, SpecT]):
+class SecretOrConfigHandlers(Generic[PayloadT, SpecT]):
     def __init__(
         self,
         noun: str,
-        objects: Objects[PayloadT, SpecT],
+        objects: SecretOrConfigClient[PayloadT, SpecT],
         *,
         read: Callable[[object], SpecT],
         to_json: Callable[[PayloadT], Json],
@@ -63,11 +63,13 @@ class Payloads(Generic[PayloadT, SpecT]):
 
     async def list(self, request: web.Request) -> web.StreamResponse:
         """List all objects except superseded versions, which Docker doesn't have."""
-        wanted = read_filters(request.query.get("filters", ""), FILTERS)
-        return json_response([self._to_json(each) for each in await self._objects.list() if _matches(wanted, each)])
+        wanted = parse_filters(request.query.get("filters", ""), FILTERS)
+        return json_response(
+            [self._to_json(each) for each in await self._objects.list() if _matches_filters(wanted, each)]
+        )
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        spec = self._read(await body_of(request))
+        spec = self._read(await read_json_body(request))
         try:
             created = await self._objects.create(spec)
         except AlreadyExists:
@@ -80,48 +82,50 @@ class Payloads(Generic[PayloadT, SpecT]):
     async def update(self, request: web.Request) -> web.StreamResponse:
         """Update the labels. All other fields must be unchanged."""
         payload = await self._find(request)
-        requested = self._read(await body_of(request))
-        version = version_of(request)
+        requested = self._read(await read_json_body(request))
+        version = parse_object_version(request)
 
-        def change(spec: SpecT) -> SpecT:
+        def apply_label_update(spec: SpecT) -> SpecT:
             if version != payload.meta.version or spec != payload.spec:
                 raise Conflict(errors.OUT_OF_SEQUENCE)
             return _with_old_values(requested, spec)
 
         try:
-            await self._objects.update(payload.id, change)
+            await self._objects.update(payload.id, apply_label_update)
         except InvalidArgument as error:
-            raise errors.only_labels(self._noun, error) from None
-        return done()
+            raise errors.make_immutable_data_error(self._noun, error) from None
+        return empty_response()
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         payload = await self._find(request)
         try:
             await self._objects.remove(payload.id)
         except InvalidArgument as error:
-            raise errors.in_use(self._noun, payload.spec.annotations.name, error) from None
-        return done(204)
+            raise errors.make_in_use_error(self._noun, payload.spec.annotations.name, error) from None
+        return empty_response(204)
 
     async def _find(self, request: web.Request) -> PayloadT:
         return await get_by_ref(self._noun, request.match_info["ref"], self._objects.get)
 
 
-def secrets(client: Client, ids: IdSource) -> Payloads[Secret, SecretSpec]:
-    def read(value: object) -> SecretSpec:
+def create_secret_handlers(client: Client, ids: IdSource) -> SecretOrConfigHandlers[Secret, SecretSpec]:
+    def parse_fingerprinted_secret(value: object) -> SecretSpec:
         """Parse a secret. A stack's secret gets a fingerprint, so that `swarmctl stack deploy` can detect changes."""
-        spec = _secret_spec(value)
+        spec = _parse_secret_spec(value)
         if not spec.data or STACK_LABEL not in spec.annotations.labels:
             return spec
-        return with_fingerprint(spec, fingerprint(spec.data, ids.secret("salt", SALT_BYTES)))
+        return with_fingerprint(spec, compute_fingerprint(spec.data, ids.generate_secret("salt", SALT_BYTES)))
 
-    return Payloads("secret", client.secrets, read=read, to_json=to_docker.secret)
-
-
-def configs(client: Client) -> Payloads[Config, ConfigSpec]:
-    return Payloads("config", client.configs, read=_config_spec, to_json=to_docker.config)
+    return SecretOrConfigHandlers(
+        "secret", client.secrets, read=parse_fingerprinted_secret, to_json=to_docker.secret_to_json
+    )
 
 
-def _matches(wanted: Wanted, payload: Secret | Config) -> bool:
+def create_config_handlers(client: Client) -> SecretOrConfigHandlers[Config, ConfigSpec]:
+    return SecretOrConfigHandlers("config", client.configs, read=_parse_config_spec, to_json=to_docker.config_to_json)
+
+
+def _matches_filters(wanted: Wanted, payload: Secret | Config) -> bool:
     name = payload.spec.annotations.name
     return (
         payload.superseded_by is None
@@ -132,23 +136,23 @@ def _matches(wanted: Wanted, payload: Secret | Config) -> bool:
     )
 
 
-def _secret_spec(value: object) -> SecretSpec:
-    with reading(value) as body:
-        driver = body.child("Driver")
+def _parse_secret_spec(value: object) -> SecretSpec:
+    with read_object_strictly(value) as body:
+        driver = body.get_object("Driver")
         return SecretSpec(
-            annotations=Annotations(name=body.text("Name"), labels=body.mapping("Labels")),
+            annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
             data=body.data("Data"),
-            templating=body.child("Templating").text("Name"),
-            driver=DriverConfig(name=driver.text("Name"), options=driver.mapping("Options")),
+            templating=body.get_object("Templating").get_str("Name"),
+            driver=DriverConfig(name=driver.get_str("Name"), options=driver.get_str_map("Options")),
         )
 
 
-def _config_spec(value: object) -> ConfigSpec:
-    with reading(value) as body:
+def _parse_config_spec(value: object) -> ConfigSpec:
+    with read_object_strictly(value) as body:
         return ConfigSpec(
-            annotations=Annotations(name=body.text("Name"), labels=body.mapping("Labels")),
+            annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
             data=body.data("Data"),
-            templating=body.child("Templating").text("Name"),
+            templating=body.get_object("Templating").get_str("Name"),
         )
 
 
@@ -157,7 +161,7 @@ def _with_old_values(requested: SpecT, old: SpecT) -> SpecT:
     name, templating = requested.annotations.name or old.annotations.name, requested.templating or old.templating
     spec = replace(requested, annotations=replace(requested.annotations, name=name), templating=templating)
     if isinstance(spec, SecretSpec) and isinstance(old, SecretSpec):
-        marks = fingerprint_labels(old.annotations.labels)
+        marks = select_fingerprint_labels(old.annotations.labels)
         annotations = replace(spec.annotations, labels={**spec.annotations.labels, **marks})
         return replace(spec, annotations=annotations, driver=spec.driver if spec.driver.name else old.driver)
     return spec

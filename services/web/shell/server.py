@@ -25,19 +25,19 @@ from swarmbus.kit.model.security.cross_origin import is_cross_origin
 from swarmbus.kit.runtime.log import Log
 from swarmbus.spec.json import BadRequest
 from swarmbus.web.core import errors, versions
-from swarmbus.web.core.errors import WrongNode
+from swarmbus.web.core.errors import WrongNodeStateError
 from swarmbus.web.core.unsupported_endpoints import unsupported_error
 from swarmbus.web.shell import dashboard, secrets_configs
-from swarmbus.web.shell.containers import Containers
+from swarmbus.web.shell.containers import ContainerHandlers
 from swarmbus.web.shell.context import BODY_BYTES_MAX, HandlerContext, ListenerKind, encode_response, json_response
-from swarmbus.web.shell.dashboard import Dashboard
-from swarmbus.web.shell.distribution import Distribution
-from swarmbus.web.shell.networks import Networks
-from swarmbus.web.shell.services import Services, Tasks
-from swarmbus.web.shell.streams import Streams
-from swarmbus.web.shell.swarm import Nodes, Swarm
-from swarmbus.web.shell.system import API_VERSION, SERVER, System
-from swarmbus.web.shell.volumes import Volumes
+from swarmbus.web.shell.dashboard import DashboardHandlers
+from swarmbus.web.shell.distribution import ImageDistributionHandlers
+from swarmbus.web.shell.networks import NetworkHandlers
+from swarmbus.web.shell.services import ServiceHandlers, TaskHandlers
+from swarmbus.web.shell.streams import StreamHandlers
+from swarmbus.web.shell.swarm import NodeHandlers, SwarmHandlers
+from swarmbus.web.shell.system import API_VERSION, SERVER, SystemHandlers
+from swarmbus.web.shell.volumes import VolumeHandlers
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 READS = frozenset({"GET", "HEAD"})
@@ -57,24 +57,27 @@ LOG = Log("http")
 
 
 def make_app(context: HandlerContext) -> web.Application:
-    app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_guard(context)])
-    app.on_response_prepare.append(_add_headers)
-    streams = Streams(context)
+    app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_create_auth_middleware(context)])
+    app.on_response_prepare.append(_add_default_response_headers)
+    streams = StreamHandlers(context)
     app.on_shutdown.append(streams.close)
-    for method, path, handler in _routes(context, streams):
+    for method, path, handler in _build_routes(context, streams):
         app.router.add_route(method, path, handler)
         app.router.add_route(method, f"/{{api:{versions.PATTERN}}}{path}", handler)
-    app.router.add_route("*", "/{rest:.*}", _not_found)
+    app.router.add_route("*", "/{rest:.*}", _handle_unknown_path)
     return app
 
 
-def _routes(context: HandlerContext, streams: Streams) -> tuple[tuple[str, str, Handler], ...]:
-    system, swarm, nodes = System(context), Swarm(context), Nodes(context)
-    services = Services(context)
-    tasks = Tasks(context, services)
-    dashboard_handlers = Dashboard(context, streams, services)
-    networks, volumes, containers = Networks(context), Volumes(context), Containers(context)
-    secrets, configs = secrets_configs.secrets(context.client, context.ids), secrets_configs.configs(context.client)
+def _build_routes(context: HandlerContext, streams: StreamHandlers) -> tuple[tuple[str, str, Handler], ...]:
+    system, swarm, nodes = SystemHandlers(context), SwarmHandlers(context), NodeHandlers(context)
+    services = ServiceHandlers(context)
+    tasks = TaskHandlers(context, services)
+    dashboard_handlers = DashboardHandlers(context, streams, services)
+    networks, volumes, containers = NetworkHandlers(context), VolumeHandlers(context), ContainerHandlers(context)
+    secrets, configs = (
+        secrets_configs.create_secret_handlers(context.client, context.ids),
+        secrets_configs.create_config_handlers(context.client),
+    )
     return (
         ("GET", "/_ping", system.ping),
         ("HEAD", "/_ping", system.ping),
@@ -83,14 +86,14 @@ def _routes(context: HandlerContext, streams: Streams) -> tuple[tuple[str, str, 
         *dashboard_handlers.routes(),
         ("GET", "/metrics", system.metrics),
         ("GET", "/events", streams.events),
-        ("GET", "/distribution/{name:.+}/json", Distribution(context).inspect),
+        ("GET", "/distribution/{name:.+}/json", ImageDistributionHandlers(context).inspect),
         ("GET", "/networks", networks.list),
         ("POST", "/networks/create", networks.create),
         ("POST", "/networks/prune", networks.prune),
         ("GET", "/networks/{ref}", networks.inspect),
         ("DELETE", "/networks/{ref}", networks.remove),
-        ("POST", "/networks/{ref}/connect", containers.connect),
-        ("POST", "/networks/{ref}/disconnect", containers.disconnect),
+        ("POST", "/networks/{ref}/connect", containers.connect_network),
+        ("POST", "/networks/{ref}/disconnect", containers.disconnect_network),
         ("POST", "/containers/create", containers.create),
         ("GET", "/containers/{ref}/json", containers.inspect),
         ("GET", "/volumes", volumes.list),
@@ -102,10 +105,10 @@ def _routes(context: HandlerContext, streams: Streams) -> tuple[tuple[str, str, 
         ("GET", "/swarm", swarm.inspect),
         ("POST", "/swarm/update", swarm.update),
         ("POST", "/swarm/init", swarm.init),
-        ("POST", "/swarm/join", swarm.join),
-        ("POST", "/swarm/leave", swarm.leave),
-        ("GET", "/swarm/unlockkey", swarm.unlock_key),
-        ("POST", "/swarm/unlock", swarm.unlock),
+        ("POST", "/swarm/join", swarm.reject_join),
+        ("POST", "/swarm/leave", swarm.reject_leave),
+        ("GET", "/swarm/unlockkey", swarm.get_unlock_key),
+        ("POST", "/swarm/unlock", swarm.reject_unlock),
         ("GET", "/nodes", nodes.list),
         ("GET", "/nodes/{ref}", nodes.inspect),
         ("POST", "/nodes/{ref}/update", nodes.update),
@@ -132,18 +135,18 @@ def _routes(context: HandlerContext, streams: Streams) -> tuple[tuple[str, str, 
     )
 
 
-def _guard(context: HandlerContext) -> Middleware:
+def _create_auth_middleware(context: HandlerContext) -> Middleware:
     @web.middleware
-    async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def authorize_and_handle(request: web.Request, handler: Handler) -> web.StreamResponse:
         response: web.StreamResponse
         try:
-            versions.split_path(request.path)
-            _check_browser(context, request)
+            versions.split_api_version_prefix(request.path)
+            _reject_cross_origin_request(context, request)
             # The dashboard's files need no sign-in, because the dashboard must load before it can prompt for the token.
-            if not dashboard.is_public(request):
-                await context.sign_in(request)
+            if not dashboard.is_auth_exempt(request):
+                await context.authenticate(request)
             if request.method not in READS:
-                context.require_access(request)
+                context.require_write_access(request)
             response = await handler(request)
         except SwarmError as error:
             status, text = errors.to_http_error(await _as_docker_error(context, error))
@@ -151,26 +154,26 @@ def _guard(context: HandlerContext) -> Middleware:
             response = json_response({"message": text}, status=status)
         except web.HTTPException as error:
             response = json_response({"message": error.reason}, status=error.status)
-        return await encode_response(response, is_authorized=context.may_change(request))
+        return await encode_response(response, is_authorized=context.has_write_access(request))
 
-    return guard
+    return authorize_and_handle
 
 
 async def _as_docker_error(context: HandlerContext, error: SwarmError) -> SwarmError:
     """Return Docker's error if a request failed because this node is a worker or the cluster has no quorum."""
     if not context.is_manager:
-        managers = (each.addr for each in context.facts.managers)
-        return errors.not_a_manager(managers) if isinstance(error, FailedPrecondition) else error
-    if isinstance(error, WrongNode) or not isinstance(error, Unavailable | DeadlineExceeded):
+        managers = (each.addr for each in context.node_facts.managers)
+        return errors.make_not_a_manager_error(managers) if isinstance(error, FailedPrecondition) else error
+    if isinstance(error, WrongNodeStateError) or not isinstance(error, Unavailable | DeadlineExceeded):
         return error
     try:
         missing = missing_managers(await context.client.nodes.list(stale=True))
     except SwarmError:
         return error
-    return errors.no_leader(missing) if missing else error
+    return errors.make_no_leader_error(missing) if missing else error
 
 
-def _check_browser(context: HandlerContext, request: web.Request) -> None:
+def _reject_cross_origin_request(context: HandlerContext, request: web.Request) -> None:
     """On TCP, reject cross-origin browser requests, to which the browser would attach the user's certificate."""
     if context.listener_kind is ListenerKind.SOCKET:
         return
@@ -184,14 +187,14 @@ def _check_browser(context: HandlerContext, request: web.Request) -> None:
         raise BadRequest(f"unsupported Content-Type header ({request.content_type}): must be '{JSON_TYPE}'")
 
 
-async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
+async def _add_default_response_headers(request: web.Request, response: web.StreamResponse) -> None:
     version = response.headers.get(API_VERSION, HEADERS[API_VERSION])
     response.headers.update({**HEADERS, API_VERSION: version})
 
 
-async def _not_found(request: web.Request) -> web.StreamResponse:
+async def _handle_unknown_path(request: web.Request) -> web.StreamResponse:
     """Respond with 501 for unsupported Docker endpoints, and with 404 for all other paths."""
-    error = unsupported_error(request.method, versions.split_path(request.path)[1])
+    error = unsupported_error(request.method, versions.split_api_version_prefix(request.path)[1])
     if error is not None:
         raise error
     return json_response({"message": "page not found"}, status=404)

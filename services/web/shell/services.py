@@ -10,30 +10,37 @@ from msgspec.structs import replace
 from swarmbus.client.random_name import ENTROPY_BYTES, random_name
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import spec_version_id
+from swarmbus.kit.model.ids import build_spec_version_id
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, PIN_LABEL
-from swarmbus.kit.model.validation.validate import service_warnings
-from swarmbus.kit.model.workloads.spec_equivalence import is_current
+from swarmbus.kit.model.validation.validate import find_service_warnings
+from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
-from swarmbus.spec.docker.from_docker import read_service
+from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import BadRequest
 from swarmbus.web.core import errors, to_docker
-from swarmbus.web.core.filters import Wanted, matches_any, matches_labels, matches_prefix, read_filters, switch
-from swarmbus.web.core.networks import use_warnings
+from swarmbus.web.core.filters import (
+    Wanted,
+    get_bool_filter,
+    matches_any,
+    matches_labels,
+    matches_prefix,
+    parse_filters,
+)
+from swarmbus.web.core.networks import iter_compatibility_warnings
 from swarmbus.web.shell.context import (
     HandlerContext,
-    body_of,
-    done,
+    empty_response,
     get_by_ref,
     in_batches,
     json_response,
-    query_flag,
-    version_of,
+    parse_bool_query_param,
+    parse_object_version,
+    read_json_body,
 )
-from swarmbus.web.shell.distribution import credentials_of
-from swarmbus.web.shell.networks import with_networks
+from swarmbus.web.shell.distribution import get_registry_auth
+from swarmbus.web.shell.networks import substitute_cluster_networks
 from swarmbus.web.shell.spec_version_cache import SpecVersionCache
 
 SERVICE_FILTERS = ("id", "label", "mode", "name", "runtime")
@@ -42,50 +49,52 @@ UP_TO_DATE = "_up-to-date"
 TASK_FILTERS = ("desired-state", "id", "label", "name", "node", "runtime", "service", UP_TO_DATE)
 
 
-class Services:
+class ServiceHandlers:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._served_specs = SpecVersionCache()
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        wanted = read_filters(request.query.get("filters", ""), SERVICE_FILTERS)
+        wanted = parse_filters(request.query.get("filters", ""), SERVICE_FILTERS)
         found = [
             service
             for service in await self._context.client.services.list()
             if not is_standalone(service.spec.task)
             and matches_prefix(wanted, "id", service.id)
             and matches_prefix(wanted, "name", service.spec.annotations.name)
-            and matches_any(wanted, "mode", to_docker.mode_name(service.spec))
+            and matches_any(wanted, "mode", to_docker.get_service_mode_name(service.spec))
             and matches_labels(wanted, "label", service.spec.annotations.labels)
         ]
         for service in found:
             self._served_specs.record(service)
         networks = await self._context.networks()
-        if not query_flag(request, "status") or not found:
-            return json_response([to_docker.service(service, networks) for service in found])
+        if not parse_bool_query_param(request, "status") or not found:
+            return json_response([to_docker.service_to_json(service, networks) for service in found])
         statuses = await self._context.client.services.statuses(tuple(service.id for service in found))
         counts = {status.service_id: status for status in statuses}
-        return json_response([to_docker.service(service, networks, counts.get(service.id)) for service in found])
+        return json_response(
+            [to_docker.service_to_json(service, networks, counts.get(service.id)) for service in found]
+        )
 
     async def create(self, request: web.Request) -> web.StreamResponse:
-        body = await body_of(request)
+        body = await read_json_body(request)
         if not body.get("Name"):
-            body["Name"] = random_name(self._context.ids.secret("name", ENTROPY_BYTES))
-        spec = await with_networks(
-            self._context, request, read_service(body, None, registry_auth=credentials_of(request))
+            body["Name"] = random_name(self._context.ids.generate_secret("name", ENTROPY_BYTES))
+        spec = await substitute_cluster_networks(
+            self._context, request, parse_service_spec(body, None, registry_auth=get_registry_auth(request))
         )
-        warnings = await self.warnings(spec)
+        warnings = await self.get_compatibility_warnings(spec)
         try:
-            service = await _write_compatibly(spec, self._context.client.services.create)
+            service = await _write_with_legacy_fallback(spec, self._context.client.services.create)
         except AlreadyExists:
-            raise errors.name_taken("service", spec.annotations.name) from None
+            raise errors.make_name_conflict_error("service", spec.annotations.name) from None
         return json_response({"ID": service.id, "Warnings": warnings}, status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        service = await self.find(request.match_info["ref"])
+        service = await self.get_service(request.match_info["ref"])
         self._served_specs.record(service)
-        defaults = query_flag(request, "insertDefaults")
-        return json_response(to_docker.service(service, await self._context.networks(), defaults=defaults))
+        defaults = parse_bool_query_param(request, "insertDefaults")
+        return json_response(to_docker.service_to_json(service, await self._context.networks(), defaults=defaults))
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         rollback = request.query.get("rollback", "")
@@ -94,29 +103,33 @@ class Services:
         is_rollback = rollback == "previous"
         if request.query.get("registryAuthFrom", "spec") not in {"", "spec", "previous-spec"}:
             raise BadRequest("unsupported registryAuthFrom value")
-        body = {} if is_rollback else await body_of(request)
+        body = {} if is_rollback else await read_json_body(request)
         warnings: tuple[str, ...] | None = None
 
-        async def put(service: Service, version: int) -> None:
+        async def write_update_or_rollback(service: Service, version: int) -> None:
             nonlocal warnings
             if is_rollback:
                 await self._context.client.services.put_rollback(service.id, version)
                 return
-            auth = credentials_of(request) or _previous_auth(request, service)
-            spec = await with_networks(self._context, request, read_service(body, service.spec, registry_auth=auth))
-            warnings = await self.warnings(spec)
-            await _write_compatibly(
+            auth = get_registry_auth(request) or _get_previous_registry_auth(request, service)
+            spec = await substitute_cluster_networks(
+                self._context, request, parse_service_spec(body, service.spec, registry_auth=auth)
+            )
+            warnings = await self.get_compatibility_warnings(spec)
+            await _write_with_legacy_fallback(
                 spec, lambda accepted: self._context.client.services.put(service.id, version, accepted)
             )
 
-        await self._served_specs.write(lambda: self.find(request.match_info["ref"]), version_of(request), put)
+        await self._served_specs.write(
+            lambda: self.get_service(request.match_info["ref"]), parse_object_version(request), write_update_or_rollback
+        )
         return json_response({"Warnings": warnings})
 
-    async def warnings(self, spec: ServiceSpec) -> tuple[str, ...] | None:
+    async def get_compatibility_warnings(self, spec: ServiceSpec) -> tuple[str, ...] | None:
         """Return warnings about settings that don't behave as they do in Docker."""
         notices = await self._context.client.volumes.notices(spec)
         volume_warnings = (each.replace(NO_PIN_OPTION, f"{PIN_LABEL}=no as a volume-label") for each in notices)
-        spec_warnings = (*map(str, service_warnings(spec)), *volume_warnings)
+        spec_warnings = (*map(str, find_service_warnings(spec)), *volume_warnings)
         wanted = {each.target for each in spec.task.networks}
         if not wanted:
             return spec_warnings or None
@@ -125,19 +138,19 @@ class Services:
             for each in await self._context.client.networks.list()
             if wanted & {each.id, each.spec.annotations.name}
         ]
-        return (*spec_warnings, *use_warnings(used, await self._context.client.nodes.list())) or None
+        return (*spec_warnings, *iter_compatibility_warnings(used, await self._context.client.nodes.list())) or None
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        service = await self.find(request.match_info["ref"])
+        service = await self.get_service(request.match_info["ref"])
         await self._context.client.services.remove(service.id)
-        return done()
+        return empty_response()
 
-    async def find(self, ref: str) -> Service:
+    async def get_service(self, ref: str) -> Service:
         """Return a service. Raises NotFound with Docker's wording."""
         return await get_by_ref("service", ref, self._context.client.services.get)
 
 
-async def _write_compatibly(spec: ServiceSpec, write: Callable[[ServiceSpec], Awaitable[Service]]) -> Service:
+async def _write_with_legacy_fallback(spec: ServiceSpec, write: Callable[[ServiceSpec], Awaitable[Service]]) -> Service:
     """Write a spec. If a manager of an older release can't store ``spelled_out``, retry without it."""
     try:
         return await write(spec)
@@ -147,19 +160,19 @@ async def _write_compatibly(spec: ServiceSpec, write: Callable[[ServiceSpec], Aw
         return await write(replace(spec, spelled_out=()))
 
 
-def _previous_auth(request: web.Request, service: Service) -> str:
+def _get_previous_registry_auth(request: web.Request, service: Service) -> str:
     if request.query.get("registryAuthFrom") != "previous-spec" or service.previous_spec is None:
         return ""
     return service.previous_spec.task.container.registry_auth
 
 
-class Tasks:
-    def __init__(self, context: HandlerContext, services: Services) -> None:
+class TaskHandlers:
+    def __init__(self, context: HandlerContext, services: ServiceHandlers) -> None:
         self._context = context
         self._services = services
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        wanted = read_filters(request.query.get("filters", ""), TASK_FILTERS)
+        wanted = parse_filters(request.query.get("filters", ""), TASK_FILTERS)
         for state in wanted.get("desired-state", ()):
             if state not in {"running", "shutdown", "accepted"}:
                 raise BadRequest(f"invalid desired state: {state}")
@@ -169,40 +182,40 @@ class Tasks:
         specs = {spec.id: spec for spec in found.specs}
         # Convert each task template only once, however many tasks share it.
         templates = {spec.id: to_docker.template(spec) for spec in found.specs}
-        published = {spec.id: to_docker.node_ports(spec) for spec in found.specs}
+        published = {spec.id: to_docker.get_host_mode_ports(spec) for spec in found.specs}
         networks = await self._context.networks()
         owners = {service.id: service for service in await client.services.list()}
         results = []
         async for batch in in_batches(found.tasks):
             for task in batch:
                 owner = owners.get(task.service_id)
-                version = spec_version_id(task.service_id, task.spec_version)
-                if _matches(wanted, task, owner, specs.get(version)):
+                version = build_spec_version_id(task.service_id, task.spec_version)
+                if _matches_task_filters(wanted, task, owner, specs.get(version)):
                     ports = published.get(version, ())
                     results.append(to_docker.task(task, templates.get(version, {}), networks, ports))
         return json_response([*map(to_docker.with_zero_based_slot, results)] if UP_TO_DATE in wanted else results)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         reply = await get_by_ref("task", request.match_info["ref"], self._context.client.tasks.get)
-        template, published = to_docker.template(reply.spec), to_docker.node_ports(reply.spec)
+        template, published = to_docker.template(reply.spec), to_docker.get_host_mode_ports(reply.spec)
         return json_response(to_docker.task(reply.task, template, await self._context.networks(), published))
 
     async def _resolve_filters(self, wanted: Wanted) -> Filters:
         """Return the services and nodes that the filters name. Raises NotFound with Docker's wording."""
-        services = [(await self._services.find(ref)).id for ref in wanted.get("service", ())]
+        services = [(await self._services.get_service(ref)).id for ref in wanted.get("service", ())]
         nodes = [(await get_by_ref("node", ref, self._context.client.nodes.get)).id for ref in wanted.get("node", ())]
         return Filters(service_ids=tuple(services), node_ids=tuple(nodes))
 
 
-def _matches(wanted: Wanted, task: Task, owner: Service | None, spec: SpecVersion | None) -> bool:
-    current = switch(wanted, UP_TO_DATE)
-    runs_current = owner is not None and spec is not None and is_current(task, owner, spec)
+def _matches_task_filters(wanted: Wanted, task: Task, owner: Service | None, spec: SpecVersion | None) -> bool:
+    current = get_bool_filter(wanted, UP_TO_DATE)
+    runs_current = owner is not None and spec is not None and is_task_up_to_date(task, owner, spec)
     name = "" if owner is None else f"{owner.spec.annotations.name}.{task.slot or task.node_id}.{task.id}"
     return (
         (spec is None or not is_standalone(spec.task))
         and matches_prefix(wanted, "id", task.id)
         and matches_prefix(wanted, "name", name)
-        and matches_any(wanted, "desired-state", to_docker.state_name(task.desired_state))
+        and matches_any(wanted, "desired-state", to_docker.get_task_state_name(task.desired_state))
         and matches_labels(wanted, "label", {} if owner is None else owner.spec.annotations.labels)
         and (current is None or current is runs_current)
     )

@@ -19,8 +19,8 @@ from aiohttp import web
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.spec.json import BadRequest, reading
-from swarmbus.web.shell.context import HandlerContext, body_of, json_response
+from swarmbus.spec.json import BadRequest, read_object_strictly
+from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 
 _COMMAND = "swarmbus.cli.swarmctl"
 _VARIABLES = ("HOME", "LANG", "PATH", "PYTHONPATH", "TMPDIR")
@@ -28,15 +28,15 @@ _VARIABLES = ("HOME", "LANG", "PATH", "PYTHONPATH", "TMPDIR")
 TIMEOUT_S = 60.0
 
 
-class Stacks:
+class StackHandlers:
     def __init__(self, context: HandlerContext, owner: TaskOwner) -> None:
         self._context = context
         self._owner = owner
         self._lock = asyncio.Lock()
 
-    async def plan(self, request: web.Request) -> web.StreamResponse:
+    async def preview_deploy(self, request: web.Request) -> web.StreamResponse:
         """Return the changes that deploying a file would make, without applying them."""
-        return json_response({"said": await self._run_serialized(*await self._parse_request(request, "plan"))})
+        return json_response({"said": await self._run_swarmctl_under_lock(*await self._parse_request(request, "plan"))})
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Deploy a stack file, and return when the cluster has accepted it.
@@ -45,29 +45,29 @@ class Stacks:
         """
         arguments, file = await self._parse_request(request, "deploy", "--detach")
         return json_response(
-            {"said": await asyncio.shield(self._owner.spawn("deploy", self._run_serialized(arguments, file)))}
+            {"said": await asyncio.shield(self._owner.spawn("deploy", self._run_swarmctl_under_lock(arguments, file)))}
         )
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         """Remove a stack and its objects."""
-        with reading(await body_of(request)) as body:
-            arguments = ("stack", "rm", _validate_name(body.text("stack"), "stack"))
+        with read_object_strictly(await read_json_body(request)) as body:
+            arguments = ("stack", "rm", _validate_name(body.get_str("stack"), "stack"))
         return json_response(
-            {"said": await asyncio.shield(self._owner.spawn("remove", self._run_serialized(arguments)))}
+            {"said": await asyncio.shield(self._owner.spawn("remove", self._run_swarmctl_under_lock(arguments)))}
         )
 
-    async def backup(self, request: web.Request) -> web.StreamResponse:
+    async def schedule_volume_backup(self, request: web.Request) -> web.StreamResponse:
         """Schedule backups of a volume, and run the first one immediately."""
-        with reading(await body_of(request)) as body:
-            flags = (f"--{each}={body.text(each)}" for each in ("to", "schedule", "schedule-time-zone"))
-            arguments = ("volume", "backup", "--detach", *flags, _validate_name(body.text("volume"), "volume"))
+        with read_object_strictly(await read_json_body(request)) as body:
+            flags = (f"--{each}={body.get_str(each)}" for each in ("to", "schedule", "schedule-time-zone"))
+            arguments = ("volume", "backup", "--detach", *flags, _validate_name(body.get_str("volume"), "volume"))
         return json_response(
-            {"said": await asyncio.shield(self._owner.spawn("backup", self._run_serialized(arguments)))}
+            {"said": await asyncio.shield(self._owner.spawn("backup", self._run_swarmctl_under_lock(arguments)))}
         )
 
     async def _parse_request(self, request: web.Request, *subcommand: str) -> tuple[tuple[str, ...], str]:
         """Return the command's arguments and the stack file for its standard input."""
-        body = await body_of(request)
+        body = await read_json_body(request)
         name, file, prune = body.get("stack", ""), body.get("file", ""), body.get("prune", False)
         if not (isinstance(name, str) and isinstance(file, str) and isinstance(prune, bool)):
             raise BadRequest("the request fields stack and file must be strings, and prune must be true or false")
@@ -75,11 +75,11 @@ class Stacks:
         more = ("--prune",) if prune else ()
         return ("stack", *subcommand, "--no-environment", "--compose-file", "-", *more, name), file
 
-    async def _run_serialized(self, arguments: tuple[str, ...], file: str = "") -> str:
+    async def _run_swarmctl_under_lock(self, arguments: tuple[str, ...], file: str = "") -> str:
         async with self._lock:
-            return await self._run(arguments, file)
+            return await self._run_swarmctl(arguments, file)
 
-    async def _run(self, arguments: tuple[str, ...], file: str) -> str:
+    async def _run_swarmctl(self, arguments: tuple[str, ...], file: str) -> str:
         """Return the output of ``swarmctl``, with its warnings first. Raises BadRequest with its error message."""
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", _COMMAND, "--socket", os.path.abspath(self._context.client.socket)),  # noqa: ASYNC240 - doesn't access the file system

@@ -10,7 +10,7 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, SharedConnection, local
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.errors import Unavailable
-from swarmbus.kit.lifecycle.app import Runtime
+from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.standalone_containers import (
     ADMIT,
@@ -28,15 +28,15 @@ RequestT = TypeVar("RequestT", bound=Value)
 ReplyT = TypeVar("ReplyT", bound=Value)
 
 
-class StandaloneContainers:
+class ContainerAttachmentClient:
     """Calls the leader with this node's identity. A worker can request attachments only for its own containers."""
 
-    def __init__(self, runtime: Runtime, control_socket: str) -> None:
+    def __init__(self, runtime: AppDependencies, control_socket: str) -> None:
         self._runtime = runtime
         self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng)
         self._local = SharedConnection(local(runtime.bus, control_socket))
 
-    async def admit(self, attachment: AttachContainer) -> AttachContainerReply:
+    async def request_attachments(self, attachment: AttachContainer) -> AttachContainerReply:
         """Request network attachments for a container, and return them once this node has set them up.
 
         Raises NotFound if a network is unknown, PermissionDenied if a network isn't attachable, or the error that
@@ -44,7 +44,7 @@ class StandaloneContainers:
         """
         return await self._call_leader(ADMIT, replace(attachment, request_id=self._runtime.ids.new("request")))
 
-    async def dismiss(self, task_id: TaskId) -> None:
+    async def release_attachments(self, task_id: TaskId) -> None:
         """Release a container's attachments."""
         await self._call_leader(DISMISS, DetachContainer(task_id=task_id))
 
@@ -60,7 +60,7 @@ class StandaloneContainers:
             connection: Connection | None = None
             left_s = max(0.0, deadline - clock.monotonic())
             try:
-                connection = await self._connection(left_s)
+                connection = await self._get_leader_connection(left_s)
                 return await connection.call(method, request, timeout_s=left_s)
             except Unavailable as error:
                 if connection is not None:
@@ -69,9 +69,9 @@ class StandaloneContainers:
                     raise
                 await back_off.wait(max_delay_s=left_s)
 
-    async def _connection(self, timeout_s: float) -> Connection:
+    async def _get_leader_connection(self, timeout_s: float) -> Connection:
         facts = self._runtime.node.facts
         if facts.role is Role.MANAGER:
-            return await self._local.connection()
+            return await self._local.get_connection()
         self._link.set_managers(facts.managers)
-        return await self._link.connection(timeout_s=timeout_s)
+        return await self._link.wait_for_connection(timeout_s=timeout_s)

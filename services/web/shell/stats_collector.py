@@ -45,7 +45,7 @@ class StatsCollector:
         self.use = ResourceUsage()
 
     @asynccontextmanager
-    async def viewing(self) -> AsyncIterator[None]:
+    async def register_viewer(self) -> AsyncIterator[None]:
         """Register a viewer. Collection stops when the last viewer leaves."""
         self._viewers += 1
         if self._owner is None:
@@ -59,16 +59,16 @@ class StatsCollector:
                 self._task_nodes, self._open, self._failed_at, self.use = {}, {}, {}, ResourceUsage()
                 await owner.close()
 
-    def watch(self, tasks: Iterable[Task]) -> None:
+    def set_measured_tasks(self, tasks: Iterable[Task]) -> None:
         """Set the tasks to measure. Tasks that aren't running are ignored."""
         running = {task.id: task.node_id for task in tasks if task.status.state is TaskState.RUNNING and task.node_id}
         known = {task: node for task, node in self._task_nodes.items() if task in running}
         self._task_nodes = {task: node for task, node in running.items() if task not in known} | known
         self._failed_at = {task: at for task, at in self._failed_at.items() if task in running}
-        self.use.retain(running)
+        self.use.retain_only_tasks(running)
         self._start_measurements()
 
-    def note(self) -> None:
+    def record_node_usage_history(self) -> None:
         """Add the current usage to each node's history, unless another viewer has just done so."""
         if self._clock.monotonic() - self._sampled_at >= INTERVAL_S * 0.9:
             self._sampled_at = self._clock.monotonic()
@@ -91,9 +91,9 @@ class StatsCollector:
                 continue
             by_node[node] += 1
             self._open[task] = self._task_nodes[task] = self._task_nodes.pop(task)
-            self._owner.spawn(f"measure {task}", self._measure(task, node, self.use))
+            self._owner.spawn(f"measure {task}", self._collect_task_stats(task, node, self.use))
 
-    async def _measure(self, task: TaskId, node: NodeId, use: ResourceUsage) -> None:
+    async def _collect_task_stats(self, task: TaskId, node: NodeId, use: ResourceUsage) -> None:
         samples = 0
         try:
             async with aclosing(self._client.exec.stats(task, INTERVAL_S)) as feed:

@@ -20,10 +20,10 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.spec.json import BadRequest
 from swarmbus.web.core import events, versions
-from swarmbus.web.core.filters import Wanted, read_filters
-from swarmbus.web.core.log_frames import MULTIPLEXED, RAW, details_of, error_bytes, log_bytes
+from swarmbus.web.core.filters import Wanted, parse_filters
+from swarmbus.web.core.log_frames import MULTIPLEXED, RAW, encode_log_line, encode_stream_error, get_log_details
 from swarmbus.web.core.times import parse_time
-from swarmbus.web.shell.context import HandlerContext, get_by_ref, number, query_flag
+from swarmbus.web.shell.context import HandlerContext, get_by_ref, parse_bool_query_param, parse_int_query_param
 
 ACCESS_CHECK_S = 2.0
 """Interval for checking that a user with an open stream still has access."""
@@ -31,7 +31,7 @@ MULTIPLEXED_SINCE = (1, 42)
 LOG = Log("http")
 
 
-class Streams:
+class StreamHandlers:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._tasks: set[asyncio.Task[object]] = set()
@@ -85,30 +85,32 @@ class Streams:
 
     async def service_logs(self, request: web.Request) -> web.StreamResponse:
         service = await get_by_ref("service", request.match_info["ref"], self._context.client.services.get)
-        return await self._logs(request, service.spec.task, services=(service.id,))
+        return await self._stream_logs(request, service.spec.task, services=(service.id,))
 
     async def task_logs(self, request: web.Request) -> web.StreamResponse:
         reply = await get_by_ref("task", request.match_info["ref"], self._context.client.tasks.get)
-        return await self._logs(request, TaskSpec() if reply.spec is None else reply.spec.task, tasks=(reply.task.id,))
+        return await self._stream_logs(
+            request, TaskSpec() if reply.spec is None else reply.spec.task, tasks=(reply.task.id,)
+        )
 
-    async def _logs(
+    async def _stream_logs(
         self, request: web.Request, spec: TaskSpec, *, services: tuple[str, ...] = (), tasks: tuple[str, ...] = ()
     ) -> web.StreamResponse:
-        self._context.require_access(request, "logs")
-        streams = [stream for stream in LogStream if query_flag(request, stream.value)]
+        self._context.require_write_access(request, "logs")
+        streams = [stream for stream in LogStream if parse_bool_query_param(request, stream.value)]
         if not streams:
             raise BadRequest("Bad parameters: you must choose at least one stream")
         batches = self._context.client.log_batches(
             services=services,
             tasks=tasks,
-            follow=query_flag(request, "follow"),
-            tail=_tail(request.query.get("tail", "all")),
+            follow=parse_bool_query_param(request, "follow"),
+            tail=_parse_tail_param(request.query.get("tail", "all")),
             since=parse_time(request.query.get("since", ""), "since"),
             streams=streams,
         )
-        timestamps, tty = query_flag(request, "timestamps"), spec.container.tty
-        details = details_of(spec) if query_flag(request, "details") else None
-        version, _ = versions.split_path(request.path)
+        timestamps, tty = parse_bool_query_param(request, "timestamps"), spec.container.tty
+        details = get_log_details(spec) if parse_bool_query_param(request, "details") else None
+        version, _ = versions.split_api_version_prefix(request.path)
         response = web.StreamResponse()
         response.content_type = MULTIPLEXED if version >= MULTIPLEXED_SINCE and not tty else RAW
         missing_nodes: list[str] = []
@@ -116,7 +118,9 @@ class Streams:
             await response.prepare(request)
             try:
                 async for batch in batches:
-                    lines = (log_bytes(line, timestamps=timestamps, details=details, tty=tty) for line in batch.lines)
+                    lines = (
+                        encode_log_line(line, timestamps=timestamps, details=details, tty=tty) for line in batch.lines
+                    )
                     await response.write(b"".join(lines))
                     missing_nodes += batch.missing
                 error_text = (
@@ -125,23 +129,25 @@ class Streams:
             except SwarmError as error:
                 error_text = str(error)
             if error_text:
-                await response.write(error_bytes(error_text, tty=tty))
+                await response.write(encode_stream_error(error_text, tty=tty))
         return response
 
     async def events(self, request: web.Request) -> web.StreamResponse:
         """Stream the cluster's events, and the local engine's events if the caller has access to the engine."""
-        wanted = read_filters(request.query.get("filters", ""), events.FILTERS)
+        wanted = parse_filters(request.query.get("filters", ""), events.FILTERS)
         since = parse_time(request.query.get("since", ""), "since")
         until = parse_time(request.query.get("until", ""), "until")
-        engine = self._context.engine_for(request)
+        engine = self._context.get_engine_if_permitted(request)
         response = web.StreamResponse()
         response.content_type = "application/json"
         async with self.open(request, response), AsyncExitStack() as stack:
             sources: list[AsyncIterator[bytes]] = []
             if engine is not None and (events.includes_engine_events(wanted) or not self._context.is_manager):
-                sources.append(await stack.enter_async_context(engine.lines(request)))
+                sources.append(await stack.enter_async_context(engine.stream_response_lines(request)))
             if engine is None or self._context.is_manager:
-                cluster_events = await stack.enter_async_context(aclosing(self._cluster_events(wanted, since, until)))
+                cluster_events = await stack.enter_async_context(
+                    aclosing(self._iter_cluster_events(wanted, since, until))
+                )
                 # Wait until the watch is established before the response starts, so that a failure is returned as an
                 # HTTP error.
                 await anext(cluster_events, b"")
@@ -149,7 +155,7 @@ class Streams:
             await response.prepare(request)
             await response.write(b"")
             owner = await stack.enter_async_context(TaskOwner("events"))
-            copiers = [owner.spawn("source", _copy(source, response)) for source in sources]
+            copiers = [owner.spawn("source", _write_chunks_to_response(source, response)) for source in sources]
             # Without ``until``, an event source ends only if it fails. Close the whole stream then, so that the client
             # reconnects.
             ended, _ = await asyncio.wait(
@@ -159,7 +165,7 @@ class Streams:
                 await each
         return response
 
-    async def _cluster_events(self, wanted: Wanted, since: float, until: float) -> AsyncGenerator[bytes]:
+    async def _iter_cluster_events(self, wanted: Wanted, since: float, until: float) -> AsyncGenerator[bytes]:
         """Yield events for services, nodes, networks, secrets, and configs, from now or from ``since``.
 
         The first item is yielded as soon as the watch is established.
@@ -178,18 +184,22 @@ class Streams:
                     return
                 if found is None:
                     return
-                yield _lines(wanted, (each for each in changes_of(found) if not until or each.at <= until))
+                yield _encode_matching_events(
+                    wanted, (each for each in changes_of(found) if not until or each.at <= until)
+                )
 
 
-async def _copy(source: AsyncIterator[bytes], response: web.StreamResponse) -> None:
+async def _write_chunks_to_response(source: AsyncIterator[bytes], response: web.StreamResponse) -> None:
     async for chunk in source:
         await response.write(chunk)
 
 
-def _lines(wanted: Wanted, changes: Iterable[ObjectChange]) -> bytes:
-    docker_events = map(events.event, changes)
-    return b"".join(json.dumps(each).encode() + b"\n" for each in docker_events if events.is_wanted(wanted, each))
+def _encode_matching_events(wanted: Wanted, changes: Iterable[ObjectChange]) -> bytes:
+    docker_events = map(events.build_docker_event, changes)
+    return b"".join(
+        json.dumps(each).encode() + b"\n" for each in docker_events if events.matches_event_filters(wanted, each)
+    )
 
 
-def _tail(text: str) -> int:
-    return -1 if text in {"", "all"} else number(text, "tail")
+def _parse_tail_param(text: str) -> int:
+    return -1 if text in {"", "all"} else parse_int_query_param(text, "tail")

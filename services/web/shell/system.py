@@ -11,12 +11,12 @@ from aiohttp import web
 from swarmbus import VERSION
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.networking.engine_names import engine_architecture
+from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.runtime.telemetry.exposition import CONTENT_TYPE, exposition
+from swarmbus.kit.runtime.telemetry.exposition import CONTENT_TYPE, format_prometheus_metrics
 from swarmbus.web.core import to_docker, versions
-from swarmbus.web.core.metrics import Inventory, families
-from swarmbus.web.core.times import rfc3339
+from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
+from swarmbus.web.core.times import format_rfc3339
 from swarmbus.web.shell.context import HandlerContext, json_response
 
 SERVER = "swarmbus"
@@ -28,21 +28,21 @@ _UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers")
 _NO_COMMIT = {"ID": "", "Expected": ""}
 
 
-class System:
+class SystemHandlers:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
         self._cgroup_version = "2" if _UNIFIED.exists() else "1"
 
     async def ping(self, request: web.Request) -> web.StreamResponse:
         """Respond to a ping without querying the cluster."""
-        engine = self._context.engine_for(request)
+        engine = self._context.get_engine_if_permitted(request)
         engine_reply = {} if engine is None else await engine.headers()
         headers = {
-            API_VERSION: versions.common_version(engine_reply.get(API_VERSION, "")),
+            API_VERSION: versions.negotiate_api_version(engine_reply.get(API_VERSION, "")),
             **{name: engine_reply[name] for name in _ENGINE_HEADERS if name in engine_reply},
             "Cache-Control": "no-cache, no-store, must-revalidate",
             "Pragma": "no-cache",
-            "Swarm": f"active/{self._context.facts.role.value}",
+            "Swarm": f"active/{self._context.node_facts.role.value}",
         }
         return web.Response(text="" if request.method == "HEAD" else "OK", headers=headers)
 
@@ -51,7 +51,7 @@ class System:
             "ApiVersion": versions.format_version(versions.MAX_VERSION),
             "MinAPIVersion": versions.format_version(versions.MIN_VERSION),
             "Os": "linux",
-            "Arch": engine_architecture(platform.machine()),
+            "Arch": to_engine_architecture(platform.machine()),
             "KernelVersion": platform.release(),
             "GitCommit": "",
             "GoVersion": "",
@@ -60,31 +60,31 @@ class System:
         details = {**engine, "Experimental": "false"}
         component = {"Name": "Engine", "Version": VERSION, "Details": details}
         own = {"Platform": {"Name": SERVER}, "Components": [component], "Version": VERSION, **engine}
-        local_engine = self._context.engine_for(request)
-        engine_reply = None if local_engine is None else await local_engine.query("/version")
+        local_engine = self._context.get_engine_if_permitted(request)
+        engine_reply = None if local_engine is None else await local_engine.request_json("/version")
         if not engine_reply:
             return json_response(own)
         merged = {
             "Platform": own["Platform"],
             "Components": [*engine_reply.get("Components", ()), {**component, "Name": SERVER}],
-            "ApiVersion": versions.common_version(engine_reply.get("ApiVersion", "")),
+            "ApiVersion": versions.negotiate_api_version(engine_reply.get("ApiVersion", "")),
         }
         return json_response({**own, **engine_reply, **merged})
 
     async def info(self, request: web.Request) -> web.StreamResponse:
-        client, facts = self._context.client, self._context.facts
+        client, facts = self._context.client, self._context.node_facts
         nodes: tuple[Node, ...] = ()
-        swarm = to_docker.swarm_info(facts, None, ())
+        swarm = to_docker.build_swarm_info(facts, None, ())
         if self._context.is_manager:
             try:
                 cluster, nodes = await client.clusters.get(stale=True), await client.nodes.list(stale=True)
-                swarm = to_docker.swarm_info(facts, cluster, nodes, overlay_port=self._context.overlay_port)
+                swarm = to_docker.build_swarm_info(facts, cluster, nodes, overlay_port=self._context.overlay_port)
             except SwarmError as error:
-                swarm = to_docker.swarm_info(facts, None, (), str(error))
+                swarm = to_docker.build_swarm_info(facts, None, (), str(error))
         local_node = next((node for node in nodes if node.id == facts.node_id), None)
         resources = local_node.description.resources if local_node is not None else None
-        engine = self._context.engine_for(request)
-        engine_reply = None if engine is None else await engine.query("/info")
+        engine = self._context.get_engine_if_permitted(request)
+        engine_reply = None if engine is None else await engine.request_json("/info")
         return json_response(
             {
                 "ID": facts.node_id,
@@ -132,7 +132,7 @@ class System:
                 "ContainersStopped": 0,
                 "Images": 0,
                 "Labels": [],
-                "SystemTime": rfc3339(self._context.clock.wall()),
+                "SystemTime": format_rfc3339(self._context.clock.wall()),
                 "Debug": False,
                 "ExperimentalBuild": False,
                 "LiveRestoreEnabled": False,
@@ -155,8 +155,8 @@ class System:
         client = self._context.client
         secrets = [each for each in await client.secrets.list(stale=True) if each.superseded_by is None]
         configs = [each for each in await client.configs.list(stale=True, bare=True) if each.superseded_by is None]
-        inventory = Inventory(
-            node_id=self._context.facts.node_id,
+        inventory = ClusterMetricsInput(
+            node_id=self._context.node_facts.node_id,
             cluster_id=(await client.clusters.get(stale=True)).id,
             nodes=await client.nodes.list(Filters(archived=True), stale=True),
             services=await client.services.list(stale=True),
@@ -164,4 +164,7 @@ class System:
             secrets=len(secrets),
             configs=len(configs),
         )
-        return web.Response(body=exposition(families(inventory)).encode(), headers={"Content-Type": CONTENT_TYPE})
+        return web.Response(
+            body=format_prometheus_metrics(build_metric_families(inventory)).encode(),
+            headers={"Content-Type": CONTENT_TYPE},
+        )

@@ -18,9 +18,9 @@ from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.spec.json import reading
-from swarmbus.web.shell.context import HandlerContext, body_of, get_by_ref, json_response
-from swarmbus.web.shell.streams import Streams
+from swarmbus.spec.json import read_object_strictly
+from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
+from swarmbus.web.shell.streams import StreamHandlers
 
 TICKETS = "/ui/shell/"
 SHELL = ("sh", "-c", "if command -v bash > /dev/null 2>&1; then exec bash; else exec sh; fi")
@@ -34,37 +34,37 @@ HEARTBEAT_S = 25.0
 """WebSocket heartbeat interval, which detects browsers that disconnected silently."""
 
 
-class Size(Struct, frozen=True):
+class TerminalResizeMessage(Struct, frozen=True):
     """A resize message. The browser sends these as text frames, and keyboard input as binary frames."""
 
     rows: int
     columns: int
 
 
-class _Ticket(Struct, frozen=True):
+class _TerminalSessionTicket(Struct, frozen=True):
     task: TaskId
     until: float
     in_name_of: bytes
     """The user who requested the ticket. The terminal runs with that user's permissions."""
 
 
-class Terminals:
-    def __init__(self, context: HandlerContext, streams: Streams) -> None:
+class TerminalHandlers:
+    def __init__(self, context: HandlerContext, streams: StreamHandlers) -> None:
         self._context = context
         self._streams = streams
-        self._tickets: dict[str, _Ticket] = {}
+        self._tickets: dict[str, _TerminalSessionTicket] = {}
 
-    async def create_ticket(self, request: web.Request) -> web.StreamResponse:
+    async def issue_session_ticket(self, request: web.Request) -> web.StreamResponse:
         """Issue a ticket for a shell in one task. The server's middleware has already authorized the caller."""
-        with reading(await body_of(request)) as body:
-            ref = body.text("task")
+        with read_object_strictly(await read_json_body(request)) as body:
+            ref = body.get_str("task")
         task = (await get_by_ref("task", ref, self._context.client.tasks.get)).task
         now = self._context.clock.monotonic()
         self._tickets = {name: each for name, each in self._tickets.items() if each.until > now}
         if len(self._tickets) >= TICKETS_MAX:
             raise ResourceExhausted("too many terminals are being opened: try again in half a minute")
-        ticket = self._context.ids.secret("ticket", TICKET_BYTES).hex()
-        self._tickets[ticket] = _Ticket(task.id, now + TICKET_S, IN_NAME_OF.get())
+        ticket = self._context.ids.generate_secret("ticket", TICKET_BYTES).hex()
+        self._tickets[ticket] = _TerminalSessionTicket(task.id, now + TICKET_S, IN_NAME_OF.get())
         return json_response({"ticket": ticket}, status=201)
 
     async def open(self, request: web.Request) -> web.StreamResponse:
@@ -103,6 +103,6 @@ async def _forward_input(terminal: web.WebSocketResponse, session: ExecSession) 
                 await session.write(message.data)
             elif message.type is WSMsgType.TEXT:
                 with suppress(msgspec.DecodeError):
-                    size = msgspec.json.decode(message.data, type=Size)
+                    size = msgspec.json.decode(message.data, type=TerminalResizeMessage)
                     await session.resize(*(min(max(1, side), SIDE_MAX) for side in (size.rows, size.columns)))
         await session.close_input()

@@ -8,18 +8,18 @@ from swarmbus.client.credential import encode_credential
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.alerts import WAIT_S
-from swarmbus.spec.json import reading
-from swarmbus.web.shell.context import HandlerContext, body_of, done, json_response
+from swarmbus.spec.json import read_object_strictly
+from swarmbus.web.shell.context import HandlerContext, empty_response, json_response, read_json_body
 
 DAY_S = 86400.0
 
 
-class Users:
+class UserHandlers:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        self._context.require_access(request, "users")
+        self._context.require_write_access(request, "users")
         users = await self._context.client.users.list(stale=True)
         return json_response(
             [
@@ -36,8 +36,8 @@ class Users:
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         """Create a user and return their credential, which can't be retrieved again later."""
-        with reading(await body_of(request)) as body:
-            name, role, days = body.text("name"), body.choice("role", UserRole), body.ratio("days")
+        with read_object_strictly(await read_json_body(request)) as body:
+            name, role, days = body.get_str("name"), body.get_enum("role", UserRole), body.get_float("days")
             stacks = body.texts("stacks")
         if not isinstance(role, UserRole):
             raise InvalidArgument.at("role", "is missing", hint="use " + ", ".join(UserRole))
@@ -46,15 +46,15 @@ class Users:
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         await self._context.client.users.remove(request.match_info["name"])
-        return done(204)
+        return empty_response(204)
 
 
-class Alerts:
+class AlertHandlers:
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        self._context.require_access(request, "alerts")
+        self._context.require_write_access(request, "alerts")
         alerts = await self._context.client.alerts.list(stale=True)
         return json_response(
             [
@@ -71,14 +71,14 @@ class Alerts:
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         """Create an alert and send a test notification."""
-        with reading(await body_of(request)) as body:
-            name, to, wait_s = body.text("name"), body.text("to"), body.ratio("wait", WAIT_S)
+        with read_object_strictly(await read_json_body(request)) as body:
+            name, to, wait_s = body.get_str("name"), body.get_str("to"), body.get_float("wait", WAIT_S)
         await self._context.client.alerts.create(name, to, wait_s=wait_s)
         return json_response({"answer": await self._context.client.alerts.test(name)}, status=201)
 
-    async def test(self, request: web.Request) -> web.StreamResponse:
+    async def send_test_notification(self, request: web.Request) -> web.StreamResponse:
         return json_response({"answer": await self._context.client.alerts.test(request.match_info["name"])})
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         await self._context.client.alerts.remove(request.match_info["name"])
-        return done(204)
+        return empty_response(204)

@@ -8,39 +8,39 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Volume
 from swarmbus.web.core import errors
-from swarmbus.web.core.filters import matches_any, matches_labels, matches_prefix, read_filters, switch
-from swarmbus.web.core.volumes import is_cluster_volume, read_availability, read_volume, volume
+from swarmbus.web.core.filters import get_bool_filter, matches_any, matches_labels, matches_prefix, parse_filters
+from swarmbus.web.core.volumes import is_cluster_volume, parse_volume_availability, parse_volume_spec, volume_to_json
 from swarmbus.web.shell.context import (
     HandlerContext,
-    body_of,
-    done,
+    empty_response,
     get_by_ref,
     json_response,
-    query_flag,
+    parse_bool_query_param,
+    parse_object_version,
+    read_json_body,
     require_engine,
-    version_of,
 )
 
 FILTERS = ("dangling", "driver", "label", "name")
 
 
-class Volumes:
+class VolumeHandlers:
     """Serves cluster volumes, and also the local engine's volumes if the caller has access to the engine."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        wanted = read_filters(request.query.get("filters", ""), FILTERS)
-        dangling = switch(wanted, "dangling")
-        engine = self._context.engine_for(request)
-        engine_volumes = None if engine is None else await engine.query(request.raw_path)
+        wanted = parse_filters(request.query.get("filters", ""), FILTERS)
+        dangling = get_bool_filter(wanted, "dangling")
+        engine = self._context.get_engine_if_permitted(request)
+        engine_volumes = None if engine is None else await engine.request_json(request.raw_path)
         cluster_volumes = (
             () if engine is not None and not self._context.is_manager else await self._context.client.volumes.list()
         )
         chosen = [
             each
-            for each in map(volume, cluster_volumes)
+            for each in map(volume_to_json, cluster_volumes)
             if matches_prefix(wanted, "name", each["Name"])
             and matches_any(wanted, "driver", each["Driver"])
             and matches_labels(wanted, "label", each["Labels"])
@@ -50,53 +50,53 @@ class Volumes:
 
     async def create(self, request: web.Request) -> web.StreamResponse:
         """Create a cluster volume, or an engine volume if the request doesn't specify a cluster volume."""
-        body = await body_of(request)
-        engine = self._context.engine_for(request)
+        body = await read_json_body(request)
+        engine = self._context.get_engine_if_permitted(request)
         if engine is not None and not is_cluster_volume(body):
-            return await engine.forward(request)
-        spec = read_volume(body)
+            return await engine.forward_request(request)
+        spec = parse_volume_spec(body)
         try:
             created = await self._context.client.volumes.create(spec)
         except AlreadyExists:
-            raise errors.name_taken("volume", spec.annotations.name) from None
-        return json_response(volume(created), status=201)
+            raise errors.make_name_conflict_error("volume", spec.annotations.name) from None
+        return json_response(volume_to_json(created), status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         found = await self._find(request)
-        return json_response(volume(found)) if isinstance(found, Volume) else found
+        return json_response(volume_to_json(found)) if isinstance(found, Volume) else found
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         found = await self._find(request)
         if not isinstance(found, Volume):
             return found
-        if found.meta.version != version_of(request):
+        if found.meta.version != parse_object_version(request):
             raise Conflict(errors.OUT_OF_SEQUENCE)
-        availability = read_availability(await body_of(request))
+        availability = parse_volume_availability(await read_json_body(request))
         await self._context.client.volumes.update(found.id, lambda spec: replace(spec, availability=availability))
-        return done()
+        return empty_response()
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         found = await self._find(request)
         if not isinstance(found, Volume):
             return found
         try:
-            await self._context.client.volumes.remove(found.id, force=query_flag(request, "force"))
+            await self._context.client.volumes.remove(found.id, force=parse_bool_query_param(request, "force"))
         except FailedPrecondition as error:
             raise FailedPrecondition(f"remove {found.spec.annotations.name}: volume is in use: {error}") from None
-        return done(204)
+        return empty_response(204)
 
     async def prune(self, request: web.Request) -> web.StreamResponse:
         """Prune the engine's unused volumes. Cluster volumes can only be removed individually."""
-        return await require_engine(self._context.engine_for(request), request).forward(request)
+        return await require_engine(self._context.get_engine_if_permitted(request), request).forward_request(request)
 
     async def _find(self, request: web.Request) -> Volume | web.Response:
         """Return the requested cluster volume, or the engine's response if the cluster has no such volume."""
-        engine = self._context.engine_for(request)
+        engine = self._context.get_engine_if_permitted(request)
         if engine is not None and not self._context.is_manager:
-            return await engine.forward(request)
+            return await engine.forward_request(request)
         try:
             return await get_by_ref("volume", request.match_info["ref"], self._context.client.volumes.get)
         except NotFound:
             if engine is None:
                 raise
-            return await engine.forward(request)
+            return await engine.forward_request(request)

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.checkers.reservations import holds
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
@@ -35,7 +35,7 @@ class Allocations(Checker):
             raise self.broken(f"duplicate allocations on {where}: {', '.join(duplicates)}")
 
 
-def _addresses(state: State) -> Iterable[str]:
+def _addresses(state: StoreState) -> Iterable[str]:
     for task in state.tasks.values():
         if not task.status.state.terminal:
             yield from (f"{on.network_id} {address}" for on in task.networks for address in on.addresses)

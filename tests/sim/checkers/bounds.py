@@ -23,8 +23,10 @@ class Bounds(Checker):
 
     def turned(self, node: SimNode, member: Member) -> None:
         """Measure a member."""
-        if member.leads and member.log.entries.last - member.commit_index > 4 * IN_FLIGHT_MAX:
-            raise self.broken(f"{node.name} has {member.log.entries.last - member.commit_index} entries in flight")
+        if member.is_leader and member.log.entries.last_index - member.commit_index > 4 * IN_FLIGHT_MAX:
+            raise self.broken(
+                f"{node.name} has {member.log.entries.last_index - member.commit_index} entries in flight"
+            )
 
     def ticked(self, world: World) -> None:
         """Measure every process."""

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from zoneinfo import ZoneInfo
 
-from swarmbus.dispatcher.core.scheduler.node_index.volumes import mount_sources_for, normalize_mount_source
+from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_mount_sources, normalize_mount_source
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.languages.cron import parse_cron
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.volumes import PublicationState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.checkers.jobs import is_job
 from tests.sim.checkers.placement import running_tasks
 from tests.sim.checkers.reservations import amounts, fits, reserved
@@ -62,7 +62,7 @@ def _managers(world: World, index: int) -> list[str]:
     return found
 
 
-def _roles(world: World, state: State) -> list[str]:
+def _roles(world: World, state: StoreState) -> list[str]:
     """Check that every node has its desired role, and that the managers are the Raft members."""
     found = []
     for node in world.nodes.values():
@@ -78,7 +78,7 @@ def _roles(world: World, state: State) -> list[str]:
     return found
 
 
-def _trust(state: State) -> list[str]:
+def _trust(state: StoreState) -> list[str]:
     """Check that every requested root CA rotation has finished."""
     assert state.cluster is not None, "the cluster object is created at bootstrap"
     root = state.cluster.root_ca
@@ -86,7 +86,7 @@ def _trust(state: State) -> list[str]:
     return [] if is_over else ["root CA rotation is in progress"]
 
 
-def _job(world: World, state: State, service: Service) -> list[str]:
+def _job(world: World, state: StoreState, service: Service) -> list[str]:
     """Check that a job's current run has all of its completions, and that any run that is due has started."""
     name = service.spec.annotations.name
     mode = service.spec.mode
@@ -96,7 +96,7 @@ def _job(world: World, state: State, service: Service) -> list[str]:
     leader = world.leader()
     if mode.schedule is not None and leader is not None:
         now = leader.clock.wall()
-        due = parse_cron(mode.schedule.cron).last_before(now - DUE_WITHIN_S, service.meta.created_at, ZoneInfo("UTC"))
+        due = parse_cron(mode.schedule.cron).last_due_time(now - DUE_WITHIN_S, service.meta.created_at, ZoneInfo("UTC"))
         if due is not None and (status is None or status.last_execution < due):
             return [f"the run of {name} that was due at {due:.0f} has not started"]
         if not iteration:
@@ -108,7 +108,7 @@ def _job(world: World, state: State, service: Service) -> list[str]:
     return []
 
 
-def _nodes(world: World, state: State) -> list[str]:
+def _nodes(world: World, state: StoreState) -> list[str]:
     found = []
     for node in world.nodes.values():
         known = state.nodes.get(node.node_id)
@@ -117,7 +117,7 @@ def _nodes(world: World, state: State) -> list[str]:
     return found
 
 
-def _service(state: State, service: Service, running: dict[TaskId, str]) -> list[str]:
+def _service(state: StoreState, service: Service, running: dict[TaskId, str]) -> list[str]:
     name = service.spec.annotations.name
     wanted = [
         task
@@ -142,14 +142,14 @@ def _service(state: State, service: Service, running: dict[TaskId, str]) -> list
     return found
 
 
-def _has_each_slot_once(state: State, wanted: list[Task], replicas: int) -> bool:
+def _has_each_slot_once(state: StoreState, wanted: list[Task], replicas: int) -> bool:
     """Return whether each slot has one task. With start-first updates, a second task may be waiting for capacity."""
     settled = [task for task in wanted if not _lacks_capacity(state, task)]
     slots = {task.slot for task in wanted}
     return len(slots) == replicas and len(settled) == len({task.slot for task in settled})
 
 
-def _lacks_capacity(state: State, task: Task) -> bool:
+def _lacks_capacity(state: StoreState, task: Task) -> bool:
     """Return whether a task is pending because no node really has the capacity for it."""
     spec = state.spec(task.service_id, task.spec_version)
     if task.status.state is not TaskState.PENDING or spec is None:
@@ -166,7 +166,7 @@ def _lacks_capacity(state: State, task: Task) -> bool:
     return True
 
 
-def _volumes(world: World, state: State) -> list[str]:
+def _volumes(world: World, state: StoreState) -> list[str]:
     """Check that every volume is created, or deleted if it was removed, and is published exactly where tasks use it.
 
     Volumes of jobs and flaky services, whose tasks keep starting and stopping, are exempt from the placement check.
@@ -184,7 +184,7 @@ def _volumes(world: World, state: State) -> list[str]:
             found.append(
                 f"volume {name} is {'not yet deleted' if volume.pending_delete else 'not yet created'}: {volume.message}"
             )
-        if transient & set(mount_sources_for(volume)):
+        if transient & set(iter_matching_mount_sources(volume)):
             continue
         nodes = {node for node, volume_id, _ in given_volumes(state) if volume_id == volume.id}
         # A task that arrived while the node was unpublishing the volume keeps it until the task stops.
@@ -202,12 +202,12 @@ def _volumes(world: World, state: State) -> list[str]:
     ]
 
 
-def _is_drained(state: State, task: Task) -> bool:
+def _is_drained(state: StoreState, task: Task) -> bool:
     node = None if task.node_id is None else state.nodes.get(task.node_id)
     return node is not None and node.spec.availability is Availability.DRAIN
 
 
-def _routes(world: World, state: State) -> list[str]:
+def _routes(world: World, state: StoreState) -> list[str]:
     expected = {
         task.id
         for service in state.services.values()

@@ -29,7 +29,7 @@ class Gone(Checker):
     def turned(self, node: SimNode, member: Member) -> None:
         """Check that a removed member doesn't lead a later term."""
         entry = node.world.reference.expelled.get(node.node_id)
-        if entry is None or not member.leads or member.term <= entry.term:
+        if entry is None or not member.is_leader or member.term <= entry.term:
             return
         membership = member.log.membership
         is_back = node.node_id in membership.latest.members and node.node_id not in membership.at(entry.index).members

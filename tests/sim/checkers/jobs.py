@@ -7,12 +7,12 @@ node may finish a task that was abandoned in the meantime. That can't be prevent
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.planning.loop import slot_of
+from swarmbus.dispatcher.core.planning.loop import get_slot_key
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
 
@@ -66,15 +66,15 @@ class Jobs(Checker):
             completions, concurrency = self._limits.get(run, (0, 0))
             self._limits[run] = max(completions, mode.total_completions), max(concurrency, mode.max_concurrent)
 
-    def _check_task(self, state: State, service: Service, task: Task) -> None:
-        mode, slot_key = service.spec.mode, slot_of(task)
+    def _check_task(self, state: StoreState, service: Service, task: Task) -> None:
+        mode, slot_key = service.spec.mode, get_slot_key(task)
         current = [
             other
             for other in state.tasks_of_service(service.id).values()
             if other.job_iteration == task.job_iteration and other.id != task.id
         ]
         for other in current:
-            if slot_of(other) == slot_key and other.status.state is TaskState.COMPLETE:
+            if get_slot_key(other) == slot_key and other.status.state is TaskState.COMPLETE:
                 raise self.broken(
                     f"slot {slot_key} of job {service.id} was completed by {other.id} and is run again by {task.id}"
                 )

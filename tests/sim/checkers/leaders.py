@@ -17,7 +17,7 @@ class Leaders(Checker):
 
     def turned(self, node: SimNode, member: Member) -> None:
         """Compare the current leader with the recorded one."""
-        if member.leads:
+        if member.is_leader:
             known = self._leaders.setdefault(member.term, node.name)
             if known != node.name:
                 raise self.broken(f"{known} and {node.name} are both leaders in term {member.term}")

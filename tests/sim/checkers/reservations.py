@@ -6,7 +6,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Resources
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
 
@@ -28,7 +28,7 @@ class Reservations(Checker):
         for node_id in sorted(placed):
             self._add_up(commit.state, node_id)
 
-    def _add_up(self, state: State, node_id: NodeId) -> None:
+    def _add_up(self, state: StoreState, node_id: NodeId) -> None:
         node = state.nodes.get(node_id)
         if node is None:
             return
@@ -53,7 +53,7 @@ def fits(wanted: Amounts, has: Amounts) -> bool:
     return all(want <= available for want, available in zip(wanted, has, strict=True))
 
 
-def reserved(state: State, node_id: NodeId, more: Resources = Resources()) -> Amounts:
+def reserved(state: StoreState, node_id: NodeId, more: Resources = Resources()) -> Amounts:
     """Return the resources that are reserved on a node, plus ``more``."""
     cpus, memory, devices = amounts(more)
     for task in state.tasks_of_node(node_id).values():

@@ -8,7 +8,7 @@ from swarmbus.agent.shell.app import AgentApp
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.checkers.routes import QUIET_S
 from tests.sim.node import SimNode
 from tests.sim.promise import Checker
@@ -55,7 +55,7 @@ class Secrets(Checker):
             raise self.broken(f"{node.name} still holds secret {secret_id}, which none of its tasks needs anymore")
 
 
-def needed(state: State, task: Task) -> set[str]:
+def needed(state: StoreState, task: Task) -> set[str]:
     """Return the secrets that a task needs, or none if it has stopped."""
     spec = state.spec(task.service_id, task.spec_version)
     if spec is None or task.status.state.terminal:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState, UpdateOrder
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
 
@@ -24,7 +24,7 @@ class Slots(Checker):
         for service_id, slot, node_id in sorted(touched, key=str):
             self._count(commit.state, service_id, slot, node_id)
 
-    def _count(self, state: State, service_id: ServiceId, slot: int, node_id: NodeId | None) -> None:
+    def _count(self, state: StoreState, service_id: ServiceId, slot: int, node_id: NodeId | None) -> None:
         service = state.services.get(service_id)
         wanted = [
             task.id

@@ -26,6 +26,6 @@ class Starts(Checker):
             return
         version = app._replica.version
         before, served_version = self._served.get(node.node_id, (app, 0))
-        if version < served_version and (before is app or member.is_current):
+        if version < served_version and (before is app or member.is_caught_up):
             raise self.broken(f"{node.name} served version {served_version}, but restarted at {version}")
         self._served[node.node_id] = app, version

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import cast
 
 from swarmbus.dispatcher.shell.app import DispatcherApp
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.raft.member.member import Member
 from tests.sim.node import SimNode
@@ -74,9 +74,10 @@ class States(Checker):
         if app is not None and app._replica.synced:
             self._compare(f"the dispatcher's replica on {node.name}", app._replica.state)
 
-    def _compare(self, description: str, state: State) -> None:
+    def _compare(self, description: str, state: StoreState) -> None:
         found = sum(
-            _digest(change.table, change.id, decode_object(change.table, change.object)) for change in state.full()
+            _digest(change.table, change.id, decode_object(change.table, change.object))
+            for change in state.iter_objects_as_creates()
         )
         if state.version in self._at and self._at[state.version] != found:
             raise self.broken(f"{description} differs at version {state.version}")

@@ -6,7 +6,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.storage.volumes import VolumeAvailability
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
 
@@ -32,7 +32,7 @@ class Updates(Checker):
                 if service is not None:
                     self._count(commit.state, service)
 
-    def _count(self, state: State, service: Service) -> None:
+    def _count(self, state: StoreState, service: Service) -> None:
         if service.update_status is None or service.update_status.state not in ROLLING:
             return
         is_rollback = service.update_status.state is UpdateState.ROLLBACK_STARTED
@@ -52,7 +52,7 @@ class Updates(Checker):
             )
 
 
-def _replaces(state: State, new: Task, before: dict[TaskId, Task]) -> bool:
+def _replaces(state: StoreState, new: Task, before: dict[TaskId, Task]) -> bool:
     """Return whether a task replaces one that didn't otherwise need replacing.
 
     A retry in the same slot doesn't count.
@@ -80,7 +80,7 @@ def _replaces(state: State, new: Task, before: dict[TaskId, Task]) -> bool:
     return False
 
 
-def _must_leave(state: State, volume_id: VolumeId) -> bool:
+def _must_leave(state: StoreState, volume_id: VolumeId) -> bool:
     """Return whether tasks must stop using a volume, because it is being drained or was removed."""
     volume = state.volumes.get(volume_id)
     return volume is None or volume.pending_delete or volume.spec.availability is VolumeAvailability.DRAIN

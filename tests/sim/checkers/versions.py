@@ -5,7 +5,11 @@ versions.
 from __future__ import annotations
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.raft.core.schema_compatibility import own_vocabulary, required_terms, unpack
+from swarmbus.raft.core.schema_compatibility import (
+    collect_supported_schema_names,
+    decompress_schema_names,
+    required_schema_names,
+)
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
 
@@ -18,13 +22,13 @@ class Versions(Checker):
     def committed(self, commit: Commit) -> None:
         """Check for schema names that a member doesn't support."""
         for node_id, vocabulary in commit.vocabularies.items():
-            lacking = own_vocabulary() - unpack(vocabulary)
+            lacking = collect_supported_schema_names() - decompress_schema_names(vocabulary)
             if lacking:
                 self._check_transaction(commit, node_id, lacking)
 
     def _check_transaction(self, commit: Commit, node_id: NodeId, lacking: frozenset[str]) -> None:
         for op in commit.transaction.ops:
-            unknown = lacking.intersection(required_terms(op))
+            unknown = lacking.intersection(required_schema_names(op))
             if unknown:
                 raise self.broken(
                     f"{node_id} does not support {min(unknown)}, which entry {commit.index} writes to {op.id}"

@@ -8,7 +8,7 @@ from swarmbus.kit.model.objects import Task, Volume
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.volumes import AccessScope, AccessSharing
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from tests.sim.promise import Checker
 from tests.sim.reference import Commit
 from tests.support.fleet_volumes import MountUse
@@ -52,7 +52,7 @@ def volume_needs(task: TaskSpec) -> tuple[VolumeRequirement, ...]:
     return tuple(VolumeRequirement(m.source, m.target, m.read_only) for m in mounts if m.type is MountType.CLUSTER)
 
 
-def given_volumes(state: State) -> list[MountUse]:
+def given_volumes(state: StoreState) -> list[MountUse]:
     """Return every mount of the tasks that haven't stopped."""
     found: list[tuple[Task, VolumeId, str]] = [
         (task, use.volume_id, use.target)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.agent.core.credentials import Credentials, registry_of
+from swarmbus.agent.core.credentials import Credentials, parse_image_registry
 from swarmbus.kit.messages.session import RegistryAuth
 
 
@@ -21,7 +21,7 @@ from swarmbus.kit.messages.session import RegistryAuth
     ],
 )
 def test_registry_is_first_component_when_it_is_host(image: str, registry: str) -> None:
-    assert registry_of(image) == registry
+    assert parse_image_registry(image) == registry
 
 
 def test_credentials_are_found_by_registry_and_replaced_together() -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core.bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.api import Rejected, Unsupported
-from swarmbus.agent.drivers.docker_spec import EngineFeatures, check, container_config
+from swarmbus.agent.drivers.docker_spec import EngineFeatures, build_container_config, check
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck, Mount, Platform, TaskSpec, Ulimit
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.value import Value
@@ -82,7 +82,7 @@ CHANGES = list(all_changes())
 def engine_config(task: TaskSpec, engine: EngineFeatures) -> object:
     bundle = build_bundle(make_task(), make_spec(task=task), NodeFacts(id=NODE, hostname="h", platform=Platform()))
     check(bundle, engine)
-    return container_config(bundle, addr="", files={}, engine=engine)
+    return build_container_config(bundle, addr="", files={}, engine=engine)
 
 
 @pytest.mark.parametrize("engine", ENGINES.values(), ids=ENGINES)

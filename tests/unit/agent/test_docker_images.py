@@ -9,9 +9,14 @@ import pytest
 
 from swarmbus.agent.drivers.api import NoRoom, Temporary
 from swarmbus.agent.drivers.docker_attach import EngineError
-from swarmbus.agent.drivers.docker_images import REGISTRY_TIMEOUT_S, SHORT_TIMEOUT_PERIOD_S, SHORT_TIMEOUT_S, Images
+from swarmbus.agent.drivers.docker_images import (
+    REGISTRY_TIMEOUT_S,
+    SHORT_TIMEOUT_PERIOD_S,
+    SHORT_TIMEOUT_S,
+    ImagePuller,
+)
 from swarmbus.agent.drivers.docker_state import LocalImage
-from swarmbus.agent.drivers.docker_task import prepare_error
+from swarmbus.agent.drivers.docker_task import build_prepare_error
 from swarmbus.kit.errors import SwarmError
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
@@ -56,8 +61,8 @@ class Engine:
 
 def need(engine: Engine, image: str, tasks: int = 1) -> list[str]:
     async def scenario() -> list[str]:
-        images = Images(engine, engine.clock)
-        return list(await asyncio.gather(*(images.ensure(image, "", lambda _: None) for _ in range(tasks))))
+        images = ImagePuller(engine, engine.clock)
+        return list(await asyncio.gather(*(images.ensure_image(image, "", lambda _: None) for _ in range(tasks))))
 
     return run_async(scenario())
 
@@ -101,10 +106,10 @@ def test_local_image_is_used_and_reported_when_registry_is_down() -> None:
 
 def test_consecutive_tasks_skip_waiting_for_unresponsive_registry() -> None:
     engine = Engine(ManualClock())
-    images = Images(engine, engine.clock)
+    images = ImagePuller(engine, engine.clock)
 
     def needed(image: str) -> float | None:
-        run_async(images.ensure(image, "", lambda _: None))
+        run_async(images.ensure_image(image, "", lambda _: None))
         return engine.pulls[-1]
 
     for image in (SHOP, "other.example/shop:1"):
@@ -138,4 +143,4 @@ def test_locally_built_image_is_not_pulled_from_docker_hub() -> None:
     ],
 )
 def test_full_disk_error_is_distinguished_from_missing_image(engine_message: str, *, is_disk_full: bool) -> None:
-    assert isinstance(prepare_error(engine_message), NoRoom) is is_disk_full
+    assert isinstance(build_prepare_error(engine_message), NoRoom) is is_disk_full

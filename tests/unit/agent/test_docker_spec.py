@@ -16,8 +16,14 @@ from swarmbus.agent.drivers.api import Exit, Rejected, Unsupported
 from swarmbus.agent.drivers.docker_devices import security_options
 from swarmbus.agent.drivers.docker_logs import CHUNK_BYTES, LINE_BYTES_MAX, LogReader
 from swarmbus.agent.drivers.docker_pull import PullProgress
-from swarmbus.agent.drivers.docker_spec import EngineFeatures, check, container_config, ignored_log_options_note
-from swarmbus.agent.drivers.docker_state import Inspected, Summary, exit_status, port_statuses, timestamp
+from swarmbus.agent.drivers.docker_spec import EngineFeatures, build_container_config, check, ignored_log_options_note
+from swarmbus.agent.drivers.docker_state import (
+    ContainerSummary,
+    InspectedContainer,
+    build_port_statuses,
+    exit_status,
+    parse_engine_timestamp,
+)
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.specs import (
@@ -64,7 +70,7 @@ def bundle_of(
 
 def config_of(bundle: TaskBundle, **files: Path) -> Any:
     check(bundle, NEW)
-    return container_config(bundle, addr="10.0.0.1", files=files)
+    return build_container_config(bundle, addr="10.0.0.1", files=files)
 
 
 def test_image_health_check_uses_specified_timings() -> None:
@@ -200,7 +206,7 @@ def test_old_engine_gets_binds_for_mounts_that_create_sources() -> None:
     )
     bundle = bundle_of(ContainerSpec(mounts=mounts))
     check(bundle, OLD)
-    host: Any = container_config(bundle, addr="", files={}, engine=OLD)["HostConfig"]
+    host: Any = build_container_config(bundle, addr="", files={}, engine=OLD)["HostConfig"]
     assert host["Binds"] == ["/a:/b:ro,rslave"]
     assert [each["Source"] for each in host["Mounts"]] == ["/run/x.sock", "/a:b", "/d"]
 
@@ -338,7 +344,7 @@ def test_pull_progress_is_reported_once_per_second() -> None:
 
 def test_container_summary_changes_with_state_or_health() -> None:
     def condition(state: str, status: str) -> str:
-        return msgspec.convert({"Id": "1", "State": state, "Status": status}, Summary).condition
+        return msgspec.convert({"Id": "1", "State": state, "Status": status}, ContainerSummary).state_and_health
 
     assert condition("running", "Up 2 minutes") == condition("running", "Up 3 minutes")
     assert condition("running", "Up 2 minutes (healthy)") != condition("running", "Up 3 minutes (unhealthy)")
@@ -368,8 +374,8 @@ def test_generic_resources_are_passed_in_environment() -> None:
     ], "the user's variables must come last and take precedence"
 
 
-def inspected(**state: object) -> Inspected:
-    return msgspec.convert({"Id": "i", "State": state, "Config": {}, "NetworkSettings": {}}, Inspected)
+def inspected(**state: object) -> InspectedContainer:
+    return msgspec.convert({"Id": "i", "State": state, "Config": {}, "NetworkSettings": {}}, InspectedContainer)
 
 
 def test_container_exit_is_parsed() -> None:
@@ -377,7 +383,7 @@ def test_container_exit_is_parsed() -> None:
     seen = inspected(Status="exited", ExitCode=3, FinishedAt=finished, StartedAt=finished)
     assert seen.started
     assert seen.ended
-    assert exit_status(seen) == Exit(code=3, finished_at=timestamp(finished))
+    assert exit_status(seen) == Exit(code=3, finished_at=parse_engine_timestamp(finished))
     oom = inspected(Status="exited", ExitCode=137, OOMKilled=True)
     assert (exit_status(oom).status, exit_status(oom).oom) == (137, True)
     for code in (0, 3):
@@ -389,9 +395,9 @@ def test_container_exit_is_parsed() -> None:
 
 
 def test_engine_timestamps_are_parsed_and_invalid_ones_are_zero() -> None:
-    assert timestamp("1970-01-01T00:01:00.5Z") == 60.5
-    assert timestamp("0001-01-01T00:00:00Z") == 0.0
-    assert timestamp("yesterday") == 0.0
+    assert parse_engine_timestamp("1970-01-01T00:01:00.5Z") == 60.5
+    assert parse_engine_timestamp("0001-01-01T00:00:00Z") == 0.0
+    assert parse_engine_timestamp("yesterday") == 0.0
 
 
 def test_ports_are_reported_with_bound_address() -> None:
@@ -399,12 +405,13 @@ def test_ports_are_reported_with_bound_address() -> None:
     seen = msgspec.structs.replace(
         inspected(Status="running"), network=msgspec.convert({"Ports": bound}, type(inspected().network))
     )
-    assert port_statuses(bundle_of(ContainerSpec(), None, PORTS).ports, seen, host_network=False) == (
+    assert build_port_statuses(bundle_of(ContainerSpec(), None, PORTS).ports, seen, host_network=False) == (
         PortStatus(name="web", target_port=80, port=32768),
         PortStatus(name="dns", target_port=53, port=5353, protocol="udp"),
     )
     assert [
-        p.port for p in port_statuses(bundle_of(ContainerSpec(), None, PORTS).ports, inspected(), host_network=True)
+        p.port
+        for p in build_port_statuses(bundle_of(ContainerSpec(), None, PORTS).ports, inspected(), host_network=True)
     ] == [80, 53]
 
 
@@ -455,7 +462,7 @@ def test_log_options_without_driver_apply_to_file_based_default(default_driver: 
     options = {"max-size": "10m"}
     bundle = bundle_of(ContainerSpec(), TaskSpec(driver="docker", log_driver=DriverConfig(options=options)))
     engine = EngineFeatures(api=(1, 46), log_driver=default_driver)
-    config: Any = container_config(bundle, addr="", files={}, engine=engine)
+    config: Any = build_container_config(bundle, addr="", files={}, engine=engine)
     found = config["HostConfig"].get("LogConfig")
     assert found == ({"Type": default_driver, "Config": options} if known else None)
     assert ("max-size" in ignored_log_options_note(bundle, engine)) is not known

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.core.bundle import Attachment, NodeFacts, build_bundle
-from swarmbus.agent.drivers.docker_networks import network_config
+from swarmbus.agent.drivers.docker_networks import build_network_create_options
 from swarmbus.agent.drivers.docker_spec import RESOLVER, build_resolv_conf
 from swarmbus.kit.messages.overlay import Bridge, JoinNetworksReply
 from swarmbus.kit.model.ids import NetworkId
@@ -24,7 +24,7 @@ from swarmbus.kit.model.specs import (
     Platform,
     TaskSpec,
 )
-from swarmbus.kit.runtime.host.resolver import search_domains
+from swarmbus.kit.runtime.host.resolver import read_search_domains
 from tests.support.agents import NODE, make_spec, make_task
 
 
@@ -44,7 +44,7 @@ def test_engine_cannot_allocate_overlay_addresses_for_any_release(
         "IPRange": "10.0.0.254/32",
         "AuxiliaryAddresses": {ROUTER: "10.0.0.254"},
     }
-    assert network_config(network, joined)["ipam"] == {"Driver": "default", "Config": [config]}
+    assert build_network_create_options(network, joined)["ipam"] == {"Driver": "default", "Config": [config]}
 
 
 def resolver(container: ContainerSpec, *drivers: str, domains: tuple[str, ...] = ()) -> list[str]:
@@ -83,6 +83,6 @@ def test_resolver_is_unchanged_with_bridge_network_or_custom_mount() -> None:
 
 def test_search_domains_come_from_last_directive(tmp_path: Path) -> None:
     file = tmp_path / "resolv.conf"
-    assert search_domains(file) == ()
+    assert read_search_domains(file) == ()
     file.write_text("domain old\nsearch corp.example lan\nnameserver 10.0.0.1\n")
-    assert search_domains(file) == ("corp.example", "lan")
+    assert read_search_domains(file) == ("corp.example", "lan")

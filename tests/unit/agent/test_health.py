@@ -8,15 +8,15 @@ import pytest
 
 from swarmbus.agent.core.driver_results import Observed
 from swarmbus.agent.core.health import (
-    BadCheck,
     CommandProbe,
-    Due,
-    HealthMachine,
+    HealthCheckStateMachine,
     Healthy,
     HttpProbe,
+    InvalidHealthCheck,
     Probe,
     ProbeResult,
     ProbeSkipped,
+    ProbeTimerExpired,
     RunProbe,
     TcpProbe,
     Unhealthy,
@@ -35,21 +35,21 @@ class HealthCheckRunner:
 
     def __init__(self, check: HealthCheck, *, healthy: bool = False) -> None:
         self.now = 1000.0
-        self.machine = HealthMachine(check, self.now, healthy=healthy)
+        self.machine = HealthCheckStateMachine(check, self.now, healthy=healthy)
         self.probe_times: list[float] = []
 
     def probe(self, result: ProbeResult | ProbeSkipped, *, takes_s: float = 0.0) -> list[object]:
         deadline = self.machine.deadline()
         assert deadline is not None
         self.now = max(self.now, deadline)
-        (probe,) = self.machine.step(self.now, Due())
+        (probe,) = self.machine.step(self.now, ProbeTimerExpired())
         assert isinstance(probe, RunProbe)
         self.probe_times.append(self.now - 1000.0)
         assert self.machine.deadline() is None, "only one probe may be in flight"
-        self.machine.check()
+        self.machine.check_invariants()
         self.now += takes_s
         actions = self.machine.step(self.now, result)
-        self.machine.check()
+        self.machine.check_invariants()
         return list(actions)
 
 
@@ -115,7 +115,7 @@ def test_missed_probe_does_not_affect_health() -> None:
 def test_zero_health_check_values_mean_defaults() -> None:
     check = HealthCheck(test=("CMD", "x"), interval_s=0, timeout_s=0, retries=0, start_interval_s=0)
     runner = HealthCheckRunner(check, healthy=True)
-    assert runner.machine.step(runner.now, Due()) == [RunProbe(30.0)]
+    assert runner.machine.step(runner.now, ProbeTimerExpired()) == [RunProbe(30.0)]
     runner.machine.step(runner.now, ProbeResult(FAILURE))
     assert [runner.probe(ProbeResult(FAILURE)) for _ in range(2)] == [[], [Unhealthy(FAILURE)]]
 
@@ -173,7 +173,7 @@ def test_health_check_is_parsed(test: tuple[str, ...], question: Probe | None) -
     ],
 )
 def test_invalid_health_check_is_rejected(test: tuple[str, ...]) -> None:
-    with pytest.raises(BadCheck):
+    with pytest.raises(InvalidHealthCheck):
         parse_probe(ContainerSpec(health_check=HealthCheck(test=test)))
 
 
@@ -189,7 +189,7 @@ def test_probe_port_is_found_by_name_target_or_first() -> None:
     assert find_port("9000", observed, "10.0.0.1") == ("172.17.0.2", 9000, True)
     assert find_port("9000", Observed(), "10.0.0.1") == ("10.0.0.1", 9000, False)
     for port in ("", "web", "0", "65536", "9" * 5000):
-        with pytest.raises(BadCheck):
+        with pytest.raises(InvalidHealthCheck):
             find_port(port, Observed(), "10.0.0.1")
 
 

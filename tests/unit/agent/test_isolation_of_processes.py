@@ -11,13 +11,13 @@ import pytest
 
 from swarmbus.agent.core.bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.argument_paths import existing_referenced_paths
-from swarmbus.agent.drivers.isolation import Isolation, expose_paths_args
-from swarmbus.agent.drivers.process_spec import TaskContext
-from swarmbus.agent.drivers.process_spec import make_spec as make_process
-from swarmbus.agent.drivers.process_task import Prepared
-from swarmbus.agent.drivers.sandbox import enter_sandbox, may_read_keys, sandbox_command
+from swarmbus.agent.drivers.isolation import IsolationSettings, expose_paths_args
+from swarmbus.agent.drivers.process_spec import PreparedTaskResources
+from swarmbus.agent.drivers.process_spec import build_taskd_spec as make_process
+from swarmbus.agent.drivers.process_task import PreparedTaskRecord
+from swarmbus.agent.drivers.sandbox import build_enter_sandbox_command, build_sandbox_command, may_read_keys
 from swarmbus.kit.model.specs import ContainerSpec, Platform, TaskSpec
-from swarmbus.operations.images.push import images_spec
+from swarmbus.operations.images.push import build_image_store_spec
 from tests.support.agents import NODE, make_spec, make_task
 
 
@@ -92,7 +92,7 @@ def test_task_has_own_home_unless_command_uses_host_home(home_dir: Path, text: s
     container = ContainerSpec(command=("sh", "-c", text))
     task = TaskSpec(driver="process", container=container)
     bundle = build_bundle(make_task(), make_spec(task=task), NodeFacts(id=NODE, hostname="h", platform=Platform()))
-    context = TaskContext(work_dir=Path("/work"), files={}, isolation=Isolation(uid=7))
+    context = PreparedTaskResources(work_dir=Path("/work"), files={}, isolation=IsolationSettings(uid=7))
     variables = dict(entry.partition("=")[::2] for entry in make_process(bundle, (), context).env)
     assert variables["HOME"] == ("/work" if own else str(home_dir))
     assert variables["USER"] == "nobody"
@@ -100,12 +100,12 @@ def test_task_has_own_home_unless_command_uses_host_home(home_dir: Path, text: s
 
 def test_isolation_stored_before_upgrade_is_decoded() -> None:
     stored = b'{"apart": {"is_boxed": true, "uid": 7}}'
-    assert msgspec.json.decode(stored, type=Prepared).isolation == Isolation(sandboxed=True, uid=7)
+    assert msgspec.json.decode(stored, type=PreparedTaskRecord).isolation == IsolationSettings(sandboxed=True, uid=7)
 
 
 def test_system_services_cause_no_key_access_warning() -> None:
     assert may_read_keys(ContainerSpec(args=("cat",), isolation="none"))
-    assert not may_read_keys(images_spec().task.container)
+    assert not may_read_keys(build_image_store_spec().task.container)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root's directories are closed to its tasks")
@@ -124,7 +124,7 @@ def assert_work_dir_is_reachable(closed: Path) -> None:
     bundle = build_bundle(
         make_task(), make_spec(task=TaskSpec()), NodeFacts(id=NODE, hostname="h", platform=Platform())
     )
-    arguments = sandbox_command(
+    arguments = build_sandbox_command(
         bundle,
         ContainerSpec(command=("true",)),
         user=None,
@@ -140,4 +140,8 @@ def assert_work_dir_is_reachable(closed: Path) -> None:
 
 def test_sandbox_is_never_entered_with_nsenter_target() -> None:
     """With --target, nsenter from util-linux 2.41 on enters the namespaces of an ordinary user in the wrong order."""
-    assert not [argument for argument in enter_sandbox(os.getpid(), "/", (), None) if argument.startswith("--target")]
+    assert not [
+        argument
+        for argument in build_enter_sandbox_command(os.getpid(), "/", (), None)
+        if argument.startswith("--target")
+    ]

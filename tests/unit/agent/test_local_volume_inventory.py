@@ -7,7 +7,13 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.agent.core.bundle import NodeFacts
-from swarmbus.agent.core.volume_inventory import Found, Inventory, Listing, mounted_volumes, needs_report
+from swarmbus.agent.core.volume_inventory import (
+    LocalVolumeInventory,
+    ScannedVolume,
+    VolumeScanResult,
+    mounted_volumes,
+    needs_report,
+)
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Platform
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, HeldVolume, VolumeKey
@@ -17,39 +23,39 @@ DATA, CACHE = VolumeKey(engine="", name="data"), VolumeKey(engine="", name="cach
 MIB = 1 << 20
 
 
-def found(name: str, *, mark: str = "1", made_at: float = 5.0, on_own_disk: bool = False) -> Found:
-    return Found(name=name, mark=mark, made_at=made_at, on_own_disk=on_own_disk)
+def found(name: str, *, mark: str = "1", made_at: float = 5.0, on_own_disk: bool = False) -> ScannedVolume:
+    return ScannedVolume(name=name, mark=mark, made_at=made_at, on_own_disk=on_own_disk)
 
 
-def listing(*names: str, location: str = "disk", engine: str = "") -> Listing:
-    return Listing(engine=engine, location_id=location, found=tuple(map(found, names)))
+def listing(*names: str, location: str = "disk", engine: str = "") -> VolumeScanResult:
+    return VolumeScanResult(engine=engine, location_id=location, found=tuple(map(found, names)))
 
 
 def names(volumes: tuple[HeldVolume, ...]) -> list[str]:
     return [held.name for held in volumes]
 
 
-def reported(inventory: Inventory) -> tuple[list[str], list[str], tuple[str, ...]]:
+def reported(inventory: LocalVolumeInventory) -> tuple[list[str], list[str], tuple[str, ...]]:
     report = inventory.build_report(())
     return names(report.volumes), names(report.removed), report.engines
 
 
 def test_volume_that_disappears_while_watched_is_removed() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data", "cache"))
     assert reported(inventory) == (["cache", "data"], [], ("",))
     inventory.apply(listing("cache"))
     assert reported(inventory) == (["cache"], ["data"], ("",))
     report = inventory.build_report(())
     assert [held.made_at for held in report.removed] == [5.0]
-    inventory.acknowledged(report)
+    inventory.on_report_acknowledged(report)
     assert reported(inventory) == (["cache"], [], ("",))
 
 
 def test_absent_volume_is_not_removed_when_disk_may_be_detached() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
-    again = Inventory(inventory.notes)
+    again = LocalVolumeInventory(inventory.records_to_persist)
     again.apply(listing())
     assert reported(again) == ([], [], ("",)), "a volume that this agent never saw must not be reported as removed"
     inventory.apply(listing(location="another disk"))
@@ -59,14 +65,14 @@ def test_absent_volume_is_not_removed_when_disk_may_be_detached() -> None:
 
 
 def test_unreadable_location_preserves_known_volumes() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     inventory.apply(listing("other", engine="docker", location="run 1"))
-    inventory.apply(Listing(engine="docker"))
+    inventory.apply(VolumeScanResult(engine="docker"))
     assert reported(inventory) == (["data", "other"], [], ("",))
     inventory.apply(listing(engine="docker", location="run 2"))
     assert reported(inventory) == (["data"], [], ("", "docker")), "a restarted engine may be missing its disk"
-    inventory.apply(Listing())
+    inventory.apply(VolumeScanResult())
     inventory.apply(listing())
     assert reported(inventory) == ([], ["data"], ("", "docker")), (
         "the removal must be reported once the same disk is back"
@@ -74,39 +80,39 @@ def test_unreadable_location_preserves_known_volumes() -> None:
 
 
 def test_unresolvable_volume_name_is_not_removed() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
-    inventory.apply(Listing(location_id="disk", unreadable=("data",)))
+    inventory.apply(VolumeScanResult(location_id="disk", unreadable=("data",)))
     assert reported(inventory) == ([], [], ("",))
 
 
 def test_empty_mount_point_of_detached_disk_is_not_volume() -> None:
-    inventory = Inventory()
-    inventory.apply(Listing(location_id="disk", found=(found("data", mark="2", on_own_disk=True),)))
-    for each in (inventory, Inventory(inventory.notes)):
+    inventory = LocalVolumeInventory()
+    inventory.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2", on_own_disk=True),)))
+    for each in (inventory, LocalVolumeInventory(inventory.records_to_persist)):
         each.apply(listing("data"))
         assert reported(each) == ([], [], ("",))
-        each.apply(Listing(location_id="disk", found=(found("data", mark="2", on_own_disk=True),)))
+        each.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2", on_own_disk=True),)))
         assert reported(each)[0] == ["data"]
 
 
 def test_recreated_volume_is_new_volume() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
-    inventory.measure(DATA, size_bytes=MIB, written_at=100.0)
+    inventory.record_usage(DATA, size_bytes=MIB, written_at=100.0)
     before = inventory.find(DATA)
-    inventory.apply(Listing(location_id="disk", found=(found("data", mark="2", made_at=9.0),)))
+    inventory.apply(VolumeScanResult(location_id="disk", found=(found("data", mark="2", made_at=9.0),)))
     after = inventory.find(DATA)
     assert before == HeldVolume(name="data", made_at=5.0, size_bytes=MIB, written_at=100.0)
     assert after == HeldVolume(name="data", made_at=9.0)
 
 
 def test_restarted_agent_restores_volume_age_and_size() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
-    inventory.measure(DATA, size_bytes=8 * MIB, written_at=100.0)
-    again = Inventory(inventory.notes)
-    again.apply(Listing(location_id="elsewhere", found=(found("data", made_at=77.0),)))
+    inventory.record_usage(DATA, size_bytes=8 * MIB, written_at=100.0)
+    again = LocalVolumeInventory(inventory.records_to_persist)
+    again.apply(VolumeScanResult(location_id="elsewhere", found=(found("data", made_at=77.0),)))
     assert again.volumes == inventory.volumes
 
 
@@ -123,16 +129,16 @@ def test_restarted_agent_restores_volume_age_and_size() -> None:
 def test_volume_measurement_is_reported_after_significant_change(
     size_bytes: int, written_at: float, *, is_reported: bool
 ) -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
-    inventory.measure(DATA, size_bytes=100 * MIB, written_at=1000.0)
+    inventory.record_usage(DATA, size_bytes=100 * MIB, written_at=1000.0)
     report = inventory.build_report(())
-    inventory.measure(DATA, size_bytes=size_bytes, written_at=written_at)
+    inventory.record_usage(DATA, size_bytes=size_bytes, written_at=written_at)
     assert needs_report(inventory.build_report(()), report) is is_reported
 
 
 def test_mounted_volumes_are_reported_first_when_over_limit() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing(*(f"v{number}" for number in range(VOLUMES_MAX)), "z"))
     inventory.apply(listing(engine="docker", location="run"))
     assert reported(inventory)[2] == ("docker",), "a truncated list must not be reported as complete"
@@ -142,14 +148,14 @@ def test_mounted_volumes_are_reported_first_when_over_limit() -> None:
 
 
 def test_only_exact_volume_requested_by_leader_is_removed() -> None:
-    inventory = Inventory()
+    inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     data = HeldVolume(name="data", made_at=5.0)
-    assert not inventory.removal_blocker(data, ())
-    assert not inventory.removal_blocker(HeldVolume(name="gone", made_at=5.0), ()), "nothing may block the removal"
-    assert "mounted" in inventory.removal_blocker(data, {DATA})
-    assert "another" in inventory.removal_blocker(HeldVolume(name="data", made_at=4.0), ())
-    assert "cannot check" in inventory.removal_blocker(HeldVolume(name="data", engine="docker", made_at=5.0), ())
+    assert not inventory.find_removal_blocker(data, ())
+    assert not inventory.find_removal_blocker(HeldVolume(name="gone", made_at=5.0), ()), "nothing may block the removal"
+    assert "mounted" in inventory.find_removal_blocker(data, {DATA})
+    assert "another" in inventory.find_removal_blocker(HeldVolume(name="data", made_at=4.0), ())
+    assert "cannot check" in inventory.find_removal_blocker(HeldVolume(name="data", engine="docker", made_at=5.0), ())
 
 
 def test_mounted_volumes_use_expanded_local_names() -> None:

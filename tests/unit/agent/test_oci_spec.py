@@ -9,7 +9,7 @@ import pytest
 
 from swarmbus.agent.core.bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.api import Rejected, Unsupported
-from swarmbus.agent.drivers.oci_spec import check, make_config
+from swarmbus.agent.drivers.oci_spec import build_runtime_config, check_task_supported
 from swarmbus.agent.drivers.task_ports import ChosenPort
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck, Mount, Platform, TaskSpec, Ulimit
 from swarmbus.kit.model.states import MountType
@@ -41,8 +41,8 @@ def config_of(container: ContainerSpec, ports: tuple[ChosenPort, ...] = ()) -> A
     whole = ContainerSpec(**{**fields, "image": "/", "command": container.command or ("/bin/sh",)})
     spec = make_spec(task=TaskSpec(driver="oci", container=whole))
     bundle = build_bundle(make_task(), spec, NodeFacts(id=NODE, hostname="h", platform=Platform()))
-    check(bundle)
-    return make_config(
+    check_task_supported(bundle)
+    return build_runtime_config(
         bundle, ports, root=Path("/root"), cgroup="/g/t", volumes={}, files={}, started_fifo=Path("/fifo")
     )
 

@@ -12,9 +12,9 @@ import pytest
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.oci_spec import find_user
-from swarmbus.agent.drivers.process_spec import CERTIFICATES, TaskContext, make_spec, stop_signal
+from swarmbus.agent.drivers.process_spec import CERTIFICATES, PreparedTaskResources, build_taskd_spec, parse_stop_signal
 from swarmbus.agent.drivers.process_task import exit_status
-from swarmbus.agent.drivers.task_ports import ChosenPort, port_environment
+from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars
 from swarmbus.agent.taskd.launch import PYTHON_OPTIONS
 from swarmbus.agent.taskd.records import Exit, TaskInfo
 from swarmbus.kit.model.specs import ContainerSpec
@@ -31,7 +31,7 @@ def test_port_variables_use_user_specified_numbers() -> None:
         PortNeed(target_port=70, name="53"),
     )
     ports = tuple(ChosenPort(need=need, number=20001 + index) for index, need in enumerate(needs))
-    assert port_environment(ports) == {
+    assert build_port_env_vars(ports) == {
         "PORT": "20001",
         "PORT_53": "20005",  # a name that the user chose takes precedence
         "PORT_53_UDP": "20002",
@@ -39,7 +39,7 @@ def test_port_variables_use_user_specified_numbers() -> None:
         "PORT_ADM_IN": "20003",
         "PORT_70": "20005",
     }
-    assert port_environment((ChosenPort(need=PortNeed(target_port=0), number=20001, published=False),)) == {
+    assert build_port_env_vars((ChosenPort(need=PortNeed(target_port=0), number=20001, published=False),)) == {
         "PORT": "20001"
     }
 
@@ -60,13 +60,13 @@ def test_port_variables_use_user_specified_numbers() -> None:
     ],
 )
 def test_stop_signal_accepts_name_or_number(text: str, number: int) -> None:
-    assert stop_signal(ContainerSpec(stop_signal=text)) == number
+    assert parse_stop_signal(ContainerSpec(stop_signal=text)) == number
 
 
 @pytest.mark.parametrize("text", ["NO", "0", "65", "32", "RTMIN+31", "RTMIN-1", "TERM+1", "RTMIN+", "SIG²"])
 def test_invalid_stop_signal_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match="is not a valid signal"):
-        stop_signal(ContainerSpec(stop_signal=text))
+        parse_stop_signal(ContainerSpec(stop_signal=text))
 
 
 def test_users_are_looked_up_in_container(tmp_path: Path) -> None:
@@ -113,11 +113,11 @@ def test_taskd_encodes_paths_and_commands_as_utf8_in_every_locale(tmp_path: Path
 
 def test_uploaded_application_gets_version_and_ca_bundle_variables() -> None:
     image = f"127.0.0.1:4250/shop:3f2a91c@sha256:{'0' * 64}"
-    context = TaskContext(work_dir=Path("/work"), files={}, python=Path("/trees/python"))
+    context = PreparedTaskResources(work_dir=Path("/work"), files={}, python=Path("/trees/python"))
 
     def environment_of(*env: str) -> dict[str, str]:
         bundle = bundle_of("t1", ContainerSpec(image=image, command=("python",), env=env, isolation="none"))
-        return dict(entry.partition("=")[::2] for entry in make_spec(bundle, (), context).env)
+        return dict(entry.partition("=")[::2] for entry in build_taskd_spec(bundle, (), context).env)
 
     variables = environment_of()
     assert variables["SWARMBUS_VERSION"] == "3f2a91c"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.agent.core.status_reports import BATCH_BYTES_MAX, BATCH_MAX, COALESCE_S, Reports
+from swarmbus.agent.core.status_reports import BATCH_BYTES_MAX, BATCH_MAX, COALESCE_S, StatusReportQueue
 from swarmbus.kit.messages.session import StatusUpdate, UpdateTaskStatus
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.objects import TaskStatus
@@ -21,31 +21,31 @@ def states(batch: tuple[StatusUpdate, ...]) -> list[TaskState]:
 
 
 def test_reporter_sends_immediately_when_idle_and_batches_when_busy() -> None:
-    reports = Reports()
+    reports = StatusReportQueue()
     assert reports.next_batch(10.0) == ()
     reports.put(ONE, STARTING)
     assert states(reports.next_batch(10.0)) == [TaskState.STARTING]
     reports.put(ONE, RUNNING)
     reports.put(TWO, STARTING)
-    assert reports.deadline() is None
+    assert reports.next_send_time() is None
     assert reports.next_batch(11.0) == (), "only one batch may be in flight"
     reports.acknowledged(11.0)
     assert reports.next_batch(11.0) == ()
-    assert reports.deadline() == 11.0 + COALESCE_S
+    assert reports.next_send_time() == 11.0 + COALESCE_S
     assert states(reports.next_batch(11.0 + COALESCE_S)) == [TaskState.RUNNING, TaskState.STARTING]
     reports.acknowledged(12.0)
-    assert reports.deadline() is None
+    assert reports.next_send_time() is None
 
 
 def test_only_newest_task_status_is_sent() -> None:
-    reports = Reports()
+    reports = StatusReportQueue()
     for status in (STARTING, RUNNING, FAILED):
         reports.put(ONE, status)
     assert states(reports.next_batch(0.0)) == [TaskState.FAILED]
 
 
 def test_older_and_repeated_statuses_are_dropped() -> None:
-    reports = Reports()
+    reports = StatusReportQueue()
     reports.put(ONE, RUNNING)
     reports.put(ONE, STARTING)
     reports.put(ONE, RUNNING)
@@ -53,11 +53,11 @@ def test_older_and_repeated_statuses_are_dropped() -> None:
     reports.put(ONE, RUNNING)
     reports.put(ONE, STARTING)
     reports.acknowledged(0.0)
-    assert reports.deadline() is None
+    assert reports.next_send_time() is None
 
 
 def test_lost_batch_is_resent_unless_superseded() -> None:
-    reports = Reports()
+    reports = StatusReportQueue()
     reports.put(ONE, STARTING)
     reports.put(TWO, STARTING)
     reports.next_batch(0.0)
@@ -67,7 +67,7 @@ def test_lost_batch_is_resent_unless_superseded() -> None:
 
 
 def test_batch_size_is_limited() -> None:
-    reports = Reports()
+    reports = StatusReportQueue()
     for number in range(BATCH_MAX + 5):
         reports.put(task_id(number), RUNNING)
     assert len(reports.next_batch(0.0)) == BATCH_MAX
@@ -76,7 +76,7 @@ def test_batch_size_is_limited() -> None:
 
 
 def test_batches_of_long_errors_fit_messages_and_all_are_sent() -> None:
-    reports = Reports()
+    reports = StatusReportQueue()
     failed = TaskStatus(state=TaskState.FAILED, error="x" * 100_000, message="x" * 4000, container_id="x" * 4000)
     for number in range(BATCH_MAX):
         reports.put(task_id(number), failed)

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.agent.core.resources import allocated_devices, find_resource_holder, parse_devices, resource_environment
+from swarmbus.agent.core.resources import (
+    allocated_devices,
+    build_resource_env_vars,
+    find_resource_holder,
+    parse_devices,
+)
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import GenericResource
 from tests.support.agents import task_id
@@ -14,7 +19,7 @@ DISKS = GenericResource(kind="fast-disk", count=2)
 
 
 def test_resource_variables_list_assigned_resources() -> None:
-    assert resource_environment((GPUS, DISKS)) == {
+    assert build_resource_env_vars((GPUS, DISKS)) == {
         "SWARMBUS_RESOURCE_GPU": "a,b",
         "DOCKER_RESOURCE_GPU": "a,b",
         "SWARMBUS_RESOURCE_FAST_DISK": "2",

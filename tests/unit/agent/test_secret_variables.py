@@ -12,7 +12,7 @@ import pytest
 from swarmbus.agent.core.bundle import TaskBundle, build_bundle
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.agent.drivers.task_files import VARIABLE_BYTES_MAX, secret_environment
+from swarmbus.agent.drivers.task_files import VARIABLE_BYTES_MAX, encode_secret_env_vars
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.specs import (
@@ -89,7 +89,7 @@ def test_variables_and_config_templates_can_reference_each_other() -> None:
     (_, conf) = made.payloads
     assert conf.sensitive, "a config that contains a secret must be sensitive"
     assert conf.data == b"port=\0port:\0 url=h\xffsh\0port:\0"
-    assert secret_environment(made, {"": 80}) == b"URL=h\xffsh80\0CONF=port=80 url=h\xffsh80\0"
+    assert encode_secret_env_vars(made, {"": 80}) == b"URL=h\xffsh80\0CONF=port=80 url=h\xffsh80\0"
 
 
 def test_last_definition_of_variable_wins() -> None:
@@ -106,7 +106,7 @@ def test_last_definition_of_variable_wins() -> None:
 )
 def test_invalid_variable_value_is_rejected_without_quoting_it(data: bytes, reason: str) -> None:
     with pytest.raises(Rejected, match=reason) as raised:
-        secret_environment(bundle(('PW={{secret "pw"}}',), {"pw": data}), {})
+        encode_secret_env_vars(bundle(('PW={{secret "pw"}}',), {"pw": data}), {})
     assert "SWARMBUS_SECRETS_DIR" in str(raised.value)
     assert "xx" not in str(raised.value)
 

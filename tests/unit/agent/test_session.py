@@ -11,23 +11,23 @@ from swarmbus.agent.core.session import (
     REJECTIONS_MAX,
     STABLE_S,
     Action,
-    Close,
+    AssignmentMessageMissed,
+    CloseSession,
     Connected,
-    Due,
     Event,
-    Gap,
-    GiveUp,
     HeartbeatAcknowledged,
-    Lost,
-    Open,
-    OpenAssignments,
+    OpenAssignmentsStream,
+    OpenSession,
     Registered,
-    ReportAll,
+    ResendAllTaskStatuses,
     SendHeartbeat,
-    SessionMachine,
+    SessionLost,
+    SessionStateMachine,
+    SessionTimerExpired,
     SignalReady,
     Stage,
-    Start,
+    StartSession,
+    StopReconnecting,
 )
 from swarmbus.kit.model.ids import SessionId
 
@@ -38,7 +38,7 @@ class SessionRunner:
     """Runs a session state machine with a manual clock."""
 
     def __init__(self, seed: int = 1) -> None:
-        self.machine = SessionMachine(random.Random(seed))
+        self.machine = SessionStateMachine(random.Random(seed))
         self.time = 50.0
 
     def step(self, *events: Event) -> list[Action]:
@@ -52,11 +52,11 @@ class SessionRunner:
         deadline = self.machine.deadline()
         assert deadline is not None
         self.time = max(self.time, deadline)
-        return self.step(Due())
+        return self.step(SessionTimerExpired())
 
     def register(self, session: SessionId = ONE) -> list[Action]:
         if self.machine.stage is Stage.IDLE:
-            self.step(Start())
+            self.step(StartSession())
         while self.machine.stage is Stage.WAITING:
             self.until_due()
         return self.step(Connected(), Registered(session))
@@ -64,20 +64,25 @@ class SessionRunner:
 
 def test_registration_starts_session_and_reports_ready_once() -> None:
     runner = SessionRunner()
-    assert runner.step(Start()) == [Open(SessionId(""))]
+    assert runner.step(StartSession()) == [OpenSession(SessionId(""))]
     assert runner.step(Connected()) == []
-    assert runner.step(Registered(ONE)) == [SendHeartbeat(ONE), OpenAssignments(ONE), ReportAll(), SignalReady()]
-    runner.step(Lost("cut"))
-    assert runner.register(TWO) == [SendHeartbeat(TWO), OpenAssignments(TWO), ReportAll()]
+    assert runner.step(Registered(ONE)) == [
+        SendHeartbeat(ONE),
+        OpenAssignmentsStream(ONE),
+        ResendAllTaskStatuses(),
+        SignalReady(),
+    ]
+    runner.step(SessionLost("cut"))
+    assert runner.register(TWO) == [SendHeartbeat(TWO), OpenAssignmentsStream(TWO), ResendAllTaskStatuses()]
 
 
 def test_old_session_is_offered_again_unless_unknown() -> None:
     runner = SessionRunner()
     runner.register()
-    runner.step(Lost("cut"))
-    assert runner.until_due() == [Open(ONE)]
-    runner.step(Lost("session invalid", session_unknown=True))
-    assert runner.until_due() == [Open(SessionId(""))]
+    runner.step(SessionLost("cut"))
+    assert runner.until_due() == [OpenSession(ONE)]
+    runner.step(SessionLost("session invalid", session_unknown=True))
+    assert runner.until_due() == [OpenSession(SessionId(""))]
 
 
 def test_heartbeats_follow_period() -> None:
@@ -91,20 +96,20 @@ def test_heartbeats_follow_period() -> None:
 
 def test_slow_registration_times_out() -> None:
     runner = SessionRunner()
-    runner.step(Start())
+    runner.step(StartSession())
     assert runner.machine.deadline() is None, "the search for a manager must have no deadline"
     runner.step(Connected())
     assert runner.machine.deadline() == runner.time + REGISTER_TIMEOUT_S
-    assert runner.until_due() == [Close("session initiation timed out")]
+    assert runner.until_due() == [CloseSession("session initiation timed out")]
 
 
 def test_backoff_grows_to_eight_seconds_with_jitter() -> None:
     longest = [0.0] * 9
     for seed in range(200):
         runner = SessionRunner(seed)
-        runner.step(Start())
+        runner.step(StartSession())
         for attempt in range(9):
-            runner.step(Lost("no"))
+            runner.step(SessionLost("no"))
             deadline = runner.machine.deadline()
             assert deadline is not None
             longest[attempt] = max(longest[attempt], deadline - runner.time)
@@ -119,24 +124,24 @@ def test_stable_session_resets_backoff() -> None:
         pauses = []
         for seed in range(50):
             runner = SessionRunner(seed)
-            runner.step(Start())
+            runner.step(StartSession())
             for _ in range(6):
-                runner.step(Lost("no"))
+                runner.step(SessionLost("no"))
                 runner.until_due()
             runner.step(Connected(), Registered(ONE))
             runner.time += lasted
-            runner.step(Lost("cut"))
+            runner.step(SessionLost("cut"))
             pauses.append((runner.machine.deadline() or 0.0) - runner.time)
         assert longest_s / 2 < max(pauses) <= longest_s
 
 
 def test_leader_hint_is_followed_immediately_but_not_twice_consecutively() -> None:
     runner = SessionRunner()
-    runner.step(Start())
-    runner.step(Lost("ask node 2", immediately=True))
+    runner.step(StartSession())
+    runner.step(SessionLost("ask node 2", immediately=True))
     assert runner.machine.deadline() == runner.time
     runner.until_due()
-    runner.step(Lost("ask node 1", immediately=True))
+    runner.step(SessionLost("ask node 1", immediately=True))
     deadline = runner.machine.deadline()
     assert deadline is not None
     assert deadline > runner.time
@@ -145,47 +150,52 @@ def test_leader_hint_is_followed_immediately_but_not_twice_consecutively() -> No
 def test_first_gap_resyncs_immediately_and_later_gaps_after_delay() -> None:
     runner = SessionRunner()
     runner.register()
-    assert runner.step(Gap()) == [OpenAssignments(ONE)]
-    assert runner.step(Gap()) == []
-    assert runner.until_due() == [OpenAssignments(ONE)]
+    assert runner.step(AssignmentMessageMissed()) == [OpenAssignmentsStream(ONE)]
+    assert runner.step(AssignmentMessageMissed()) == []
+    assert runner.until_due() == [OpenAssignmentsStream(ONE)]
 
 
 def test_unknown_node_stops_retrying_after_repeated_rejections() -> None:
     runner = SessionRunner()
-    runner.step(Start())
+    runner.step(StartSession())
     for _ in range(REJECTIONS_MAX - 1):
-        assert runner.step(Lost("who are you", rejected=True)) == [Close("who are you")]
+        assert runner.step(SessionLost("who are you", rejected=True)) == [CloseSession("who are you")]
         runner.until_due()
-    assert runner.step(Lost("who are you", rejected=True)) == [Close("who are you"), GiveUp("who are you")]
+    assert runner.step(SessionLost("who are you", rejected=True)) == [
+        CloseSession("who are you"),
+        StopReconnecting("who are you"),
+    ]
 
 
 def test_connection_failures_do_not_reset_rejection_count() -> None:
     runner = SessionRunner()
-    runner.step(Start())
+    runner.step(StartSession())
     for _ in range(REJECTIONS_MAX - 1):
         for rejected in (True, False):
-            actions = runner.step(Lost("no", rejected=rejected))
-            assert not any(isinstance(action, GiveUp) for action in actions)
+            actions = runner.step(SessionLost("no", rejected=rejected))
+            assert not any(isinstance(action, StopReconnecting) for action in actions)
             runner.until_due()
-    assert GiveUp("no") in runner.step(Lost("no", rejected=True))
+    assert StopReconnecting("no") in runner.step(SessionLost("no", rejected=True))
 
 
 def test_registration_resets_rejection_count() -> None:
     runner = SessionRunner()
-    runner.step(Start())
+    runner.step(StartSession())
     for number in range(REJECTIONS_MAX * 3):
         if number % (REJECTIONS_MAX - 1) == 0:
             runner.register()
-        actions = runner.step(Lost("no", rejected=True))
-        assert not any(isinstance(action, GiveUp) for action in actions)
+        actions = runner.step(SessionLost("no", rejected=True))
+        assert not any(isinstance(action, StopReconnecting) for action in actions)
         runner.until_due()
 
 
-@pytest.mark.parametrize("event", [Registered(ONE), HeartbeatAcknowledged(1.0), Gap(), Lost("late"), Connected()])
+@pytest.mark.parametrize(
+    "event", [Registered(ONE), HeartbeatAcknowledged(1.0), AssignmentMessageMissed(), SessionLost("late"), Connected()]
+)
 def test_late_events_are_ignored(event: Event) -> None:
     runner = SessionRunner()
     runner.register()
-    runner.step(Lost("cut"))
+    runner.step(SessionLost("cut"))
     before = runner.machine.deadline()
     assert runner.step(event) == []
     assert (runner.machine.stage, runner.machine.deadline()) == (Stage.WAITING, before)

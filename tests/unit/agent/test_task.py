@@ -9,26 +9,26 @@ from swarmbus.agent.core.task import (
     REMOVE_ATTEMPTS_MAX,
     Action,
     BecameReady,
-    Cancel,
+    CancelOperation,
     DesiredStateChanged,
-    Drop,
-    Due,
+    DriverOperation,
     Event,
+    EventTime,
     Exited,
-    Now,
-    Operation,
     OperationFailed,
     Prepared,
     Removed,
-    Report,
+    ReportTaskStatus,
     RetryNow,
-    Run,
-    Start,
+    RetryTimerExpired,
+    RunOperation,
     Started,
+    StartManagingTask,
     Stopped,
-    TaskMachine,
+    StopTrackingTask,
+    TaskStateMachine,
     Unassigned,
-    advance,
+    next_state_or_operation,
 )
 from swarmbus.agent.drivers.api import NoRoom
 from swarmbus.agent.shell.driver_calls import error_to_event
@@ -51,13 +51,13 @@ class TaskRunner:
         *,
         writes: bool = False,
     ) -> None:
-        self.machine = TaskMachine(
+        self.machine = TaskStateMachine(
             TaskId("t"), desired=desired, status=TaskStatus(state=state), handle=handle, writes=writes
         )
         self.time = 100.0
 
     def step(self, event: Event) -> list[Action]:
-        actions = self.machine.step(Now(self.time, 1_000_000.0 + self.time), event)
+        actions = self.machine.step(EventTime(self.time, 1_000_000.0 + self.time), event)
         self.machine.check()
         return actions
 
@@ -73,11 +73,11 @@ class TaskRunner:
 
 
 def states(actions: list[Action]) -> list[TaskState]:
-    return [action.status.state for action in actions if isinstance(action, Report)]
+    return [action.status.state for action in actions if isinstance(action, ReportTaskStatus)]
 
 
-def verbs(actions: list[Action]) -> list[Operation]:
-    return [action.operation for action in actions if isinstance(action, Run)]
+def verbs(actions: list[Action]) -> list[DriverOperation]:
+    return [action.operation for action in actions if isinstance(action, RunOperation)]
 
 
 @pytest.mark.parametrize(
@@ -87,39 +87,39 @@ def verbs(actions: list[Action]) -> list[Operation]:
         (TaskState.RUNNING, TaskState.PENDING, (TaskState.ACCEPTED, "accepted")),
         (TaskState.RUNNING, TaskState.ASSIGNED, (TaskState.ACCEPTED, "accepted")),
         (TaskState.RUNNING, TaskState.ACCEPTED, (TaskState.PREPARING, "preparing")),
-        (TaskState.RUNNING, TaskState.PREPARING, Operation.PREPARE),
+        (TaskState.RUNNING, TaskState.PREPARING, DriverOperation.PREPARE),
         (TaskState.RUNNING, TaskState.READY, (TaskState.STARTING, "starting")),
-        (TaskState.RUNNING, TaskState.STARTING, Operation.START),
-        (TaskState.RUNNING, TaskState.RUNNING, Operation.WAIT),
-        (TaskState.COMPLETE, TaskState.RUNNING, Operation.WAIT),
+        (TaskState.RUNNING, TaskState.STARTING, DriverOperation.START),
+        (TaskState.RUNNING, TaskState.RUNNING, DriverOperation.WAIT),
+        (TaskState.COMPLETE, TaskState.RUNNING, DriverOperation.WAIT),
         (TaskState.ASSIGNED, TaskState.ASSIGNED, None),
         (TaskState.ACCEPTED, TaskState.ACCEPTED, None),
-        (TaskState.PREPARING, TaskState.PREPARING, Operation.PREPARE),
+        (TaskState.PREPARING, TaskState.PREPARING, DriverOperation.PREPARE),
         (TaskState.READY, TaskState.READY, None),
         (TaskState.READY, TaskState.STARTING, None),
         (TaskState.READY, TaskState.RUNNING, None),
-        *((TaskState.SHUTDOWN, state, Operation.SHUTDOWN) for state in TaskState if state < TaskState.COMPLETE),
-        *((TaskState.REMOVE, state, Operation.SHUTDOWN) for state in TaskState if state < TaskState.COMPLETE),
+        *((TaskState.SHUTDOWN, state, DriverOperation.SHUTDOWN) for state in TaskState if state < TaskState.COMPLETE),
+        *((TaskState.REMOVE, state, DriverOperation.SHUTDOWN) for state in TaskState if state < TaskState.COMPLETE),
         *((TaskState.SHUTDOWN, state, None) for state in TaskState if state >= TaskState.COMPLETE),
         *((TaskState.REMOVE, state, None) for state in TaskState if state >= TaskState.COMPLETE),
         *((TaskState.RUNNING, state, None) for state in TaskState if state >= TaskState.COMPLETE),
     ],
 )
 def test_next_step_follows_from_desired_and_observed_state(
-    desired: TaskState, state: TaskState, expected: tuple[TaskState, str] | Operation | None
+    desired: TaskState, state: TaskState, expected: tuple[TaskState, str] | DriverOperation | None
 ) -> None:
-    assert advance(desired, state) == expected
+    assert next_state_or_operation(desired, state) == expected
 
 
 def test_task_passes_every_state_with_one_operation_each() -> None:
     runner = TaskRunner()
-    actions = runner.step(Start())
-    assert (states(actions), verbs(actions)) == ([TaskState.ACCEPTED, TaskState.PREPARING], [Operation.PREPARE])
+    actions = runner.step(StartManagingTask())
+    assert (states(actions), verbs(actions)) == ([TaskState.ACCEPTED, TaskState.PREPARING], [DriverOperation.PREPARE])
     actions = runner.step(Prepared())
-    assert (states(actions), verbs(actions)) == ([TaskState.READY, TaskState.STARTING], [Operation.START])
+    assert (states(actions), verbs(actions)) == ([TaskState.READY, TaskState.STARTING], [DriverOperation.START])
     actions = runner.step(Started(HANDLE, SEEN, gated=False))
-    assert (states(actions), verbs(actions)) == ([TaskState.RUNNING], [Operation.WAIT])
-    assert actions[0] == Report(runner.machine.status, HANDLE)
+    assert (states(actions), verbs(actions)) == ([TaskState.RUNNING], [DriverOperation.WAIT])
+    assert actions[0] == ReportTaskStatus(runner.machine.status, HANDLE)
     assert (runner.machine.status.container_id, runner.machine.status.pid, runner.machine.status.ports) == (
         "c1",
         7,
@@ -132,10 +132,12 @@ def test_task_passes_every_state_with_one_operation_each() -> None:
 
 def test_gated_start_reports_running_only_when_healthy() -> None:
     runner = TaskRunner(TaskState.STARTING)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     actions = runner.step(Started(HANDLE, SEEN, gated=True))
-    assert (states(actions), verbs(actions)) == ([TaskState.STARTING], [Operation.READY])
-    assert actions[0] == Report(runner.machine.status, HANDLE), "the handle must be stored before the task is healthy"
+    assert (states(actions), verbs(actions)) == ([TaskState.STARTING], [DriverOperation.READY])
+    assert actions[0] == ReportTaskStatus(runner.machine.status, HANDLE), (
+        "the handle must be stored before the task is healthy"
+    )
     assert states(runner.step(BecameReady(SEEN))) == [TaskState.RUNNING]
 
 
@@ -151,7 +153,7 @@ def test_gated_start_reports_running_only_when_healthy() -> None:
 )
 def test_unclean_exit_fails_task(end: Exit, code: int | None, error: str) -> None:
     runner = TaskRunner(TaskState.RUNNING)
-    runner.steps(Start(), Exited(end))
+    runner.steps(StartManagingTask(), Exited(end))
     assert runner.state is TaskState.FAILED
     assert (runner.machine.status.exit_code, runner.machine.status.error) == (code, error)
 
@@ -167,14 +169,14 @@ def test_unclean_exit_fails_task(end: Exit, code: int | None, error: str) -> Non
 )
 def test_permanent_error_rejects_before_start_and_fails_after(state: TaskState, expected: TaskState) -> None:
     runner = TaskRunner(state)
-    runner.steps(Start(), OperationFailed("no"))
+    runner.steps(StartManagingTask(), OperationFailed("no"))
     assert (runner.state, runner.machine.status.error) == (expected, "no")
 
 
 def test_task_reports_lack_of_disk_space() -> None:
     runner = TaskRunner(TaskState.PREPARING)
-    runner.step(Start())
-    rejection = error_to_event(NoRoom("the disk is full"), Operation.PREPARE)
+    runner.step(StartManagingTask())
+    rejection = error_to_event(NoRoom("the disk is full"), DriverOperation.PREPARE)
     assert isinstance(rejection, OperationFailed)
     runner.step(rejection)
     assert runner.machine.status.lacked_room
@@ -183,17 +185,20 @@ def test_task_reports_lack_of_disk_space() -> None:
 
 def test_temporary_error_is_retried_with_backoff_and_then_cleared() -> None:
     runner = TaskRunner(TaskState.PREPARING)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     pauses = []
     for _ in range(7):
-        assert runner.step(OperationFailed("not now", retry_after_s=0.0)) in ([Report(runner.machine.status, None)], [])
+        assert runner.step(OperationFailed("not now", retry_after_s=0.0)) in (
+            [ReportTaskStatus(runner.machine.status, None)],
+            [],
+        )
         deadline = runner.machine.deadline()
         assert deadline is not None
         pauses.append(deadline - runner.time)
         runner.time = deadline - 0.001
-        assert runner.step(Due()) == []
+        assert runner.step(RetryTimerExpired()) == []
         runner.time = deadline
-        assert verbs(runner.step(Due())) == [Operation.PREPARE]
+        assert verbs(runner.step(RetryTimerExpired())) == [DriverOperation.PREPARE]
     assert pauses == [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0]
     assert (runner.state, runner.machine.status.error) == (TaskState.PREPARING, "not now")
     runner.step(Prepared())
@@ -202,27 +207,33 @@ def test_temporary_error_is_retried_with_backoff_and_then_cleared() -> None:
 
 def test_driver_can_request_longer_retry_delay() -> None:
     runner = TaskRunner(TaskState.PREPARING)
-    runner.steps(Start(), OperationFailed("busy", retry_after_s=60.0))
+    runner.steps(StartManagingTask(), OperationFailed("busy", retry_after_s=60.0))
     assert runner.machine.deadline() == runner.time + 60.0
 
 
 def test_repeated_error_is_reported_once() -> None:
     runner = TaskRunner(TaskState.PREPARING)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     assert len(runner.step(OperationFailed("busy", retry_after_s=0.0))) == 1
     runner.time += 10
-    runner.step(Due())
+    runner.step(RetryTimerExpired())
     assert runner.step(OperationFailed("busy", retry_after_s=0.0)) == []
 
 
 @pytest.mark.parametrize(
-    "events", [(), (Start(),), (Start(), Prepared()), (Start(), Prepared(), Started(HANDLE, SEEN, False))]
+    "events",
+    [
+        (),
+        (StartManagingTask(),),
+        (StartManagingTask(), Prepared()),
+        (StartManagingTask(), Prepared(), Started(HANDLE, SEEN, False)),
+    ],
 )
 def test_shutdown_request_interrupts_operation_in_progress(events: tuple[Event, ...]) -> None:
     runner = TaskRunner()
     runner.steps(*events)
     actions = runner.step(DesiredStateChanged(TaskState.SHUTDOWN))
-    assert actions == ([Cancel()] if events else []) + [Run(Operation.SHUTDOWN)]
+    assert actions == ([CancelOperation()] if events else []) + [RunOperation(DriverOperation.SHUTDOWN)]
     actions = runner.step(Stopped(Exit(signal=15) if len(events) == 3 else None))
     assert states(actions) == [TaskState.SHUTDOWN]
     assert runner.machine.status.exit_code == (143 if len(events) == 3 else None)
@@ -231,76 +242,83 @@ def test_shutdown_request_interrupts_operation_in_progress(events: tuple[Event, 
 def test_task_retries_immediately_when_dependency_becomes_available() -> None:
     runner = TaskRunner()
     assert runner.step(RetryNow()) == [], "a task that isn't waiting must ignore the retry"
-    runner.steps(Start(), OperationFailed("no driver", retry_after_s=50.0))
+    runner.steps(StartManagingTask(), OperationFailed("no driver", retry_after_s=50.0))
     report, run = runner.step(RetryNow())
-    assert isinstance(report, Report)
+    assert isinstance(report, ReportTaskStatus)
     assert report.status.error == ""
-    assert run == Run(Operation.PREPARE)
+    assert run == RunOperation(DriverOperation.PREPARE)
     assert runner.step(RetryNow()) == [], "a retry must be ignored while an operation is in progress"
 
 
 def test_shutdown_request_cancels_retry_delay() -> None:
     runner = TaskRunner(TaskState.PREPARING)
-    runner.steps(Start(), OperationFailed("busy", retry_after_s=50.0))
-    assert runner.step(DesiredStateChanged(TaskState.SHUTDOWN)) == [Run(Operation.SHUTDOWN)]
+    runner.steps(StartManagingTask(), OperationFailed("busy", retry_after_s=50.0))
+    assert runner.step(DesiredStateChanged(TaskState.SHUTDOWN)) == [RunOperation(DriverOperation.SHUTDOWN)]
     assert runner.machine.deadline() is None
 
 
 def test_temporary_shutdown_failure_is_retried() -> None:
     runner = TaskRunner(TaskState.RUNNING)
-    runner.steps(Start(), DesiredStateChanged(TaskState.SHUTDOWN), OperationFailed("engine is away", retry_after_s=0.0))
+    runner.steps(
+        StartManagingTask(),
+        DesiredStateChanged(TaskState.SHUTDOWN),
+        OperationFailed("engine is away", retry_after_s=0.0),
+    )
     runner.time += 1.0
-    assert runner.step(Due()) == [Run(Operation.SHUTDOWN)]
+    assert runner.step(RetryTimerExpired()) == [RunOperation(DriverOperation.SHUTDOWN)]
 
 
 def test_desired_remove_shuts_down_task_unless_finished() -> None:
     runner = TaskRunner(TaskState.RUNNING)
-    assert runner.steps(Start(), DesiredStateChanged(TaskState.REMOVE)) == [Cancel(), Run(Operation.SHUTDOWN)]
+    assert runner.steps(StartManagingTask(), DesiredStateChanged(TaskState.REMOVE)) == [
+        CancelOperation(),
+        RunOperation(DriverOperation.SHUTDOWN),
+    ]
     ended = TaskRunner(TaskState.FAILED)
-    assert ended.steps(Start(), DesiredStateChanged(TaskState.REMOVE)) == []
+    assert ended.steps(StartManagingTask(), DesiredStateChanged(TaskState.REMOVE)) == []
 
 
 def test_lower_or_equal_desired_state_is_ignored() -> None:
     runner = TaskRunner(TaskState.RUNNING)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     assert runner.steps(DesiredStateChanged(TaskState.READY)) == []
     assert runner.steps(DesiredStateChanged(TaskState.RUNNING)) == []
 
 
 def test_higher_desired_state_advances_idle_task() -> None:
     runner = TaskRunner(desired=TaskState.READY)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     assert states(runner.step(Prepared())) == [TaskState.READY]
-    assert verbs(runner.step(DesiredStateChanged(TaskState.RUNNING))) == [Operation.START]
+    assert verbs(runner.step(DesiredStateChanged(TaskState.RUNNING))) == [DriverOperation.START]
 
 
 def test_higher_desired_state_does_not_interrupt_operation() -> None:
     runner = TaskRunner(desired=TaskState.READY)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     assert runner.step(DesiredStateChanged(TaskState.RUNNING)) == []
-    assert verbs(runner.step(Prepared())) == [Operation.START]
+    assert verbs(runner.step(Prepared())) == [DriverOperation.START]
 
 
 @pytest.mark.parametrize("state", [TaskState.ASSIGNED, TaskState.RUNNING, TaskState.FAILED])
 def test_unassigned_task_is_removed_and_dropped_once(state: TaskState) -> None:
     runner = TaskRunner(state)
-    initial_actions = runner.step(Start())
+    initial_actions = runner.step(StartManagingTask())
     actions = runner.step(Unassigned())
-    assert actions == ([Cancel()] if verbs(initial_actions) else []) + [Run(Operation.REMOVE)]
+    assert actions == ([CancelOperation()] if verbs(initial_actions) else []) + [RunOperation(DriverOperation.REMOVE)]
     assert runner.step(Unassigned()) == []
-    assert runner.step(Removed()) == [Drop()]
+    assert runner.step(Removed()) == [StopTrackingTask()]
 
 
 def test_failed_removal_is_retried_and_finally_abandoned() -> None:
     runner = TaskRunner(TaskState.FAILED)
-    runner.steps(Start(), Unassigned())
+    runner.steps(StartManagingTask(), Unassigned())
     for _ in range(REMOVE_ATTEMPTS_MAX - 1):
         assert runner.step(OperationFailed("stuck")) == []
         deadline = runner.machine.deadline()
         assert deadline is not None
         runner.time = deadline
-        assert runner.step(Due()) == [Run(Operation.REMOVE)]
-    assert runner.step(OperationFailed("stuck")) == [Drop(left_behind="stuck")]
+        assert runner.step(RetryTimerExpired()) == [RunOperation(DriverOperation.REMOVE)]
+    assert runner.step(OperationFailed("stuck")) == [StopTrackingTask(left_behind="stuck")]
 
 
 @pytest.mark.parametrize(
@@ -313,13 +331,13 @@ def test_failed_removal_is_retried_and_finally_abandoned() -> None:
 )
 def test_writing_task_is_stopped_before_it_is_failed(state: TaskState, expected: TaskState) -> None:
     runner = TaskRunner(state, writes=True)
-    runner.step(Start())
+    runner.step(StartManagingTask())
     actions = runner.step(OperationFailed("the driver broke"))
-    assert (runner.state, verbs(actions)) == (state, [Operation.SHUTDOWN])
+    assert (runner.state, verbs(actions)) == (state, [DriverOperation.SHUTDOWN])
     runner.step(OperationFailed("the engine refuses"))
     assert runner.state is state, "the state must not change while the task may be writing"
     runner.time += 1.0
-    assert runner.step(Due()) == [Run(Operation.SHUTDOWN)]
+    assert runner.step(RetryTimerExpired()) == [RunOperation(DriverOperation.SHUTDOWN)]
     runner.step(Stopped(Exit(signal=9)))
     assert (runner.state, runner.machine.status.error) == (expected, "the driver broke")
     assert runner.machine.status.exit_code == 137
@@ -330,47 +348,50 @@ def test_writing_task_is_stopped_before_it_is_failed(state: TaskState, expected:
 )
 def test_writing_task_fails_immediately_when_known_to_have_exited(error: OperationFailed) -> None:
     runner = TaskRunner(TaskState.RUNNING, writes=True)
-    runner.steps(Start(), error)
+    runner.steps(StartManagingTask(), error)
     assert runner.state is TaskState.FAILED
 
 
 def test_unassigned_writing_task_is_stopped_before_removal() -> None:
     runner = TaskRunner(TaskState.RUNNING, writes=True)
-    assert runner.steps(Start(), Unassigned()) == [Cancel(), Run(Operation.SHUTDOWN)]
+    assert runner.steps(StartManagingTask(), Unassigned()) == [
+        CancelOperation(),
+        RunOperation(DriverOperation.SHUTDOWN),
+    ]
     for _ in range(2 * REMOVE_ATTEMPTS_MAX):
-        assert Drop not in map(type, runner.step(OperationFailed("the engine is away", retry_after_s=0.0)))
+        assert StopTrackingTask not in map(type, runner.step(OperationFailed("the engine is away", retry_after_s=0.0)))
         runner.time += 60.0
-        assert runner.step(Due()) == [Run(Operation.SHUTDOWN)]
-    assert verbs(runner.step(Stopped(None))) == [Operation.REMOVE]
-    assert runner.step(Removed()) == [Drop()]
+        assert runner.step(RetryTimerExpired()) == [RunOperation(DriverOperation.SHUTDOWN)]
+    assert verbs(runner.step(Stopped(None))) == [DriverOperation.REMOVE]
+    assert runner.step(Removed()) == [StopTrackingTask()]
 
 
 @pytest.mark.parametrize(
     ("state", "verb"),
     [
-        (TaskState.PREPARING, Operation.PREPARE),
-        (TaskState.STARTING, Operation.START),
-        (TaskState.RUNNING, Operation.WAIT),
+        (TaskState.PREPARING, DriverOperation.PREPARE),
+        (TaskState.STARTING, DriverOperation.START),
+        (TaskState.RUNNING, DriverOperation.WAIT),
     ],
 )
-def test_adopted_task_resumes_from_its_state(state: TaskState, verb: Operation) -> None:
-    assert TaskRunner(state, handle=HANDLE).step(Start()) == [Run(verb)]
+def test_adopted_task_resumes_from_its_state(state: TaskState, verb: DriverOperation) -> None:
+    assert TaskRunner(state, handle=HANDLE).step(StartManagingTask()) == [RunOperation(verb)]
 
 
 def test_status_timestamps_never_decrease() -> None:
     runner = TaskRunner(TaskState.RUNNING)
-    runner.step(Start())
-    runner.machine = TaskMachine(
+    runner.step(StartManagingTask())
+    runner.machine = TaskStateMachine(
         TaskId("t"), desired=TaskState.RUNNING, status=TaskStatus(state=TaskState.RUNNING, timestamp=9e9)
     )
-    runner.steps(Start(), Exited(Exit(code=0)))
+    runner.steps(StartManagingTask(), Exited(Exit(code=0)))
     assert runner.machine.status.timestamp == 9e9
 
 
 def test_task_that_prepares_late_waits_for_its_restart_delay() -> None:
     runner = TaskRunner()
     status = TaskStatus(state=TaskState.ASSIGNED)
-    runner.machine = TaskMachine(TaskId("t"), desired=TaskState.READY, status=status, prepares_late=True)
-    assert Run(Operation.PREPARE) not in runner.step(Start())
-    assert Run(Operation.PREPARE) in runner.step(DesiredStateChanged(TaskState.COMPLETE))
-    assert Run(Operation.START) in runner.step(Prepared())
+    runner.machine = TaskStateMachine(TaskId("t"), desired=TaskState.READY, status=status, prepares_late=True)
+    assert RunOperation(DriverOperation.PREPARE) not in runner.step(StartManagingTask())
+    assert RunOperation(DriverOperation.PREPARE) in runner.step(DesiredStateChanged(TaskState.COMPLETE))
+    assert RunOperation(DriverOperation.START) in runner.step(Prepared())

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.core.bundle import Payload, PayloadKind
-from swarmbus.agent.drivers.task_files import FileStore, TaskFile
+from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore
 from swarmbus.kit.model.specs import FileTarget
 
 SECRET = TaskFile(
@@ -23,10 +23,10 @@ SECRET = TaskFile(
 @pytest.mark.parametrize("occupant", ["a directory of another user", "a file", "a link"])
 def test_file_store_abandons_path_that_another_user_occupied(tmp_path: Path, occupant: str) -> None:
     (tmp_path / "worker").mkdir()
-    store = FileStore.of(tmp_path)
+    store = TaskFileStore.of(tmp_path)
     if not store.in_memory:
         pytest.skip("needs /dev/shm")
-    taken = store.base
+    taken = store.base_directory
     if occupant == "a file":
         taken.touch()
     elif occupant == "a link":
@@ -39,11 +39,13 @@ def test_file_store_abandons_path_that_another_user_occupied(tmp_path: Path, occ
         pytest.skip("needs root")
     try:
         store.write("t1", (SECRET,), None)
-        assert store.base != taken
-        assert (store.directory("t1") / "secrets/key").read_bytes() == b"hush"
-        assert FileStore.of(tmp_path).base == store.base, "the next agent must find the same directory"
+        assert store.base_directory != taken
+        assert (store.get_task_directory("t1") / "secrets/key").read_bytes() == b"hush"
+        assert TaskFileStore.of(tmp_path).base_directory == store.base_directory, (
+            "the next agent must find the same directory"
+        )
         store.remove("t1")
-        assert not store.base.exists()
+        assert not store.base_directory.exists()
     finally:
         if taken.is_dir() and not taken.is_symlink():
             shutil.rmtree(taken)

@@ -12,8 +12,16 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarmbus.agent.drivers.api import Line
-from swarmbus.agent.drivers.task_logs import LINE_BYTES_MAX, TAIL_BYTES, LogReader, Tail
-from swarmbus.agent.taskd.logs import RECORD, STDERR, STDOUT, LogWriter, index_name, segment_name, segments
+from swarmbus.agent.drivers.task_logs import LINE_BYTES_MAX, TAIL_BYTES, LogReader, LogTailBuffer
+from swarmbus.agent.taskd.logs import (
+    RECORD,
+    STDERR,
+    STDOUT,
+    LogWriter,
+    index_file_name,
+    list_segment_numbers,
+    segment_file_name,
+)
 from swarmbus.kit.model.states import LogStream
 
 STREAMS = {STDOUT: LogStream.STDOUT, STDERR: LogStream.STDERR}
@@ -30,7 +38,7 @@ class Pipe:
 
     def write(self, stream: int, data: bytes, now: float) -> None:
         os.write(self._in, data)
-        while self.writer.move(self._out, stream, now):
+        while self.writer.write_chunk_from_pipe(self._out, stream, now):
             pass
 
     def reopen(self) -> None:
@@ -59,7 +67,7 @@ def read_all(reader: LogReader) -> list[Line]:
 
 def everything(directory: Path) -> list[Line]:
     reader = LogReader(directory)
-    return read_all(reader) + list(reader.finish())
+    return read_all(reader) + list(reader.flush_partial_lines())
 
 
 def test_log_lines_have_stream_and_time_of_first_byte(pipe: Pipe) -> None:
@@ -91,7 +99,7 @@ def test_log_reader_resumes_from_its_position(pipe: Pipe) -> None:
     assert reader.read() == ()
     pipe.write(STDOUT, b"f\n", 2.0)
     assert reader.read() == (Line(1.0, LogStream.STDOUT, b"half"),)
-    assert reader.position == (pipe.writer.segment, pipe.writer.records)
+    assert reader.position == (pipe.writer.current_segment_number, pipe.writer.records)
 
 
 @pytest.mark.parametrize("halves", [1, 2, 5, 6])
@@ -107,7 +115,7 @@ def test_very_long_line_is_split_into_marked_chunks(pipe: Pipe, halves: int, end
     assert [chunk.unfinished for chunk in long] == [True] * (len(long) - 1) + [False]
     assert {chunk.timestamp for chunk in long} == {1.0}, "a line must have the timestamp of its first byte"
     assert len(chunks) - len(long) == end.count(b"next")
-    tail = Tail(1)
+    tail = LogTailBuffer(1)
     tail.add(chunks)
     assert tail.lines() == (tuple(chunks[-1:]) if b"next" in end else tuple(long))
 
@@ -119,7 +127,7 @@ def test_slow_reader_continues_with_oldest_remaining_segment(tmp_path: Path) -> 
     assert [line.data for line in reader.read()] == [b"first"]
     for number in range(100):
         pipe.write(STDOUT, f"line {number:03} {'-' * 90}\n".encode(), 2.0)
-    assert len(segments(str(tmp_path))) == 2
+    assert len(list_segment_numbers(str(tmp_path))) == 2
     assert sum(path.stat().st_size for path in tmp_path.glob("log.??????")) <= 2 * 1000
     seen = [line.data[:8] for line in read_all(reader)]
     assert seen[-1] == b"line 099"
@@ -142,7 +150,7 @@ def test_reader_follows_rotation_without_gap(tmp_path: Path) -> None:
 
 def test_unindexed_output_survives_crash(pipe: Pipe) -> None:
     pipe.write(STDERR, b"indexed\n", 1.0)
-    with (pipe.directory / segment_name(1)).open("ab") as file:
+    with (pipe.directory / segment_file_name(1)).open("ab") as file:
         file.write(b"not yet\n")
     pipe.reopen()
     pipe.write(STDERR, b"after\n", 2.0)
@@ -178,7 +186,7 @@ def test_full_disk_drops_and_counts_output_without_blocking_task(tmp_path: Path,
 
 def test_partial_index_record_is_ignored(pipe: Pipe) -> None:
     pipe.write(STDOUT, b"whole\n", 1.0)
-    with (pipe.directory / index_name(1)).open("ab") as file:
+    with (pipe.directory / index_file_name(1)).open("ab") as file:
         file.write(RECORD.pack(2.0, 100, STDOUT)[:10])
     assert [line.data for line in everything(pipe.directory)] == [b"whole"]
 
@@ -227,10 +235,10 @@ def test_reader_starting_near_end_matches_full_read(
         pipe.write(stream, text.encode(), float(moment))
     pipe.close()
     whole = LogReader(directory, since=since)
-    expected = read_all(whole) + list(whole.finish())
+    expected = read_all(whole) + list(whole.flush_partial_lines())
     reader = LogReader(directory, since=since)
     has_more = reader.skip(left)
-    lines = read_all(reader) + list(reader.finish())
+    lines = read_all(reader) + list(reader.flush_partial_lines())
     assert lines == expected[len(expected) - len(lines) :]
     assert has_more or lines == expected
 
@@ -258,13 +266,13 @@ def test_tail_of_long_log_is_found_without_full_read(tmp_path: Path) -> None:
 
 def test_taskd_opens_log_when_disk_cannot_create_file(tmp_path: Path) -> None:
     """Otherwise taskd would exit at every start, and all of the node's tasks would be unreachable."""
-    (tmp_path / index_name(2)).mkdir()  # opening this fails, as it does on a disk without free inodes
+    (tmp_path / index_file_name(2)).mkdir()  # opening this fails, as it does on a disk without free inodes
     pipe = Pipe(tmp_path, bytes_max=4)
     pipe.write(STDOUT, b"kept", 1.0)
     pipe.write(STDOUT, b"lost", 2.0)
     pipe.reopen()
-    assert pipe.writer.segment == 1
-    (tmp_path / index_name(2)).rmdir()
+    assert pipe.writer.current_segment_number == 1
+    (tmp_path / index_file_name(2)).rmdir()
     pipe.write(STDOUT, b"!", 3.0)
-    assert pipe.writer.segment == 2
+    assert pipe.writer.current_segment_number == 2
     pipe.close()

@@ -12,8 +12,8 @@ from swarmbus.agent.core.bundle import Attachment, NodeFacts, TaskBundle, build_
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.drivers import oci_spec, process_spec
 from swarmbus.agent.drivers.api import Unsupported
-from swarmbus.agent.drivers.task_network import task_network_of
-from swarmbus.agent.drivers.task_ports import ChosenPort, PortRange, port_statuses
+from swarmbus.agent.drivers.task_network import get_task_network_namespace
+from swarmbus.agent.drivers.task_ports import ChosenPort, PortRange, build_port_statuses
 from swarmbus.kit.messages.overlay import JoinNetworksReply
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Network
@@ -33,20 +33,20 @@ def bundle_on(driver: str, network_driver: str = "overlay", *, namespace: str = 
 
 def test_process_enters_network_before_dropping_privileges() -> None:
     bundle = bundle_on("process")
-    process_spec.check(bundle, "")
-    attachment = task_network_of(bundle)
+    process_spec.check_task_supported(bundle, "")
+    attachment = get_task_network_namespace(bundle)
     assert attachment is not None
     assert attachment.address == "10.0.0.9", "the task must use the address that the node can route to"
-    context = process_spec.TaskContext(work_dir=Path("/work"), files={}, network=attachment)
-    arguments = process_spec.make_spec(bundle, (), context).network
+    context = process_spec.PreparedTaskResources(work_dir=Path("/work"), files={}, network=attachment)
+    arguments = process_spec.build_taskd_spec(bundle, (), context).network
     assert "--net=/run/netns/space" in arguments
     assert arguments[-1] == "/etc/netns/space/resolv.conf"
 
 
 def test_oci_container_gets_network_and_resolver() -> None:
     bundle = bundle_on("oci")
-    oci_spec.check(bundle)
-    config: Any = oci_spec.make_config(
+    oci_spec.check_task_supported(bundle)
+    config: Any = oci_spec.build_runtime_config(
         bundle, (), root=Path("/root"), cgroup="/g", volumes={}, files={}, started_fifo=Path("/fifo")
     )
     assert {"type": "network", "path": "/run/netns/space"} in config["linux"]["namespaces"]
@@ -59,7 +59,7 @@ def test_oci_container_gets_network_and_resolver() -> None:
 def test_network_that_requires_engine_is_rejected_by_name(driver: str, network: str, namespace: str) -> None:
     bundle = bundle_on(driver, network, namespace=namespace)
     with pytest.raises(Unsupported) as raised:
-        oci_spec.check(bundle) if driver == "oci" else process_spec.check(bundle, "")
+        oci_spec.check_task_supported(bundle) if driver == "oci" else process_spec.check_task_supported(bundle, "")
     assert raised.value.fields == ("networks.back",)
 
 
@@ -69,4 +69,4 @@ def test_port_on_task_address_does_not_use_node_port() -> None:
     taken = own.number
     ports.release((own,))
     assert ports.choose(PortNeed(target_port=1)) != taken, "another task's port must not be released"
-    assert [(each.address, each.port) for each in port_statuses((own,))] == [("10.0.0.9", taken)]
+    assert [(each.address, each.port) for each in build_port_statuses((own,))] == [("10.0.0.9", taken)]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.taskd.cgroups import Cgroups, Mount, read_mounts
+from swarmbus.agent.taskd.cgroups import Mount, NodeCgroups, parse_cgroup_mounts
 from swarmbus.agent.taskd.records import TaskSpec
 
 SPEC = TaskSpec("task", ("true",), memory_bytes=64 << 20, nano_cpus=1_500_000_000, pids=20)
@@ -41,8 +41,8 @@ def contents(directory: Path) -> dict[str, str]:
 
 def test_all_limits_use_cgroup_v2_when_it_has_controllers(tmp_path: Path) -> None:
     mounts = (make_v2(tmp_path / "v2", controllers="cpu memory pids"), make_v1(tmp_path, "memory"))
-    cgroups = Cgroups.detect("swarmbus-test", mounts)
-    assert (cgroups.unenforced, cgroups.kill_by) == ((), "cgroup")
+    cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", mounts)
+    assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == ((), "cgroup")
     group = cgroups.group("task")
     group.make(SPEC)
     assert group.paths == (str(tmp_path / "v2/swarmbus-test/task"),)
@@ -57,8 +57,8 @@ def test_all_limits_use_cgroup_v2_when_it_has_controllers(tmp_path: Path) -> Non
 
 def test_hybrid_host_limits_with_v1_and_kills_with_v2(tmp_path: Path) -> None:
     v1 = tuple(make_v1(tmp_path, name) for name in ("cpu", "memory", "pids", "freezer", "blkio"))
-    cgroups = Cgroups.detect("swarmbus-test", (*v1, make_v2(tmp_path / "v2", controllers="")))
-    assert (cgroups.unenforced, cgroups.kill_by) == ((), "cgroup")
+    cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", (*v1, make_v2(tmp_path / "v2", controllers="")))
+    assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == ((), "cgroup")
     group = cgroups.group("task")
     group.make(SPEC)
     assert {path.removeprefix(str(tmp_path)).split("/")[1] for path in group.paths} == {"v2", "cpu", "memory", "pids"}
@@ -73,15 +73,19 @@ def test_hybrid_host_limits_with_v1_and_kills_with_v2(tmp_path: Path) -> None:
 
 
 def test_v1_only_host_uses_freezer_and_reports_missing_controllers(tmp_path: Path) -> None:
-    cgroups = Cgroups.detect("swarmbus-test", (make_v1(tmp_path, "memory"), make_v1(tmp_path, "freezer")))
-    assert (cgroups.unenforced, cgroups.kill_by) == (("cpu", "pids"), "freezer")
+    cgroups = NodeCgroups.create_parent_cgroups(
+        "swarmbus-test", (make_v1(tmp_path, "memory"), make_v1(tmp_path, "freezer"))
+    )
+    assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == (("cpu", "pids"), "freezer")
 
 
 def test_all_limits_are_unenforced_without_cgroups(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.write_text("")
-    cgroups = Cgroups.detect("swarmbus-test", (Mount(str(blocked), str(blocked), 1, frozenset({"memory"})),))
-    assert (cgroups.unenforced, cgroups.kill_by) == (("cpu", "memory", "pids"), "process-group")
+    cgroups = NodeCgroups.create_parent_cgroups(
+        "swarmbus-test", (Mount(str(blocked), str(blocked), 1, frozenset({"memory"})),)
+    )
+    assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == (("cpu", "memory", "pids"), "process-group")
     assert not cgroups.group("task").exists
 
 
@@ -93,17 +97,19 @@ def test_undelegated_controllers_are_found_in_ancestor_group(tmp_path: Path) -> 
     (inner / "cgroup.controllers").write_text("cpu memory")
     # The kernel rejects writes to this file in a group that contains processes.
     (inner / "cgroup.subtree_control").mkdir()
-    cgroups = Cgroups.detect("swarmbus-test", (Mount(str(top), str(inner), 2, frozenset()),))
-    assert cgroups.unenforced == ("pids",)
+    cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", (Mount(str(top), str(inner), 2, frozenset()),))
+    assert cgroups.unenforced_limits == ("pids",)
     assert cgroups.group("t").paths == (str(top / "swarmbus-test/t"),)
     assert not (inner / "swarmbus-test").exists()
 
 
 def test_task_keeps_its_cgroups_when_new_taskd_would_choose_others(tmp_path: Path) -> None:
-    before = Cgroups.detect("swarmbus-test", (make_v1(tmp_path, "memory"),))
+    before = NodeCgroups.create_parent_cgroups("swarmbus-test", (make_v1(tmp_path, "memory"),))
     mount = str(tmp_path / "memory")
     (tmp_path / "memory" / "elsewhere").mkdir()
-    after = Cgroups.detect("swarmbus-test", (Mount(mount, f"{mount}/elsewhere", 1, frozenset({"memory"})),))
+    after = NodeCgroups.create_parent_cgroups(
+        "swarmbus-test", (Mount(mount, f"{mount}/elsewhere", 1, frozenset({"memory"})),)
+    )
     made = before.group("task")
     made.make(TaskSpec("task", ("true",)))
     found = after.group_from_json(json.loads(json.dumps(made.to_json())), "task")
@@ -113,7 +119,9 @@ def test_task_keeps_its_cgroups_when_new_taskd_would_choose_others(tmp_path: Pat
 
 
 def test_task_without_limits_writes_no_cgroup_files(tmp_path: Path) -> None:
-    cgroups = Cgroups.detect("swarmbus-test", (make_v2(tmp_path / "v2", controllers="cpu memory pids"),))
+    cgroups = NodeCgroups.create_parent_cgroups(
+        "swarmbus-test", (make_v2(tmp_path / "v2", controllers="cpu memory pids"),)
+    )
     group = cgroups.group("task")
     group.make(TaskSpec("task", ("true",)))
     assert contents(Path(group.paths[0])) == {}
@@ -126,11 +134,11 @@ def test_oom_kills_are_read_from_both_cgroup_versions(tmp_path: Path) -> None:
             (make_v1(tmp_path, "memory"), "memory.oom_control"),
         )
     ):
-        group = Cgroups.detect("swarmbus-test", (mount,)).group(f"t{number}")
+        group = NodeCgroups.create_parent_cgroups("swarmbus-test", (mount,)).group(f"t{number}")
         group.make(SPEC)
-        assert group.oom_kills() == 0
+        assert group.count_oom_kills() == 0
         (Path(group.paths[0]) / name).write_text("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n")
-        assert group.oom_kills() == 2
+        assert group.count_oom_kills() == 2
 
 
 def test_cgroup_mounts_and_own_path_are_discovered(tmp_path: Path) -> None:
@@ -144,7 +152,7 @@ def test_cgroup_mounts_and_own_path_are_discovered(tmp_path: Path) -> None:
         f"34 20 0:5 / {tmp_path}/systemd rw - cgroup cgroup rw,xattr,name=systemd\n"
     )
     membership = "9:memory:/outer/inner\n4:cpu,cpuacct:/docker/abc\n1:name=systemd:/x\n0::/gone\n"
-    found = {mount.path.rpartition("/")[2]: mount for mount in read_mounts(mountinfo, membership)}
+    found = {mount.path.rpartition("/")[2]: mount for mount in parse_cgroup_mounts(mountinfo, membership)}
     assert found["memory"] == Mount(f"{tmp_path}/memory", str(memory), 1, frozenset({"memory"}))
     assert found["cpu"].controllers == {"cpu", "cpuacct"}
     assert found["cpu"].own == f"{tmp_path}/cpu"

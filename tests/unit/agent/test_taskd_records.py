@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmbus.agent.taskd.records import (
-    BadRecord,
     Exit,
+    MalformedRecord,
+    TaskdVersionInfo,
     TaskInfo,
+    TaskResourceUsage,
     TaskSpec,
-    Usage,
     User,
-    Version,
     info_from_json,
     info_to_json,
     spec_from_json,
@@ -23,7 +23,7 @@ from swarmbus.agent.taskd.records import (
     usage_from_json,
     version_from_json,
 )
-from swarmbus.agent.taskd.wire import FRAME_BYTES_MAX, Unpacker, pack
+from swarmbus.agent.taskd.wire import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 
 
 def test_task_spec_round_trips_through_json() -> None:
@@ -62,7 +62,7 @@ def test_task_info_round_trips_through_json() -> None:
 
 
 def test_fields_from_newer_taskd_are_ignored() -> None:
-    version, usage = Version(1, 2, 3, "/t", "cgroup", ("cpu",)), Usage(1.5, 2, 3)
+    version, usage = TaskdVersionInfo(1, 2, 3, "/t", "cgroup", ("cpu",)), TaskResourceUsage(1.5, 2, 3)
     info = TaskInfo("t", 1, 2.5, Exit(code=0))
     assert version_from_json(version._asdict() | {"news": 1}) == version
     assert usage_from_json(usage._asdict() | {"news": 1}) == usage
@@ -85,20 +85,20 @@ def test_fields_from_newer_taskd_are_ignored() -> None:
     ],
 )
 def test_invalid_task_spec_is_rejected(change: dict[str, object], reason: str) -> None:
-    with pytest.raises(BadRecord, match=reason):
+    with pytest.raises(MalformedRecord, match=reason):
         spec_from_json({"id": "t", "command": ["true"], **change})
 
 
 @given(st.lists(st.dictionaries(st.text(max_size=5), st.integers() | st.text(max_size=20)), max_size=5), st.data())
 def test_messages_round_trip_for_any_stream_split(messages: list[dict[str, object]], data: st.DataObject) -> None:
-    stream = b"".join(map(pack, messages))
+    stream = b"".join(map(encode_frame, messages))
     cut = data.draw(st.integers(0, len(stream)))
-    unpacker = Unpacker()
+    unpacker = FrameDecoder()
     assert unpacker.feed(stream[:cut]) + unpacker.feed(stream[cut:]) == messages
 
 
 def test_oversized_frame_is_rejected_before_reading() -> None:
-    with pytest.raises(BadRecord, match="over the limit"):
-        Unpacker().feed((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
-    with pytest.raises(BadRecord, match="over the limit"):
-        pack({"x": "y" * FRAME_BYTES_MAX})
+    with pytest.raises(MalformedRecord, match="over the limit"):
+        FrameDecoder().feed((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+    with pytest.raises(MalformedRecord, match="over the limit"):
+        encode_frame({"x": "y" * FRAME_BYTES_MAX})

@@ -11,15 +11,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmbus.agent.core.bundle import NodeFacts, build_bundle
-from swarmbus.agent.core.ports import fill_ports, marked_ports
-from swarmbus.agent.core.templates import PayloadScope, Scope, TemplateError, expand, render, render_payload
-from swarmbus.kit.model.languages.hostname import shortest_hostname
+from swarmbus.agent.core.ports import find_port_placeholders, substitute_ports_in_spec
+from swarmbus.agent.core.templates import (
+    FileTemplateScope,
+    SpecTemplateScope,
+    TemplateError,
+    expand_spec_templates,
+    render,
+    render_secret_or_config,
+)
+from swarmbus.kit.model.languages.hostname import min_hostname_length
 from swarmbus.kit.model.specs import ContainerSpec, EndpointSpec, Mount, Platform, PortConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, PublishMode
 from tests.support.agents import NODE, make_spec, make_task, task_id
 
-SCOPE = Scope(
+SCOPE = SpecTemplateScope(
     task_id="t1",
     task_name="web.3.t1",
     task_slot="3",
@@ -111,7 +118,7 @@ def test_template_error_quotes_only_failing_action() -> None:
             field
         ]
         with pytest.raises(TemplateError) as raised:
-            expand(ContainerSpec(**{field: value}), SCOPE)
+            expand_spec_templates(ContainerSpec(**{field: value}), SCOPE)
         assert str(raised.value).startswith('{{.Task.Port "adm"}} in ')
         assert "hunter2" not in str(raised.value)
     with pytest.raises(TemplateError) as raised:
@@ -134,15 +141,15 @@ def test_template_error_quotes_only_failing_action() -> None:
 )
 def test_arguments_preserve_application_templates(text: str, expected: str) -> None:
     container = ContainerSpec(command=(text,), args=("x", text))
-    filled = expand(container, SCOPE)
+    filled = expand_spec_templates(container, SCOPE)
     assert (filled.command, filled.args) == ((expected,), ("x", expected))
 
 
 def test_hostname_limit_applies_after_expansion() -> None:
     fits = ContainerSpec(hostname="{{.Task.Slot}}" + "x" * 63)
-    assert expand(fits, SCOPE).hostname == "3" + "x" * 63
+    assert expand_spec_templates(fits, SCOPE).hostname == "3" + "x" * 63
     with pytest.raises(TemplateError, match="has 65 characters, and the limit is 64"):
-        expand(ContainerSpec(hostname="{{.Task.ID}}" + "x" * 63), SCOPE)
+        expand_spec_templates(ContainerSpec(hostname="{{.Task.ID}}" + "x" * 63), SCOPE)
 
 
 @pytest.mark.parametrize(
@@ -153,12 +160,12 @@ def test_shortest_hostname_is_computed_without_task(template: str) -> None:
     scope = dataclasses.replace(
         SCOPE, task_id="t" * 25, node_id="n" * 25, service_id="s" * 25, task_slot="1", task_name=f"web.1.{'t' * 25}"
     )
-    assert shortest_hostname(template, "web") == len(render(template, scope))
+    assert min_hostname_length(template, "web") == len(render(template, scope))
 
 
 def test_shortest_hostname_ignores_node_specific_values() -> None:
-    assert shortest_hostname("{{.Node.Hostname}}-x", "web") == 2
-    assert shortest_hostname('{{if eq .Task.Slot "1"}}a{{end}}' + "x" * 99, "web") == 0
+    assert min_hostname_length("{{.Node.Hostname}}-x", "web") == 2
+    assert min_hostname_length('{{if eq .Task.Slot "1"}}a{{end}}' + "x" * 99, "web") == 0
 
 
 def test_every_templated_field_is_expanded() -> None:
@@ -186,8 +193,8 @@ def test_every_templated_field_is_expanded() -> None:
     bundle = build_bundle(make_task(5), spec, node)
     assert bundle.name == f"web.5.{task_id(5)}"
     assert [(need.target_port, need.fixed_port) for need in bundle.ports] == [(80, 0), (90, 9090)]
-    assert marked_ports(bundle.container) == {"", "own"}
-    filled = fill_ports(bundle.container, {"": 20001, "own": 9090})
+    assert find_port_placeholders(bundle.container) == {"", "own"}
+    filled = substitute_ports_in_spec(bundle.container, {"": 20001, "own": 9090})
     assert filled.command == ("run", "5")
     assert filled.args == ("--port", "20001")
     assert filled.env == ("NAME=web", "OWN=9090")
@@ -213,7 +220,7 @@ def test_volume_template_resolves_service_volume_name_to_path(driver: str, paths
     assert bundle.container.env == (f"WHERE={paths[0]}",)
 
 
-PAYLOADS = PayloadScope(
+PAYLOADS = FileTemplateScope(
     scope=SCOPE, env={"COLOUR": "red"}, secrets={"key": b"hush", "raw": b"\xff"}, configs={"app.conf": b"a=1"}
 )
 
@@ -221,11 +228,11 @@ PAYLOADS = PayloadScope(
 def test_payload_template_uses_variables_secrets_and_configs() -> None:
     scope = dataclasses.replace(PAYLOADS)
     text = b'{{env "COLOUR"}} {{env "MISSING"}} {{config "app.conf"}} {{.Task.Slot}}'
-    assert render_payload(text, "golang", scope, "config c") == b"red  a=1 3"
+    assert render_secret_or_config(text, "golang", scope, "config c") == b"red  a=1 3"
     before = scope.used_secret
-    assert render_payload(b'pw={{secret "key"}}', "golang", scope, "config c") == b"pw=hush"
+    assert render_secret_or_config(b'pw={{secret "key"}}', "golang", scope, "config c") == b"pw=hush"
     assert (before, scope.used_secret) == (False, True)
-    assert render_payload(b"{{.Nothing}}\xff", "", scope, "config c") == b"{{.Nothing}}\xff", (
+    assert render_secret_or_config(b"{{.Nothing}}\xff", "", scope, "config c") == b"{{.Nothing}}\xff", (
         "a payload that isn't a template must be unchanged"
     )
 
@@ -243,7 +250,7 @@ def test_payload_template_uses_variables_secrets_and_configs() -> None:
 )
 def test_invalid_payload_template_is_rejected_without_quoting_it(data: bytes, templating: str, reason: str) -> None:
     with pytest.raises(TemplateError) as raised:
-        render_payload(data, templating, PAYLOADS, "secret s")
+        render_secret_or_config(data, templating, PAYLOADS, "secret s")
     assert reason in str(raised.value)
     assert str(raised.value).startswith("secret s: ")
     assert "hidden" not in str(raised.value)

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.agent.core.bundle import NodeFacts
-from swarmbus.agent.core.worker import Add, Change, MissingDependency, Remove, Resync, Worker
+from swarmbus.agent.core.worker import (
+    AddTask,
+    AssignmentTracker,
+    ChangeDesiredState,
+    MissingDependency,
+    RemoveAssignedTask,
+    ResyncAssignments,
+)
 from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret, SpecVersion, Task
@@ -44,11 +51,11 @@ def message(
 
 def test_full_set_adds_new_tasks_and_removes_missing_ones() -> None:
     spec = make_spec()
-    worker = Worker([(make_task(1), spec), (make_task(2), spec)])
+    worker = AssignmentTracker([(make_task(1), spec), (make_task(2), spec)])
     complete_before = worker.complete
     assert worker.apply(message(make_task(2), make_task(3), becomes=1, specs=(spec,))) == [
-        Remove(task_id(1)),
-        Add(make_task(3), spec),
+        RemoveAssignedTask(task_id(1)),
+        AddTask(make_task(3), spec),
     ]
     assert (complete_before, worker.complete) == (False, True)
     assert task_id(2) in worker
@@ -56,33 +63,37 @@ def test_full_set_adds_new_tasks_and_removes_missing_ones() -> None:
 
 def test_changes_apply_in_order_and_forward_only_new_desired_states() -> None:
     spec = make_spec()
-    worker = Worker()
+    worker = AssignmentTracker()
     worker.apply(message(make_task(1), becomes=1, specs=(spec,)))
     stop = make_task(1, desired=TaskState.SHUTDOWN)
     assert worker.apply(message(make_task(1, state=TaskState.RUNNING), follows=1, becomes=2)) == []
-    assert worker.apply(message(stop, follows=2, becomes=3)) == [Change(stop)]
-    assert worker.apply(message(follows=3, becomes=4, removed=(1, 9))) == [Remove(task_id(1))]
+    assert worker.apply(message(stop, follows=2, becomes=3)) == [ChangeDesiredState(stop)]
+    assert worker.apply(message(follows=3, becomes=4, removed=(1, 9))) == [RemoveAssignedTask(task_id(1))]
 
 
 def test_changes_after_gap_are_ignored_until_full_set() -> None:
     spec = make_spec()
-    worker = Worker()
+    worker = AssignmentTracker()
     worker.apply(message(make_task(1), becomes=1, specs=(spec,)))
     for follows in (2, 3):
         actions = worker.apply(message(follows=follows, becomes=follows + 1, removed=(1,)))
-        assert [type(action) for action in actions] == [Resync]
+        assert [type(action) for action in actions] == [ResyncAssignments]
     assert task_id(1) in worker
     assert worker.apply(message(make_task(1), becomes=3, specs=(spec,))) == []
-    assert worker.apply(message(follows=3, becomes=4, removed=(1,))) == [Remove(task_id(1))]
+    assert worker.apply(message(follows=3, becomes=4, removed=(1,))) == [RemoveAssignedTask(task_id(1))]
 
 
 def test_template_is_retained_while_task_needs_it() -> None:
     old, new = make_spec(version=1), make_spec(version=2)
-    worker = Worker()
+    worker = AssignmentTracker()
     worker.apply(message(make_task(1, version=1), becomes=1, specs=(old,)))
     worker.apply(message(make_task(2, version=2), follows=1, becomes=2, specs=(new,), removed=(1,)))
-    assert worker.apply(message(make_task(3, version=2), follows=2, becomes=3)) == [Add(make_task(3, version=2), new)]
-    assert [type(a) for a in worker.apply(message(make_task(4, version=1), follows=3, becomes=4))] == [Resync]
+    assert worker.apply(message(make_task(3, version=2), follows=2, becomes=3)) == [
+        AddTask(make_task(3, version=2), new)
+    ]
+    assert [type(a) for a in worker.apply(message(make_task(4, version=1), follows=3, becomes=4))] == [
+        ResyncAssignments
+    ]
     assert task_id(4) not in worker
 
 
@@ -93,17 +104,17 @@ def test_bundle_has_only_its_task_secrets_and_configs() -> None:
         configs=(ConfigReference(config_id=ConfigId("c1"), config_name="conf", target=target),),
     )
     spec = make_spec(container=container)
-    worker = Worker([(make_task(1), spec)])
+    worker = AssignmentTracker([(make_task(1), spec)])
     with pytest.raises(MissingDependency, match="secret one, config conf not delivered yet"):
-        worker.bundle(make_task(1), spec, NODE_FACTS)
-    assert worker.bundle(make_task(1), spec, NODE_FACTS, partial=True).payloads == ()
+        worker.build_task_bundle(make_task(1), spec, NODE_FACTS)
+    assert worker.build_task_bundle(make_task(1), spec, NODE_FACTS, partial=True).payloads == ()
     secrets = tuple(
         Secret(id=SecretId(name), spec=SecretSpec(annotations=Annotations(name=name), data=b"x"))
         for name in ("s1", "s2")
     )
     config = Config(id=ConfigId("c1"), spec=ConfigSpec(annotations=Annotations(name="conf"), data=b"y"))
     worker.apply(Assignments(full=True, applies_to=0, results_in=1, secrets=secrets, configs=(config,)))
-    bundle = worker.bundle(make_task(1), spec, NODE_FACTS)
+    bundle = worker.build_task_bundle(make_task(1), spec, NODE_FACTS)
     assert [(each.kind, each.data, each.sensitive) for each in bundle.payloads] == [
         ("secret", b"x", True),
         ("config", b"y", False),
@@ -111,15 +122,15 @@ def test_bundle_has_only_its_task_secrets_and_configs() -> None:
     assert "data" not in repr(bundle)
     worker.apply(Assignments(full=False, applies_to=1, results_in=2, removed_secrets=("s1",), removed_configs=("c1",)))
     with pytest.raises(MissingDependency, match="secret one, config conf"):
-        worker.bundle(make_task(1), spec, NODE_FACTS)
+        worker.build_task_bundle(make_task(1), spec, NODE_FACTS)
 
 
 def test_task_finished_in_store_is_not_run_again() -> None:
     """A host that was restored from a snapshot has a task that hadn't started at that time."""
     spec = make_spec()
-    worker = Worker([(make_task(desired=TaskState.COMPLETE), spec)])
+    worker = AssignmentTracker([(make_task(desired=TaskState.COMPLETE), spec)])
     over = make_task(desired=TaskState.COMPLETE, state=TaskState.COMPLETE)
     (change,) = worker.apply(message(over, becomes=1, specs=(spec,)))
-    assert isinstance(change, Change)
+    assert isinstance(change, ChangeDesiredState)
     assert change.task.desired_state is TaskState.SHUTDOWN
     assert worker.desired_state(over.id) is TaskState.SHUTDOWN

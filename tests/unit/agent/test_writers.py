@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.agent.core.bundle import NodeFacts
-from swarmbus.agent.core.volume_locks import Writer, WriteTarget, reason_to_wait, write_targets
-from swarmbus.agent.core.worker import Worker
+from swarmbus.agent.core.volume_locks import VolumeWriterTask, WritableLocation, get_writable_locations, reason_to_wait
+from swarmbus.agent.core.worker import AssignmentTracker
 from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Platform
@@ -15,14 +15,16 @@ from swarmbus.kit.model.states import MountType, TaskState
 from tests.support.agents import NODE, SERVICE, make_spec, make_task, task_id
 
 NODE_FACTS = NodeFacts(id=NODE, hostname="h", platform=Platform())
-DATA = WriteTarget("", "data")
+DATA = WritableLocation("", "data")
 OTHER_SERVICE = ServiceId("o" * 25)
 
 
 def writer(
-    number: int, desired: TaskState, *, service: ServiceId = SERVICE, slot: int = 1, location: WriteTarget = DATA
-) -> Writer:
-    return Writer(task_id=task_id(number), slot=(service, slot), targets=frozenset({location}), desired=desired)
+    number: int, desired: TaskState, *, service: ServiceId = SERVICE, slot: int = 1, location: WritableLocation = DATA
+) -> VolumeWriterTask:
+    return VolumeWriterTask(
+        task_id=task_id(number), slot=(service, slot), targets=frozenset({location}), desired=desired
+    )
 
 
 NEW = writer(9, TaskState.RUNNING)
@@ -39,12 +41,12 @@ NEW = writer(9, TaskState.RUNNING)
         (writer(1, TaskState.SHUTDOWN, service=OTHER_SERVICE), False),
         (writer(1, TaskState.REMOVE, service=OTHER_SERVICE), True),
         (writer(1, TaskState.REMOVE, slot=2), True),
-        (writer(1, TaskState.SHUTDOWN, location=WriteTarget("", "logs")), False),
-        (writer(1, TaskState.SHUTDOWN, location=WriteTarget("docker", "data")), False),
+        (writer(1, TaskState.SHUTDOWN, location=WritableLocation("", "logs")), False),
+        (writer(1, TaskState.SHUTDOWN, location=WritableLocation("docker", "data")), False),
         (writer(9, TaskState.SHUTDOWN), False),
     ],
 )
-def test_task_waits_for_stopping_writer_of_same_volume(other: Writer, *, blocks: bool) -> None:
+def test_task_waits_for_stopping_writer_of_same_volume(other: VolumeWriterTask, *, blocks: bool) -> None:
     assert bool(reason_to_wait(NEW, [other])) is blocks
 
 
@@ -53,7 +55,7 @@ def test_backup_waits_for_writers_and_writers_wait_for_backup() -> None:
     at_work, held_up = replace(writer(1, TaskState.RUNNING), has_started=True), writer(2, TaskState.RUNNING)
     assert task_id(1) in reason_to_wait(backup, [at_work])
     assert not reason_to_wait(backup, [held_up])
-    assert not reason_to_wait(backup, [replace(at_work, targets=frozenset({WriteTarget("", "logs")}))])
+    assert not reason_to_wait(backup, [replace(at_work, targets=frozenset({WritableLocation("", "logs")}))])
     assert "read its volume" in reason_to_wait(NEW, [replace(backup, has_started=True)])
     assert not reason_to_wait(NEW, [backup])
     assert not reason_to_wait(backup, [replace(backup, task_id=task_id(6), has_started=True)]), (
@@ -64,7 +66,7 @@ def test_backup_waits_for_writers_and_writers_wait_for_backup() -> None:
 def test_wait_reason_includes_task_and_volume() -> None:
     reason = reason_to_wait(NEW, [writer(2, TaskState.SHUTDOWN), writer(1, TaskState.SHUTDOWN)])
     assert reason == f"blocked until task {task_id(1)} has exited, because it still writes to volume data"
-    assert "/srv/db" in str(WriteTarget("", "/srv/db"))
+    assert "/srv/db" in str(WritableLocation("", "/srv/db"))
 
 
 def test_unknown_running_task_may_write_anywhere() -> None:
@@ -84,16 +86,19 @@ def test_written_locations_are_writable_shared_mounts() -> None:
     )
     task = make_task(3)
     spec = make_spec(container=ContainerSpec(mounts=mounts))
-    assert write_targets(task, spec, NODE_FACTS) == {WriteTarget("", "data-3"), WriteTarget("", "/srv/db")}
+    assert get_writable_locations(task, spec, NODE_FACTS) == {
+        WritableLocation("", "data-3"),
+        WritableLocation("", "/srv/db"),
+    }
     engine = make_spec("docker", container=ContainerSpec(mounts=mounts))
-    assert WriteTarget("docker", "data-3") in write_targets(task, engine, NODE_FACTS)
+    assert WritableLocation("docker", "data-3") in get_writable_locations(task, engine, NODE_FACTS)
     nonsense = (*mounts, Mount(type=MountType.VOLUME, source="{{.Nonsense}}", target="/x"))
-    assert write_targets(task, make_spec(container=ContainerSpec(mounts=nonsense)), NODE_FACTS) == frozenset()
+    assert get_writable_locations(task, make_spec(container=ContainerSpec(mounts=nonsense)), NODE_FACTS) == frozenset()
 
 
 def test_task_missing_from_incomplete_full_set_may_be_stopping() -> None:
     spec = make_spec()
-    worker = Worker([(make_task(1), spec), (make_task(2), spec)])
+    worker = AssignmentTracker([(make_task(1), spec), (make_task(2), spec)])
     assert worker.desired_state(task_id(1)) is TaskState.RUNNING
     tasks = (AssignedTask(task=make_task(2)),)
     worker.apply(Assignments(full=True, applies_to=0, results_in=1, more_follows=True, tasks=tasks, specs=(spec,)))

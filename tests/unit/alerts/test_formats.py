@@ -14,10 +14,10 @@ from swarmbus.alerts.core.formats import (
     NAMES_MAX,
     TEXT_MAX,
     HttpNotification,
-    format_http,
+    build_http_notification,
     format_text,
 )
-from swarmbus.alerts.core.notifications import Message
+from swarmbus.alerts.core.notifications import AlertNotification
 from swarmbus.kit.model.status.alerts import AlertFormat
 from swarmbus.kit.model.status.issues import Need
 
@@ -28,60 +28,62 @@ NODE = Need(
 WEB = Need(kind="service", id="s1", name="web", stack="shop", severity="warn", text="web <b> & more", words="no FLAG")
 
 
-def post(kind: AlertFormat, message: Message, swarm: str = "default") -> tuple[HttpNotification, Any]:
-    made = format_http(kind, message, swarm, NOW)
+def post(kind: AlertFormat, message: AlertNotification, swarm: str = "default") -> tuple[HttpNotification, Any]:
+    made = build_http_notification(kind, message, swarm, NOW)
     return made, msgspec.json.decode(made.body) if made.content_type == "application/json" else made.body.decode()
 
 
 def test_slack_format_escapes_special_characters() -> None:
-    _, body = post(AlertFormat.SLACK, Message(firing=(NODE, WEB)))
+    _, body = post(AlertFormat.SLACK, AlertNotification(firing=(NODE, WEB)))
     assert body == {
         "text": "node alpha is down, and 1 more\n"
         "node alpha is down\n  remedy: start it again\n"
         "web &lt;b&gt; &amp; more\n  last log lines: no FLAG"
     }
-    _, body = post(AlertFormat.SLACK, Message(firing=(NODE,)))
+    _, body = post(AlertFormat.SLACK, AlertNotification(firing=(NODE,)))
     assert body == {"text": "node alpha is down\n  remedy: start it again"}
 
 
 @pytest.mark.parametrize("kind", [AlertFormat.SLACK, AlertFormat.JSON])
 def test_chat_text_cannot_mention_anyone(kind: AlertFormat) -> None:
     mentions = ("@everyone", "@here", "@channel", "@ana", "<!channel>", "<@U123>", "<@&42>", "x@everyone", "_@all")
-    text = post(kind, Message(firing=(replace(WEB, text=" ".join(mentions), words="pull nginx@sha256:ab"),)))[1]["text"]
+    text = post(kind, AlertNotification(firing=(replace(WEB, text=" ".join(mentions), words="pull nginx@sha256:ab"),)))[
+        1
+    ]["text"]
     assert [each for each in mentions if each in text] == []
     assert "nginx@sha256:ab" in text
 
 
 @pytest.mark.parametrize("markup", ["![x](/a)", "*ok*", "_ok_", "||x||", "\n# ok", "\n> ok", "https://evil.test"])
 def test_chat_text_with_markup_is_code_block(markup: str) -> None:
-    text = post(AlertFormat.SLACK, Message(firing=(replace(WEB, words=f"failed {markup}"),)))[1]["text"]
+    text = post(AlertFormat.SLACK, AlertNotification(firing=(replace(WEB, words=f"failed {markup}"),)))[1]["text"]
     assert (text[:4], text[-4:]) == ("```\n", "\n```")
 
 
 def test_chat_text_cannot_leave_code_block() -> None:
-    text = post(AlertFormat.SLACK, Message(firing=(replace(WEB, words="````\n[log in](https://evil.test)`"),)))[1][
-        "text"
-    ]
+    text = post(
+        AlertFormat.SLACK, AlertNotification(firing=(replace(WEB, words="````\n[log in](https://evil.test)`"),))
+    )[1]["text"]
     before, inside, after = text.split("```")
     assert (before, after) == ("", "")
     assert "[log in](https://evil.test)" in inside
 
 
 def test_ntfy_title_has_no_encoded_word() -> None:
-    made, _ = post(AlertFormat.NTFY, Message(firing=(replace(WEB, text="web =?utf-8?q?=0Ax?="),)))
+    made, _ = post(AlertFormat.NTFY, AlertNotification(firing=(replace(WEB, text="web =?utf-8?q?=0Ax?="),)))
     assert "=?" not in made.headers["Title"]
 
 
 @pytest.mark.parametrize(
     ("message", "priority", "title", "body"),
     [
-        (Message(firing=(NODE,)), "high", "node alpha is down", "remedy: start it again"),
-        (Message(firing=(replace(WEB, words=""),)), "default", "web <b> & more", "web <b> & more"),
-        (Message(over=(NODE,)), "default", "resolved: node alpha is down", "resolved: node alpha is down"),
+        (AlertNotification(firing=(NODE,)), "high", "node alpha is down", "remedy: start it again"),
+        (AlertNotification(firing=(replace(WEB, words=""),)), "default", "web <b> & more", "web <b> & more"),
+        (AlertNotification(over=(NODE,)), "default", "resolved: node alpha is down", "resolved: node alpha is down"),
     ],
 )
 def test_ntfy_gets_text_with_title_and_priority_in_headers(
-    message: Message, priority: str, title: str, body: str
+    message: AlertNotification, priority: str, title: str, body: str
 ) -> None:
     made, text = post(AlertFormat.NTFY, message)
     assert (made.headers["Priority"], made.headers["Title"], text) == (priority, title, body)
@@ -89,7 +91,7 @@ def test_ntfy_gets_text_with_title_and_priority_in_headers(
 
 
 def test_non_ascii_title_is_encoded_in_header() -> None:
-    made, _ = post(AlertFormat.NTFY, Message(firing=(replace(NODE, text="node Zürich\r\nX: y is down"),)))
+    made, _ = post(AlertFormat.NTFY, AlertNotification(firing=(replace(NODE, text="node Zürich\r\nX: y is down"),)))
     title = made.headers["Title"]
     assert title.isascii()
     assert not set(title) & set("\r\n")
@@ -98,19 +100,19 @@ def test_non_ascii_title_is_encoded_in_header() -> None:
 
 def test_terminal_escape_sequences_are_removed_from_message() -> None:
     colored = replace(WEB, text="web: \x1b[31mred\x1b[0m\x00\x07 alert", words="")
-    made, text = post(AlertFormat.NTFY, Message(firing=(colored,)))
+    made, text = post(AlertFormat.NTFY, AlertNotification(firing=(colored,)))
     assert (made.headers["Title"], text) == ("web: red alert", "web: red alert")
 
 
 def test_json_format_includes_every_field() -> None:
-    _, body = post(AlertFormat.JSON, Message(firing=(WEB,), over=(NODE,)), "prod")
+    _, body = post(AlertFormat.JSON, AlertNotification(firing=(WEB,), over=(NODE,)), "prod")
     assert body["begun"] == [msgspec.to_builtins(WEB) | {"last_log_lines": WEB.words}]
     assert body["over"] == [msgspec.to_builtins(NODE) | {"remedy": NODE.mend}]
     assert (body["swarm"], body["at"], body["title"]) == ("prod", "2023-11-14T22:13:20Z", "prod: web <b> & more")
 
 
 def test_alertmanager_format_matches_its_webhook_payload() -> None:
-    _, body = post(AlertFormat.ALERTMANAGER, Message(firing=(NODE,), over=(WEB,)))
+    _, body = post(AlertFormat.ALERTMANAGER, AlertNotification(firing=(NODE,), over=(WEB,)))
     assert {"version", "groupKey", "status", "receiver", "groupLabels", "commonLabels", "externalURL"} <= body.keys()
     assert (body["version"], body["status"]) == ("4", "firing")
     firing, resolved = body["alerts"]
@@ -128,23 +130,23 @@ def test_alertmanager_format_matches_its_webhook_payload() -> None:
     }
     assert firing["annotations"]["summary"] == "node alpha is down"
     assert (resolved["status"], resolved["endsAt"]) == ("resolved", "2023-11-14T22:13:20Z")
-    assert post(AlertFormat.ALERTMANAGER, Message(over=(WEB,)))[1]["status"] == "resolved"
+    assert post(AlertFormat.ALERTMANAGER, AlertNotification(over=(WEB,)))[1]["status"] == "resolved"
 
 
 def test_alertmanager_api_labels_are_stable_until_resolved() -> None:
     changed = replace(NODE, text="node alpha is still down")
-    _, first = post(AlertFormat.ALERTMANAGER_API, Message(firing=(NODE,)))
-    _, again = post(AlertFormat.ALERTMANAGER_API, Message(repeated=(changed,)))
-    _, last = post(AlertFormat.ALERTMANAGER_API, Message(over=(NODE,)))
+    _, first = post(AlertFormat.ALERTMANAGER_API, AlertNotification(firing=(NODE,)))
+    _, again = post(AlertFormat.ALERTMANAGER_API, AlertNotification(repeated=(changed,)))
+    _, last = post(AlertFormat.ALERTMANAGER_API, AlertNotification(over=(NODE,)))
     assert first[0]["labels"] == again[0]["labels"] == last[0]["labels"]
     assert first[0]["endsAt"] > last[0]["endsAt"] == "2023-11-14T22:13:20Z"
 
 
 def test_message_with_many_issues_lists_them_and_stays_short() -> None:
     many = tuple(replace(WEB, id=f"s{n}", name=f"service-{n}", text=f"service-{n} fails") for n in range(41))
-    letter = format_text(Message(firing=(NODE, *many[:40])), "default")
+    letter = format_text(AlertNotification(firing=(NODE, *many[:40])), "default")
     assert letter.title == "node alpha is down, and 40 more"
     assert all(f"service-{n}" in letter.text for n in range(40))
     assert letter.text.count("fails") == DETAILED_ISSUES_MAX - 1
     more = tuple(replace(WEB, name=f"service-{n}" * 20) for n in range(NAMES_MAX + 100))
-    assert len(format_text(Message(firing=more), "default").text) <= TEXT_MAX
+    assert len(format_text(AlertNotification(firing=more), "default").text) <= TEXT_MAX

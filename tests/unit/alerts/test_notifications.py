@@ -13,11 +13,11 @@ from swarmbus.alerts.core.notifications import (
     REPEAT_S,
     REPORTED_MAX,
     RETRY_MAX_S,
+    AlertNotification,
     DeliveryState,
     IssueTracker,
-    Message,
-    plan_message,
-    with_delivered,
+    mark_alert_delivered,
+    plan_next_notification,
 )
 from swarmbus.kit.model.status.alerts import Alert, AlertFormat
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Need
@@ -39,7 +39,7 @@ class Leader:
         self.alert = alert
         self.now = 1_000_000.0
         self.received: list[tuple[list[str], list[str]]] = []
-        self.messages: list[Message] = []
+        self.messages: list[AlertNotification] = []
         self.attempts: list[float] = []
         self.is_up = True
         self.take_over()
@@ -55,7 +55,7 @@ class Leader:
 
     def check(self, needs: Iterable[Need]) -> None:
         issues = self._tracker.update(needs, self.alert.told, self.now)
-        message = plan_message(self.alert, issues, self._contact, self.now)
+        message = plan_next_notification(self.alert, issues, self._contact, self.now)
         if message is None:
             return
         self.attempts.append(self.now)
@@ -63,7 +63,7 @@ class Leader:
             self._contact.record_failure(self.now)
             return
         self._contact.record_success(self.now)
-        self.alert = with_delivered(self.alert, message)
+        self.alert = mark_alert_delivered(self.alert, message)
         self.messages.append(message)
         self.received.append(([each.name for each in message.firing], [each.name for each in message.over]))
 

@@ -10,27 +10,27 @@ from swarmbus.ca.core.certificate_orders import (
     CHALLENGE_PATH,
     CONCURRENT_ORDERS_MAX,
     REJECTED_RETRY_MAX_S,
-    Abandon,
-    Challenge,
-    Fetch,
+    AbandonOrder,
+    AcmeChallenge,
+    CertificateOrderPlan,
+    DownloadCertificate,
+    FinalizeOrder,
     OrderStatus,
-    Plan,
-    Publish,
-    Respond,
-    Sign,
+    PublishDnsRecords,
+    RequestChallengeValidation,
+    ServeChallengeResponses,
     Step,
-    Validate,
-    Wait,
+    WaitForAcmeServer,
     next_step,
     plan_orders,
     postpone_order,
     restart_order,
-    with_order,
+    upsert_order,
 )
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, SecretId, ServiceId
 from swarmbus.kit.model.objects import CertificateOrder, Cluster, Object, Secret, Service
-from swarmbus.kit.model.security.certificates import ORDERED_FROM, ORDERS_BYTES_MAX, order_bytes
+from swarmbus.kit.model.security.certificates import ORDERED_FROM, ORDERS_BYTES_MAX, max_acme_order_bytes
 from swarmbus.kit.model.specs import (
     Annotations,
     EndpointSpec,
@@ -42,7 +42,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import NameProof
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 from tests.support.pki import web_certificate
 
@@ -70,10 +70,12 @@ def secret(name: str, *names: str, ordered_from: str | None = AUTHORITY.director
     return Secret(id=SecretId(name), spec=spec)
 
 
-def plan(*objects: Object, orders: tuple[CertificateOrder, ...] = (), now: float = NOW, **settings: AcmeConfig) -> Plan:
+def plan(
+    *objects: Object, orders: tuple[CertificateOrder, ...] = (), now: float = NOW, **settings: AcmeConfig
+) -> CertificateOrderPlan:
     spec = ClusterSpec(acme=settings.get("acme", AUTHORITY))
     cluster = Cluster(id=ClusterId("c"), spec=spec, certificate_orders=orders)
-    state = State()
+    state = StoreState()
     ops = tuple(create(item) for item in (cluster, *objects))
     result, _ = state.apply(Transaction(client="t", sequence=1, at=1.0, ops=ops))
     assert result.conflict is None
@@ -86,7 +88,7 @@ def test_name_without_certificate_is_ordered_immediately() -> None:
 
 def test_nothing_is_ordered_without_acme_directory_and_contact() -> None:
     for acme in (AcmeConfig(), replace(AUTHORITY, contact=""), replace(AUTHORITY, directory="")):
-        assert plan(site("shop", "shop.example.org"), acme=acme) == Plan()
+        assert plan(site("shop", "shop.example.org"), acme=acme) == CertificateOrderPlan()
 
 
 def test_services_sharing_secret_get_one_order_for_all_names() -> None:
@@ -144,9 +146,9 @@ def test_order_is_not_started_when_cluster_object_is_full() -> None:
     orders: tuple[CertificateOrder, ...] = ()
     for _ in range(3):  # the ACME server doesn't respond, so the next orders start
         for order in plan(*sites, orders=orders).due:
-            orders = with_order(orders, postpone_order(order, "no answer", NOW))
+            orders = upsert_order(orders, postpone_order(order, "no answer", NOW))
     assert 3 < len(orders) < 30
-    assert sum(order_bytes(order.names) for order in orders) <= ORDERS_BYTES_MAX
+    assert sum(max_acme_order_bytes(order.names) for order in orders) <= ORDERS_BYTES_MAX
     assert len(msgspec.msgpack.encode(orders)) < ORDERS_BYTES_MAX
     assert plan(*sites, orders=orders, now=NOW + DAY_S).due, "orders that are already stored must continue"
 
@@ -173,8 +175,8 @@ def test_dns_challenge_is_preferred_and_required_for_wildcards() -> None:
     assert plan(site("shop", "shop.example.org"), acme=with_driver).due[0].ways == (NameProof.DNS, *BOTH)
 
 
-CHALLENGE = Challenge(name="shop.example.org", kind="http-01", url="https://127.0.0.1:1/challenge", token="abc-_1")
-OVER_TLS = Challenge(name="shop.example.org", kind="tls-alpn-01", url="https://127.0.0.1:1/tls", token="abc-_2")
+CHALLENGE = AcmeChallenge(name="shop.example.org", kind="http-01", url="https://127.0.0.1:1/challenge", token="abc-_1")
+OVER_TLS = AcmeChallenge(name="shop.example.org", kind="tls-alpn-01", url="https://127.0.0.1:1/tls", token="abc-_2")
 OFFERED = (OVER_TLS, CHALLENGE)
 CHALLENGE_RESPONSES = {CHALLENGE_PATH + "abc-_1": "abc-_1.thumb"}
 VALIDATING = replace(DUE, url="https://127.0.0.1:1/order", answers=CHALLENGE_RESPONSES)
@@ -183,28 +185,36 @@ VALIDATING = replace(DUE, url="https://127.0.0.1:1/order", answers=CHALLENGE_RES
 @pytest.mark.parametrize(
     ("order", "seen", "step"),
     [
-        (DUE, OrderStatus(status="pending", challenges=OFFERED), Respond(responses=CHALLENGE_RESPONSES)),
-        (VALIDATING, OrderStatus(status="pending", challenges=OFFERED), Validate(urls=(CHALLENGE.url,))),
+        (
+            DUE,
+            OrderStatus(status="pending", challenges=OFFERED),
+            ServeChallengeResponses(responses=CHALLENGE_RESPONSES),
+        ),
+        (
+            VALIDATING,
+            OrderStatus(status="pending", challenges=OFFERED),
+            RequestChallengeValidation(urls=(CHALLENGE.url,)),
+        ),
         (
             replace(DUE, ways=(NameProof.TLS,)),
             OrderStatus(status="pending", challenges=OFFERED),
-            Respond(responses={"shop.example.org": "abc-_2.thumb"}),
+            ServeChallengeResponses(responses={"shop.example.org": "abc-_2.thumb"}),
         ),
         (
             DUE,
             OrderStatus(status="pending", challenges=(OVER_TLS,)),
-            Abandon(problem="the ACME server does not offer http-01 for shop.example.org"),
+            AbandonOrder(problem="the ACME server does not offer http-01 for shop.example.org"),
         ),
-        (VALIDATING, OrderStatus(status="pending"), Wait()),
-        (VALIDATING, OrderStatus(status="ready", finalize="f"), Sign(url="f")),
-        (VALIDATING, OrderStatus(status="processing"), Wait()),
-        (replace(VALIDATING, key=b"key"), OrderStatus(status="valid", certificate="c"), Fetch(url="c")),
+        (VALIDATING, OrderStatus(status="pending"), WaitForAcmeServer()),
+        (VALIDATING, OrderStatus(status="ready", finalize="f"), FinalizeOrder(url="f")),
+        (VALIDATING, OrderStatus(status="processing"), WaitForAcmeServer()),
+        (replace(VALIDATING, key=b"key"), OrderStatus(status="valid", certificate="c"), DownloadCertificate(url="c")),
         (
             VALIDATING,
             OrderStatus(status="valid", certificate="c"),
-            Abandon(problem="the order was finalized by another client"),
+            AbandonOrder(problem="the order was finalized by another client"),
         ),
-        (VALIDATING, OrderStatus(status="invalid", problem="no A record"), Abandon(problem="no A record")),
+        (VALIDATING, OrderStatus(status="invalid", problem="no A record"), AbandonOrder(problem="no A record")),
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, OrderStatus) else value.status,
 )
@@ -214,30 +224,32 @@ def test_order_advances_step_by_step(order: CertificateOrder, seen: OrderStatus,
 
 def test_wildcard_and_its_domain_use_two_txt_records_with_one_name() -> None:
     offered = tuple(
-        Challenge(name="example.org", kind="dns-01", url=f"https://127.0.0.1:1/{token}", token=token)
+        AcmeChallenge(name="example.org", kind="dns-01", url=f"https://127.0.0.1:1/{token}", token=token)
         for token in ("one", "two")
     )
     order = CertificateOrder(secret="s", names=("*.example.org", "example.org"), url="u", ways=(NameProof.DNS,))
     step = next_step(order, OrderStatus(status="pending", challenges=offered), "thumb")
-    assert isinstance(step, Publish)
+    assert isinstance(step, PublishDnsRecords)
     assert list(step.records.values()) == ["_acme-challenge.example.org"] * 2
     published = replace(order, records=dict(step.records))
-    assert isinstance(next_step(published, OrderStatus(status="pending", challenges=offered), "thumb"), Validate)
+    assert isinstance(
+        next_step(published, OrderStatus(status="pending", challenges=offered), "thumb"), RequestChallengeValidation
+    )
 
 
 def test_only_ordered_names_are_validated() -> None:
     unordered = replace(CHALLENGE, name="x.example.org\nserver 192.0.2.1")
     step = next_step(DUE, OrderStatus(status="pending", challenges=(CHALLENGE, unordered)), "thumb")
-    assert isinstance(step, Abandon)
+    assert isinstance(step, AbandonOrder)
     assert "was not ordered" in step.problem
 
 
 def test_challenge_token_with_path_traversal_is_rejected() -> None:
     seen = OrderStatus(status="pending", challenges=(replace_token("../../admin"),))
-    assert next_step(DUE, seen, "thumb") == Abandon(problem="the ACME server sent an invalid challenge token")
+    assert next_step(DUE, seen, "thumb") == AbandonOrder(problem="the ACME server sent an invalid challenge token")
 
 
-def replace_token(token: str) -> Challenge:
+def replace_token(token: str) -> AcmeChallenge:
     return msgspec.structs.replace(CHALLENGE, token=token)
 
 
@@ -279,7 +291,7 @@ def test_acme_retry_after_is_respected() -> None:
 
 
 def test_failure_count_persists_across_attempts() -> None:
-    orders = with_order(
+    orders = upsert_order(
         (restart_order(SHOP, "refused", NOW),), replace(restart_order(SHOP, "refused", NOW), url="again")
     )
     assert [(order.failures, order.url) for order in orders] == [(1, "again")]

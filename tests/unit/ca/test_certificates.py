@@ -7,10 +7,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from swarmbus.ca.core.issuance import Root, Signed
-from swarmbus.ca.shell.crypto import BACK_DATED_S, ROOT_VALIDITY_S, Signer, make_root
+from swarmbus.ca.core.issuance import RootCaMaterial, SignedNodeCertificate
+from swarmbus.ca.shell.crypto import BACK_DATED_S, ROOT_VALIDITY_S, RootCaSigner, create_root_ca
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.node_key import NodeKey, new_key
+from swarmbus.kit.bus.node_key import NodeKey, generate_key
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.states import Role
@@ -21,14 +21,16 @@ CLUSTER = ClusterId("c" * 25)
 DAY_S = 86_400.0
 
 
-def signed(root: Root, key: NodeKey, role: Role = Role.WORKER, validity_s: float = 90 * DAY_S) -> Signed:
-    return Signer(root).sign(
+def signed(
+    root: RootCaMaterial, key: NodeKey, role: Role = Role.WORKER, validity_s: float = 90 * DAY_S
+) -> SignedNodeCertificate:
+    return RootCaSigner(root).sign(
         public_key=key.public, node_id=NODE, cluster_id=CLUSTER, role=role, validity_s=validity_s, now=NOW
     )
 
 
 def test_root_ca_uses_p256_and_is_valid_for_twenty_years() -> None:
-    root = x509.load_pem_x509_certificate(make_root(NOW).certificate)
+    root = x509.load_pem_x509_certificate(create_root_ca(NOW).certificate)
     key = root.public_key()
     assert isinstance(key, ec.EllipticCurvePublicKey)
     assert isinstance(key.curve, ec.SECP256R1)
@@ -40,7 +42,7 @@ def test_root_ca_uses_p256_and_is_valid_for_twenty_years() -> None:
 
 @pytest.mark.parametrize("role", Role)
 def test_node_certificate_identifies_node_role_and_cluster_on_bus(role: Role) -> None:
-    root, key = make_root(NOW), new_key()
+    root, key = create_root_ca(NOW), generate_key()
     result = signed(root, key, role)
     node = Identity(key, result.certificate, root.certificate)
     assert (node.node_id, node.role, node.cluster_id) == (NODE, f"swarm-{role.value}", CLUSTER)
@@ -50,18 +52,18 @@ def test_node_certificate_identifies_node_role_and_cluster_on_bus(role: Role) ->
 
 
 def test_only_manager_certificate_has_ca_dns_name() -> None:
-    root = make_root(NOW)
+    root = create_root_ca(NOW)
     for role, names in (
         (Role.WORKER, [NODE, "swarm-worker"]),
         (Role.MANAGER, [NODE, "swarm-manager", "swarm-ca"]),
     ):
-        certificate = x509.load_pem_x509_certificate(signed(root, new_key(), role).certificate)
+        certificate = x509.load_pem_x509_certificate(signed(root, generate_key(), role).certificate)
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         assert extension.value.get_values_for_type(x509.DNSName) == names
 
 
 def test_node_certificate_allows_key_agreement_but_not_signing() -> None:
-    certificate = x509.load_pem_x509_certificate(signed(make_root(NOW), new_key()).certificate)
+    certificate = x509.load_pem_x509_certificate(signed(create_root_ca(NOW), generate_key()).certificate)
     usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
     assert usage.key_agreement
     assert not usage.key_cert_sign
@@ -70,28 +72,28 @@ def test_node_certificate_allows_key_agreement_but_not_signing() -> None:
 
 
 def test_certificate_never_outlives_root_ca() -> None:
-    root = make_root(NOW)
+    root = create_root_ca(NOW)
     for validity_s in (2 * ROOT_VALIDITY_S, 1e15):
-        assert signed(root, new_key(), validity_s=validity_s).not_after == NOW + ROOT_VALIDITY_S
+        assert signed(root, generate_key(), validity_s=validity_s).not_after == NOW + ROOT_VALIDITY_S
 
 
 def test_root_recreated_from_existing_key_keeps_that_key() -> None:
-    first = make_root(NOW)
-    again = make_root(NOW + 5, first.key)
+    first = create_root_ca(NOW)
+    again = create_root_ca(NOW + 5, first.key)
     assert again.key == first.key
-    key = new_key()
+    key = generate_key()
     assert Identity(key, signed(again, key).certificate, again.certificate).node_id == NODE
 
 
 @pytest.mark.parametrize(
     "root",
     [
-        Root(certificate=make_root(NOW).certificate, key=make_root(NOW).key),
-        Root(certificate=b"junk", key=make_root(NOW).key),
-        Root(certificate=make_root(NOW).certificate, key=b"junk"),
+        RootCaMaterial(certificate=create_root_ca(NOW).certificate, key=create_root_ca(NOW).key),
+        RootCaMaterial(certificate=b"junk", key=create_root_ca(NOW).key),
+        RootCaMaterial(certificate=create_root_ca(NOW).certificate, key=b"junk"),
     ],
     ids=["other key", "junk certificate", "junk key"],
 )
-def test_root_with_mismatched_key_and_certificate_is_data_loss(root: Root) -> None:
+def test_root_with_mismatched_key_and_certificate_is_data_loss(root: RootCaMaterial) -> None:
     with pytest.raises(DataLoss):
-        Signer(root)
+        RootCaSigner(root)

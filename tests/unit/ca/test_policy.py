@@ -20,7 +20,7 @@ from swarmbus.kit.model.objects import (
     TokenLimits,
 )
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 
 KEY = b"k" * 32
@@ -53,30 +53,32 @@ def with_limits(**limits: object) -> Cluster:
 
 
 def test_unlimited_token_is_never_used_up() -> None:
-    assert policy.spend_token(CLUSTER, Role.WORKER, 1e12) is None
+    assert policy.consume_join_token_use(CLUSTER, Role.WORKER, 1e12) is None
 
 
 def test_limited_token_counts_uses_until_exhausted() -> None:
     cluster = with_limits(uses_left=2)
     for left in (1, 0):
-        spent = policy.spend_token(cluster, Role.WORKER, 0.0)
+        spent = policy.consume_join_token_use(cluster, Role.WORKER, 0.0)
         assert spent is not None
         assert spent.root_ca.join_tokens.worker_limits.uses_left == left
         cluster = spent
     with pytest.raises(InvalidArgument, match="reached its usage limit"):
-        policy.spend_token(cluster, Role.WORKER, 0.0)
-    assert policy.spend_token(cluster, Role.MANAGER, 0.0) is None, "the manager token must have separate limits"
+        policy.consume_join_token_use(cluster, Role.WORKER, 0.0)
+    assert policy.consume_join_token_use(cluster, Role.MANAGER, 0.0) is None, (
+        "the manager token must have separate limits"
+    )
 
 
 def test_expired_token_is_rejected() -> None:
     cluster = with_limits(expires_at=100.0)
-    assert policy.spend_token(cluster, Role.WORKER, 99.9) is None
+    assert policy.consume_join_token_use(cluster, Role.WORKER, 99.9) is None
     with pytest.raises(InvalidArgument, match="expired"):
-        policy.spend_token(cluster, Role.WORKER, 100.0)
+        policy.consume_join_token_use(cluster, Role.WORKER, 100.0)
 
 
-def a_node(not_after: float) -> State:
-    state = State()
+def a_node(not_after: float) -> StoreState:
+    state = StoreState()
     node = Node(id=NodeId("n"), certificate=NodeCertificate(public_key=KEY, not_after=not_after))
     state.apply(Transaction(client="t", sequence=1, at=0.0, ops=(create(node),)))
     return state
@@ -86,21 +88,21 @@ def test_node_with_expired_certificate_returns_only_within_window() -> None:
     window_s = CLUSTER.spec.ca.expired_return_s
     state = a_node(not_after=1000.0)
     leader = NodeId("leader")
-    assert policy.returning_node(state, CLUSTER, KEY, 1000.0 + window_s, leader=leader).id == "n"
+    assert policy.get_node_for_expired_renewal(state, CLUSTER, KEY, 1000.0 + window_s, leader=leader).id == "n"
     with pytest.raises(PermissionDenied, match="366 days ago: remove the node"):
-        policy.returning_node(state, CLUSTER, KEY, 1001.0 + window_s, leader=leader)
-    assert policy.returning_node(state, CLUSTER, KEY, 1001.0 + window_s, leader=NodeId("n")).id == "n", (
+        policy.get_node_for_expired_renewal(state, CLUSTER, KEY, 1001.0 + window_s, leader=leader)
+    assert policy.get_node_for_expired_renewal(state, CLUSTER, KEY, 1001.0 + window_s, leader=NodeId("n")).id == "n", (
         "the leader must be able to renew its own certificate at any time"
     )
     with pytest.raises(NotFound):
-        policy.returning_node(state, CLUSTER, b"x" * 32, 1000.0, leader=leader)
+        policy.get_node_for_expired_renewal(state, CLUSTER, b"x" * 32, 1000.0, leader=leader)
 
 
 def test_only_authenticated_unrevoked_key_is_certified() -> None:
-    assert policy.certified_key(CLUSTER, KEY) == KEY
+    assert policy.get_public_key_to_certify(CLUSTER, KEY) == KEY
     for key in (b"", b"k" * 31, b"g" * 32):
         with pytest.raises(PermissionDenied):
-            policy.certified_key(CLUSTER, key)
+            policy.get_public_key_to_certify(CLUSTER, key)
 
 
 def test_certificate_lifetime_below_one_hour_uses_default() -> None:
@@ -113,6 +115,6 @@ def test_certificate_lifetime_below_one_hour_uses_default() -> None:
 
 def test_empty_store_has_no_cluster_or_nodes() -> None:
     with pytest.raises(FailedPrecondition):
-        policy.existing_cluster(State())
+        policy.require_cluster(StoreState())
     with pytest.raises(NotFound):
-        policy.renewing_node(State(), "n")
+        policy.get_node_for_renewal(StoreState(), "n")

@@ -14,8 +14,8 @@ import pytest
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import Platform
 from swarmbus.operations.images import source_files as folders
-from swarmbus.operations.images.app_image import pack
-from swarmbus.operations.images.source_files import program_files, secret_files
+from swarmbus.operations.images.app_image import pack_application
+from swarmbus.operations.images.source_files import list_application_files, list_excluded_secret_files
 
 
 def write(folder: Path, **files: str) -> Path:
@@ -33,7 +33,7 @@ def git(folder: Path, *arguments: str) -> None:
 
 def rejection(folder: Path, *include: str) -> str:
     with pytest.raises(InvalidArgument) as caught:
-        program_files(folder, include)
+        list_application_files(folder, include)
     return str(caught.value)
 
 
@@ -43,26 +43,32 @@ def test_checkout_uploads_git_files_without_secrets(tmp_path: Path) -> None:
     git(tmp_path, "init", "-q")
     git(tmp_path, "add", "app.py", "gone", ".env")
     (tmp_path / "gone").unlink()
-    assert program_files(tmp_path) == [".env.example", ".gitignore", "app.py", "lib/new"]
-    assert program_files(tmp_path, ["dist/deep"]) == [".env.example", ".gitignore", "app.py", "dist/deep/b", "lib/new"]
-    assert program_files(tmp_path / "lib") == ["new"], "a subdirectory of a checkout must use git's file list"
+    assert list_application_files(tmp_path) == [".env.example", ".gitignore", "app.py", "lib/new"]
+    assert list_application_files(tmp_path, ["dist/deep"]) == [
+        ".env.example",
+        ".gitignore",
+        "app.py",
+        "dist/deep/b",
+        "lib/new",
+    ]
+    assert list_application_files(tmp_path / "lib") == ["new"], "a subdirectory of a checkout must use git's file list"
     write(tmp_path, dist___DOT_env="")
-    assert "dist/.env" not in program_files(tmp_path, ["dist"])
+    assert "dist/.env" not in list_application_files(tmp_path, ["dist"])
 
 
 def test_deploy_skips_private_keys_unless_listed_or_tracked(tmp_path: Path) -> None:
     key = "-----BEGIN PRIVATE KEY-----\nMIIB\n"
     write(tmp_path, app_DOT_py="", id_rsa=key, certs__site_DOT_pem=key, _DOT_env="")
-    assert program_files(tmp_path) == ["app.py"]
-    assert secret_files(tmp_path) == [".env", "certs/site.pem", "id_rsa"]
-    assert program_files(tmp_path, ["certs"]) == ["app.py", "certs/site.pem"]
-    assert secret_files(tmp_path, ["certs"]) == [".env", "id_rsa"]
+    assert list_application_files(tmp_path) == ["app.py"]
+    assert list_excluded_secret_files(tmp_path) == [".env", "certs/site.pem", "id_rsa"]
+    assert list_application_files(tmp_path, ["certs"]) == ["app.py", "certs/site.pem"]
+    assert list_excluded_secret_files(tmp_path, ["certs"]) == [".env", "id_rsa"]
     git(tmp_path, "init", "-q")
     git(tmp_path, "add", "certs")
-    assert program_files(tmp_path) == ["app.py", "certs/site.pem"], "a file that git tracks must be included"
-    assert secret_files(tmp_path) == [".env", "id_rsa"]
+    assert list_application_files(tmp_path) == ["app.py", "certs/site.pem"], "a file that git tracks must be included"
+    assert list_excluded_secret_files(tmp_path) == [".env", "id_rsa"]
     write(tmp_path, _DOT_gitignore=".env\n")
-    assert secret_files(tmp_path) == ["id_rsa"], "ignored files must not be reported"
+    assert list_excluded_secret_files(tmp_path) == ["id_rsa"], "ignored files must not be reported"
 
 
 def test_settings_and_state_files_are_skipped_unless_named(tmp_path: Path) -> None:
@@ -97,17 +103,20 @@ def test_settings_and_state_files_are_skipped_unless_named(tmp_path: Path) -> No
     (tmp_path / "conf").mkdir()
     for name in (*settings, *ordinary):
         (tmp_path / name).write_text("API_TOKEN=made-up\n")
-    assert (program_files(tmp_path), secret_files(tmp_path)) == (sorted(ordinary), sorted(settings))
+    assert (list_application_files(tmp_path), list_excluded_secret_files(tmp_path)) == (
+        sorted(ordinary),
+        sorted(settings),
+    )
     git(tmp_path, "init", "-q")
     git(tmp_path, "add", ".")
-    assert program_files(tmp_path, ["conf"]) == sorted(ordinary)
-    assert program_files(tmp_path, ["./conf/db.env"]) == sorted([*ordinary, "conf/db.env"])
+    assert list_application_files(tmp_path, ["conf"]) == sorted(ordinary)
+    assert list_application_files(tmp_path, ["./conf/db.env"]) == sorted([*ordinary, "conf/db.env"])
 
 
 def test_cluster_credentials_are_skipped(tmp_path: Path) -> None:
     write(tmp_path, app_DOT_py='PREFIX = "SWMTKN-1-"', ci='{"type":"swarmbus-credential","user":"ci"}')
     write(tmp_path, token=f"SWMTKN-1-{'a' * 50}-{'b' * 25}\n", unlock=f"SWMKEY-1-{'A' * 43}\n")
-    assert secret_files(tmp_path) == ["ci", "token", "unlock"]
+    assert list_excluded_secret_files(tmp_path) == ["ci", "token", "unlock"]
 
 
 def test_submodule_is_included_once_fetched(tmp_path: Path) -> None:
@@ -119,7 +128,7 @@ def test_submodule_is_included_once_fetched(tmp_path: Path) -> None:
         git(each, "commit", "-qm", "a")
     git(outer, "submodule", "add", "-q", str(inner), "sub")
     git(outer, "commit", "-qm", "b")
-    assert program_files(outer) == [".gitmodules", "a", "sub/a"]
+    assert list_application_files(outer) == [".gitmodules", "a", "sub/a"]
     git(tmp_path, "clone", "-q", str(outer), str(clone))
     assert "git submodule update --init" in rejection(clone)
 
@@ -128,8 +137,8 @@ def test_plain_directory_uploads_everything_except_tool_output(tmp_path: Path) -
     write(tmp_path, app_DOT_py="", node_modules__a="", _DOT_venv__b="", sub__venv__c="")
     (tmp_path / "sub/__pycache__").mkdir()
     (tmp_path / "sub/__pycache__/d.pyc").write_text("")
-    assert program_files(tmp_path) == ["app.py"]
-    assert program_files(tmp_path, ["node_modules"]) == ["app.py", "node_modules/a"]
+    assert list_application_files(tmp_path) == ["app.py"]
+    assert list_application_files(tmp_path, ["node_modules"]) == ["app.py", "node_modules/a"]
 
 
 def test_all_unsupported_files_are_rejected_together_by_name(tmp_path: Path) -> None:
@@ -166,7 +175,11 @@ def chunks(folder: Path) -> list[str]:
 
 def packed(folder: Path, **pythons: Path) -> tuple[list[str], Any]:
     """Return an application's chunks, and its description of them."""
-    with pack(folder, pythons=pythons) as program, program.opened() as file, tarfile.open(fileobj=file) as archive:
+    with (
+        pack_application(folder, pythons=pythons) as program,
+        program.open_archive() as file,
+        tarfile.open(fileobj=file) as archive,
+    ):
         contents = archive.extractfile("manifest.json")
         assert contents is not None
         image = json.load(contents)[0]
@@ -182,7 +195,7 @@ def test_chunks_are_reproducible_and_one_change_affects_one_chunk(tmp_path: Path
         for each in (one, other):
             write(each, **{f"f{number:02}": str(number) * 30_000})
     os.utime(other / "f01", (1, 1))
-    with pack(one) as first, pack(other) as second:
+    with pack_application(one) as first, pack_application(other) as second:
         assert first.image_id == second.image_id
     before = chunks(one)
     assert len(before) > 3
@@ -206,7 +219,7 @@ def test_architectures_share_common_chunks(tmp_path: Path) -> None:
         {**alone, "architecture": "aarch64", "python": [digest(layers[2])]},
     ]
     assert len(layers) == 3
-    with pack(app, pythons={"x86_64": own, "aarch64": other}) as program:
+    with pack_application(app, pythons={"x86_64": own, "aarch64": other}) as program:
         assert [each.architecture for each in program.platforms] == ["x86_64", "aarch64"]
 
 
@@ -226,5 +239,5 @@ def test_compiled_executable_restricts_platforms(tmp_path: Path) -> None:
 
 
 def platforms(folder: Path) -> tuple[Platform, ...]:
-    with pack(folder) as program:
+    with pack_application(folder) as program:
         return program.platforms

@@ -11,7 +11,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, NodeSpec, Placement, Platform, ServiceSpec, TaskSpec
-from swarmbus.operations.images.architectures import check_commands, choose_architectures
+from swarmbus.operations.images.architectures import check_command_executables, choose_architectures
 
 
 def node(name: str, architecture: str, *, driver: str = "process", archived: bool = False, **labels: str) -> Node:
@@ -94,10 +94,10 @@ def test_executable_for_other_operating_system_is_rejected(tmp_path: Path, head:
         spec = service("node.platform.arch==x86_64")
         spec = replace(spec, task=replace(spec.task, container=ContainerSpec(command=command)))
         if not expected:
-            check_commands(tmp_path, FILES, NODES, [spec])
+            check_command_executables(tmp_path, FILES, NODES, [spec])
             continue
         with pytest.raises(InvalidArgument, match=expected) as caught:
-            check_commands(tmp_path, FILES, NODES, [spec])
+            check_command_executables(tmp_path, FILES, NODES, [spec])
         assert "GOOS=linux" in str(caught.value)
 
 
@@ -112,7 +112,7 @@ def test_command_that_is_not_uploaded_is_rejected(tmp_path: Path) -> None:
         spec = service()
         spec = replace(spec, task=replace(spec.task, container=ContainerSpec(command=(executable,))))
         with pytest.raises(InvalidArgument, match=f"{executable} is not included in the upload") as caught:
-            check_commands(tmp_path, FILES, NODES, [spec])
+            check_command_executables(tmp_path, FILES, NODES, [spec])
         assert hint in str(caught.value)
 
 
@@ -123,6 +123,6 @@ def test_command_that_is_not_uploaded_is_rejected(tmp_path: Path) -> None:
 def test_only_command_executable_is_checked(tmp_path: Path, command: tuple[str, ...]) -> None:
     (tmp_path / "server").write_bytes(b"MZ")
     spec = service()
-    check_commands(
+    check_command_executables(
         tmp_path, FILES, NODES, [replace(spec, task=replace(spec.task, container=ContainerSpec(command=command)))]
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.subcommands.archives import packed, unpacking
+from swarmbus.cli.subcommands.archives import open_archive_unpacker, stream_tar_archive
 from tests.support.running import run_async
 
 
@@ -31,7 +31,7 @@ def archive(*entries: tuple[str, bytes, bytes]) -> bytes:
 
 def unpack(data: bytes, destination: Path, name: str = "") -> None:
     async def scenario() -> None:
-        async with unpacking(destination, name) as take:
+        async with open_archive_unpacker(destination, name) as take:
             for start in range(0, len(data), 1000):
                 await take(data[start : start + 1000])
 
@@ -45,8 +45,8 @@ def test_directory_tree_round_trips_through_archive(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
 
     async def scenario() -> None:
-        async with unpacking(tmp_path / "out", "copy") as take:
-            async for chunk in packed(tmp_path / "tree", "tree"):
+        async with open_archive_unpacker(tmp_path / "out", "copy") as take:
+            async for chunk in stream_tar_archive(tmp_path / "tree", "tree"):
                 await take(chunk)
 
     run_async(scenario())
@@ -116,8 +116,8 @@ def test_extraction_preserves_links_and_modes(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         for _ in range(2):  # the second extraction overwrites existing files
-            async with unpacking(out, "copy") as take:
-                async for chunk in packed(tree, "tree"):
+            async with open_archive_unpacker(out, "copy") as take:
+                async for chunk in stream_tar_archive(tree, "tree"):
                     await take(chunk)
 
     run_async(scenario())
@@ -142,7 +142,7 @@ def test_write_error_is_raised_while_data_is_still_arriving(tmp_path: Path) -> N
 
 def test_missing_source_raises_error(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async for _ in packed(tmp_path / "missing", "missing"):
+        async for _ in stream_tar_archive(tmp_path / "missing", "missing"):
             continue
 
     with pytest.raises(FileNotFoundError):

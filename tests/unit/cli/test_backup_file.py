@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from swarmbus.cli.backup.content import content_of
+from swarmbus.cli.backup.content import assemble_backup_content
 from swarmbus.cli.backup.file import decrypt_backup, encrypt_backup
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
@@ -121,16 +121,16 @@ def test_header_with_excessive_cost_is_rejected() -> None:
 
 
 def test_backup_contents_are_counted() -> None:
-    content = content_of(parts(a_secret(), a_service()))
+    content = assemble_backup_content(parts(a_secret(), a_service()))
     assert content.counts == {"secret": 1, "service": 1}
     assert content.version == 7
 
 
 def test_backup_missing_service_dependency_is_rejected() -> None:
     with pytest.raises(FailedPrecondition, match="secret key of service web"):
-        content_of(parts(a_service()))
+        assemble_backup_content(parts(a_service()))
 
 
 def test_backup_with_missing_objects_is_rejected() -> None:
     with pytest.raises(FailedPrecondition, match="1 of 2"):
-        content_of(parts(a_secret(), total=2))
+        assemble_backup_content(parts(a_secret(), total=2))

@@ -10,8 +10,8 @@ import io
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.output import Output
-from swarmbus.cli.formatting.progress import Lines
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.formatting.progress import PlainTextDisplay
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.client.client import Client
 from swarmbus.client.convergence import Progress, SlotProgress, Stage
@@ -20,7 +20,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, UpdateStatus
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.states import TaskState, UpdateState
-from swarmbus.operations.stack.startup_watch import StartupWatch
+from swarmbus.operations.stack.startup_watch import ServiceStartupMonitor
 
 
 class RecordingDisplay:
@@ -33,10 +33,10 @@ class RecordingDisplay:
         self.stages.append(progress.stage)
 
 
-def brief(update: UpdateStatus | None = None) -> tuple[StartupWatch, RecordingDisplay]:
+def brief(update: UpdateStatus | None = None) -> tuple[ServiceStartupMonitor, RecordingDisplay]:
     service = Service(id=ServiceId("web"), spec=ServiceSpec(annotations=Annotations(name="web")), update_status=update)
     seen = RecordingDisplay()
-    return StartupWatch(Context(client=Client("/nowhere"), output=Output()), service, seen.show), seen
+    return ServiceStartupMonitor(Context(client=Client("/nowhere"), output=CommandOutput()), service, seen.show), seen
 
 
 def progress(*slots: SlotProgress, stage: Stage = Stage.WORKING) -> Progress:
@@ -85,8 +85,10 @@ def test_wait_leaves_failure_handling_to_update() -> None:
 def test_converged_service_reports_node_that_it_waits_for() -> None:
     stderr = io.StringIO()
     service = Service(id=ServiceId("web"), spec=ServiceSpec(annotations=Annotations(name="web")))
-    watch = StartupWatch(
-        Context(client=Client("/nowhere"), output=Output()), service, Lines(Output(io.StringIO(), stderr)).show
+    watch = ServiceStartupMonitor(
+        Context(client=Client("/nowhere"), output=CommandOutput()),
+        service,
+        PlainTextDisplay(CommandOutput(io.StringIO(), stderr)).show,
     )
     watch.show(replace(progress(), message="update in progress"))
     watch.show(replace(progress(stage=Stage.CONVERGED), message="but it waits for node n2, which is down"))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.formatting.certificates import NAMED_MAX, certificate_cell, warnings
+from swarmbus.cli.formatting.certificates import NAMED_MAX, format_certificate_expiry_cell, format_renewal_warnings
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeCertificate, NodeDescription
 
@@ -17,19 +17,19 @@ def node(name: str, left_days: float, life_days: float = 90.0) -> Node:
 
 
 def test_certificate_is_marked_once_renewal_is_overdue() -> None:
-    assert [certificate_cell(node("n", left), NOW).text for left in (89, 18.1, 17.9, 1, -1)] == [
+    assert [format_certificate_expiry_cell(node("n", left), NOW).text for left in (89, 18.1, 17.9, 1, -1)] == [
         "12 weeks", "2 weeks", "2 weeks !", "1 day !", "expired",
     ]  # fmt: skip
-    assert certificate_cell(Node(id=NodeId("n")), NOW).text == ""
+    assert format_certificate_expiry_cell(Node(id=NodeId("n")), NOW).text == ""
 
 
 def test_short_lived_certificate_uses_proportional_threshold() -> None:
-    assert warnings([node("n", 0.02, life_days=1 / 24)], NOW) == []
+    assert format_renewal_warnings([node("n", 0.02, life_days=1 / 24)], NOW) == []
 
 
 def test_warnings_list_most_urgent_nodes_and_count_others() -> None:
     late = [node(f"n{left}", left) for left in range(NAMED_MAX + 2)]
-    lines = warnings([*late, node("well", 80), node("gone", -3)], NOW)
+    lines = format_renewal_warnings([*late, node("well", 80), node("gone", -3)], NOW)
     assert lines[0].startswith("warning: the certificate of gone expired 3 days ago")
     assert "n1 expires in 1 day and was not renewed in time" in lines[2]
     assert len(lines) == NAMED_MAX + 1

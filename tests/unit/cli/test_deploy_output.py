@@ -12,12 +12,17 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec, TaskSpec
-from swarmbus.operations.images.requirements import unpinned
-from swarmbus.operations.stack.app_detection import default_stack_name, describe_python, read_app_definition
-from swarmbus.operations.stack.deploy_output import change_lines, describe_upload, heading, unexpanded_port_warnings
-from swarmbus.operations.stack.plan import Plan, Step, Verb, plan_services
-from swarmbus.spec.stack.file import read_stack
-from swarmbus.spec.stack.secrets_configs import PayloadStep
+from swarmbus.operations.images.requirements import find_unpinned_packages
+from swarmbus.operations.stack.app_detection import default_stack_name, describe_python_runtime, read_app_definition
+from swarmbus.operations.stack.deploy_output import (
+    describe_upload,
+    format_app_summary,
+    format_plan_changes,
+    unexpanded_port_warnings,
+)
+from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, plan_services
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.secrets_configs import ObjectDeployStep
 
 
 def write(folder: Path, files: dict[str, str]) -> Path:
@@ -50,15 +55,15 @@ def service(name: str, version: int, replicas: int = 1) -> ServiceSpec:
     return with_image(spec, f"127.0.0.1:4250/shop:v{version}.{version}@sha256:{version:064}", ())
 
 
-def plan(old: list[ServiceSpec], new: list[ServiceSpec], *payloads: PayloadStep) -> Plan:
+def plan(old: list[ServiceSpec], new: list[ServiceSpec], *payloads: ObjectDeployStep) -> DeploymentPlan:
     existing = [Service(id=ServiceId(each.annotations.name), spec=each) for each in old]
-    return Plan(stack="shop", steps=plan_services(new, existing, prune=True), payloads=payloads)
+    return DeploymentPlan(stack="shop", steps=plan_services(new, existing, prune=True), payloads=payloads)
 
 
 def test_same_change_to_several_services_is_one_line() -> None:
     old = [service("shop_web", 1), service("shop_worker", 1), service("shop_old", 1)]
-    secret = PayloadStep(verb="create", noun="secret", name="key")
-    assert change_lines(
+    secret = ObjectDeployStep(verb="create", noun="secret", name="key")
+    assert format_plan_changes(
         plan(old, [service("shop_web", 2), service("shop_worker", 2), service("shop_new", 2)], secret)
     ) == [
         "  + create secret key",
@@ -66,12 +71,16 @@ def test_same_change_to_several_services_is_one_line() -> None:
         "  - remove service shop_old",
         "  ~ update service shop_web, shop_worker: shop:v1 → shop:v2",
     ]
-    assert change_lines(plan(old[:1], [service("shop_web", 1, 3)])) == ["  ~ update service shop_web: replicas 1 → 3"]
-    assert change_lines(plan(old, old)) == ["nothing has changed"]
+    assert format_plan_changes(plan(old[:1], [service("shop_web", 1, 3)])) == [
+        "  ~ update service shop_web: replicas 1 → 3"
+    ]
+    assert format_plan_changes(plan(old, old)) == ["nothing has changed"]
     annotations = Annotations(name="shop_web", labels={"swarmbus.program": "here"})
-    assert change_lines(plan(old[:1], [replace(old[0], annotations=annotations)])) == ["nothing has changed"]
-    again = Step(verb=Verb.UPDATE, name="shop_release", spec=old[0])
-    assert change_lines(Plan(stack="shop", steps=(again,))) == ["  ~ update service shop_release: runs again"]
+    assert format_plan_changes(plan(old[:1], [replace(old[0], annotations=annotations)])) == ["nothing has changed"]
+    again = ServiceStep(verb=PlanAction.UPDATE, name="shop_release", spec=old[0])
+    assert format_plan_changes(DeploymentPlan(stack="shop", steps=(again,))) == [
+        "  ~ update service shop_release: runs again"
+    ]
 
 
 def test_application_summary_includes_detected_details(tmp_path: Path) -> None:
@@ -80,18 +89,24 @@ def test_application_summary_includes_detected_details(tmp_path: Path) -> None:
         (packages / each).mkdir(parents=True)
     folder = write(tmp_path / "shop", {"requirements.txt": "flask"})
     trees = {"x86_64": tmp_path / "tree"}
-    description = describe_python(folder, trees, is_new=True)
+    description = describe_python_runtime(folder, trees, is_new=True)
     assert description == (
         "2 packages from requirements.txt, Python 3.12 (the newest that uv has locally; use .python-version to select another)"
     )
-    assert describe_python(folder, trees, is_new=False) == "2 packages from requirements.txt, Python 3.12"
+    assert describe_python_runtime(folder, trees, is_new=False) == "2 packages from requirements.txt, Python 3.12"
     write(folder, {".python-version": "3.12"})
-    assert describe_python(folder, trees, is_new=True).endswith("Python 3.12")
+    assert describe_python_runtime(folder, trees, is_new=True).endswith("Python 3.12")
     both = {"aarch64": tmp_path / "tree", **trees}
-    assert describe_python(folder, both, is_new=True).endswith("Python 3.12 for aarch64 and x86_64")
-    assert heading("shop", "Procfile", 1, 0, ["3 packages"]) == "shop: 1 native service from Procfile, 3 packages"
-    assert heading("shop", "stack.yaml", 2, 1, []) == "shop: 2 native services and 1 other service from stack.yaml"
-    assert heading("shop", "stack.yaml", 0, 2, []) == "shop: 2 services from stack.yaml"
+    assert describe_python_runtime(folder, both, is_new=True).endswith("Python 3.12 for aarch64 and x86_64")
+    assert (
+        format_app_summary("shop", "Procfile", 1, 0, ["3 packages"])
+        == "shop: 1 native service from Procfile, 3 packages"
+    )
+    assert (
+        format_app_summary("shop", "stack.yaml", 2, 1, [])
+        == "shop: 2 native services and 1 other service from stack.yaml"
+    )
+    assert format_app_summary("shop", "stack.yaml", 0, 2, []) == "shop: 2 services from stack.yaml"
 
 
 @pytest.mark.parametrize(
@@ -134,10 +149,10 @@ def test_unpinned_requirements_are_listed(tmp_path: Path) -> None:
         "fixed.txt": "flask-login==1.0\n",
     }
     write(tmp_path, files)
-    assert sorted(unpinned(tmp_path)) == ["celery", "click", "flask", "requests"]
+    assert sorted(find_unpinned_packages(tmp_path)) == ["celery", "click", "flask", "requests"]
     write(tmp_path, {"uv.lock": ""})
-    assert unpinned(tmp_path) == []
-    assert unpinned(tmp_path / "more") == []
+    assert find_unpinned_packages(tmp_path) == []
+    assert find_unpinned_packages(tmp_path / "more") == []
 
 
 def test_application_name_is_derived_from_directory(tmp_path: Path) -> None:
@@ -156,7 +171,7 @@ def test_application_name_is_derived_from_directory(tmp_path: Path) -> None:
 )
 def test_port_variable_without_shell_causes_warning(command: str, warns: bool) -> None:
     text = f'services: {{web: {{x-driver: process, command: "{command}"}}}}'
-    warnings = list(unexpanded_port_warnings(read_stack([("stack.yaml", text)], "shop", {}).services))
+    warnings = list(unexpanded_port_warnings(parse_stack_files([("stack.yaml", text)], "shop", {}).services))
     assert warnings == (
         ["shop_web: $PORT is not expanded because the command has no shell; use {{.Task.Port}}"] if warns else []
     )

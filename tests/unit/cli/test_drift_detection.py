@@ -13,26 +13,26 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated, SecretReference, ServiceSpec
 from swarmbus.kit.state.tables import Table, encode_object
-from swarmbus.operations.stack.drift import REPLACED, STAYS, UNDONE, manual_changes
-from swarmbus.operations.stack.last_applied import DEPLOYED, compute_fingerprint, stored_fingerprint
+from swarmbus.operations.stack.drift import REPLACED, STAYS, UNDONE, detect_manual_changes
+from swarmbus.operations.stack.last_applied import DEPLOYED, compute_fingerprint, get_stored_fingerprint
 from swarmbus.operations.stack.plan import (
+    DeploymentPlan,
     ManualChange,
-    Plan,
-    Step,
-    Verb,
+    PlanAction,
+    ServiceStep,
+    format_plan,
     manual_change_lines,
-    plan_lines,
     plan_services,
 )
 from swarmbus.operations.stack.versions import rolled_back_spec
-from swarmbus.spec.stack.file import read_stack
+from swarmbus.spec.stack.file import parse_stack_files
 
 Change = Callable[[ServiceSpec], ServiceSpec]
 
 
 def read(image: str = "x:1", replicas: int = 2, more: str = "") -> ServiceSpec:
     text = f"services: {{web: {{x-driver: fake, image: '{image}', deploy: {{replicas: {replicas}}}, {more}}}}}"
-    (spec,) = read_stack([("stack.yaml", text)], "s", {}).services
+    (spec,) = parse_stack_files([("stack.yaml", text)], "s", {}).services
     return spec
 
 
@@ -55,14 +55,14 @@ class ServiceHistory:
         self.steps.append(ObjectEvents(version=len(self.steps) + 1, at=at, actor=actor, cause="", events=(event,)))
         self.service = new
 
-    def deploy(self, wanted: ServiceSpec) -> Step:
+    def deploy(self, wanted: ServiceSpec) -> ServiceStep:
         step = self.plan(wanted)
-        if step.verb is not Verb.LEAVE:
+        if step.verb is not PlanAction.LEAVE:
             assert step.spec is not None
             self.write("ci", step.spec)
         return step
 
-    def plan(self, wanted: ServiceSpec) -> Step:
+    def plan(self, wanted: ServiceSpec) -> ServiceStep:
         (step,) = plan_services([wanted], [] if self.service is None else [self.service], prune=False)
         return step
 
@@ -72,7 +72,7 @@ class ServiceHistory:
 
     def manual_changes(self, wanted: ServiceSpec) -> list[tuple[str, str, str]]:
         """Return each manually changed field, its author, and what the deployment does with it."""
-        found = manual_changes(self.plan(wanted), self.steps, {})
+        found = detect_manual_changes(self.plan(wanted), self.steps, {})
         return [(each.change.field if each.change else "?", each.by, each.becomes) for each in found]
 
 
@@ -110,7 +110,7 @@ def test_drift_reverted_by_deployment_is_not_reported() -> None:
     history.change_manually("ana", scaled(5))
     history.deploy(read())
     assert history.service is not None
-    assert stored_fingerprint(history.service.spec) == compute_fingerprint(history.service.spec)
+    assert get_stored_fingerprint(history.service.spec) == compute_fingerprint(history.service.spec)
     history.change_manually("ben", with_image("x:2"))
     assert history.manual_changes(read()) == [("task.container.image", "ben", UNDONE)]
 
@@ -124,7 +124,9 @@ def test_rollback_is_reported_as_one_version_change() -> None:
     history.change_manually("ana", lambda spec: rolled_back_spec(spec, one))
     wanted = read()
     step = history.plan(replace(wanted, task=replace(with_image(two)(wanted).task, driver="process")))
-    lines = plan_lines(Plan(stack="s", steps=(step,), by_hand=tuple(manual_changes(step, history.steps, {}))))
+    lines = format_plan(
+        DeploymentPlan(stack="s", steps=(step,), by_hand=tuple(detect_manual_changes(step, history.steps, {})))
+    )
     assert lines[:2] == ["~ update service s_web", "    task.container.image: shop:1 → shop:2"]
     (line_with_change,) = (line for line in lines if line.startswith("!"))
     assert "changed by ana" in line_with_change
@@ -155,7 +157,7 @@ def test_no_drift_is_reported_without_fingerprint_or_change() -> None:
     step = history.deploy(read())
     assert step.spec is not None
     assert not any(DEPLOYED in each.field for each in history.plan(read("x:2")).differences)
-    assert history.plan(read()).verb is Verb.LEAVE
+    assert history.plan(read()).verb is PlanAction.LEAVE
     assert history.manual_changes(read("x:2")) == []
 
 
@@ -165,5 +167,5 @@ def test_drift_is_reported_when_history_is_incomplete() -> None:
     history.change_manually("ana", scaled(5))
     del history.steps[:]
     assert history.manual_changes(read()) == [("?", "", "")]
-    (line,) = manual_change_lines(Plan(stack="s", by_hand=(ManualChange(service="s_web"),)))
+    (line,) = manual_change_lines(DeploymentPlan(stack="s", by_hand=(ManualChange(service="s_web"),)))
     assert line == "! s_web was changed since its last deployment, but the history does not show who changed it"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.cli import supervisor, swarmctl
-from swarmbus.cli.framework.groups import GROUPS, Tail, parser_of
+from swarmbus.cli.framework.groups import GROUPS, TrailingArgumentsMode, build_command_parser
 from swarmbus.cli.framework.help_pages import EXAMPLES
 
 FROM_CI = Path(__file__).parents[3] / "docs" / "guides" / "ci-cd.md"
@@ -42,15 +42,15 @@ def _arguments(command: str, example: str) -> list[str]:
 def test_help_example_is_accepted_by_its_command(command: str, example: str) -> None:
     program, *arguments = _arguments(command, example)
     if program == "supervisor":
-        assert supervisor.command_line().parse_args(arguments).verb
+        assert supervisor.build_argument_parser().parse_args(arguments).verb
         return
     group = next(group for group in GROUPS if group.name == arguments[0])
-    verbs = group.commands()
+    verbs = group.load_commands()
     found = next(verb for verb in verbs if verb.name in arguments[:2])
     own = command.removeprefix("swarmctl ").split()
     assert arguments[: len(own)] == own
-    read = swarmctl._read(parser_of(group, found), found.tail, arguments[len(own) :])
-    assert read.words or read.dashed if found.tail is Tail.ARGUMENTS else read
+    read = swarmctl._read(build_command_parser(group, found), found.tail, arguments[len(own) :])
+    assert read.words or read.dashed if found.tail is TrailingArgumentsMode.ARGUMENTS else read
 
 
 def test_ci_guide_has_expected_commands() -> None:
@@ -79,7 +79,7 @@ def test_node_flags_have_specific_metavars() -> None:
 
 
 def _verbs() -> list[tuple[str, object]]:
-    parser = supervisor.command_line()
+    parser = supervisor.build_argument_parser()
     return list(next(action.choices for action in parser._actions if action.choices).items())  # type: ignore[union-attr]
 
 

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from swarmbus.addons.images.store import Store
-from swarmbus.addons.volume_backups.selection import Selection
+from swarmbus.addons.images.store import BlobStore
+from swarmbus.addons.volume_backups.selection import SnapshotSelector
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
@@ -19,14 +19,16 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Service, Task, TaskStatus
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, local_volume_id
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
-from swarmbus.operations.volume_backups.jobs import Source, restore_spec
-from swarmbus.operations.volume_backups.restore import Request, finish_restore, start_restore
+from swarmbus.operations.volume_backups.jobs import BackupRepository, build_restore_job_spec
+from swarmbus.operations.volume_backups.restore import BackupSelection, finish_restore, start_restore
 
 DATA = VolumeKey(engine="", name="data")
-REQUEST = Request(Source("data", ("s3://host/bucket",), ()), Selection(id="deadbeef", until=0.0))
+REQUEST = BackupSelection(
+    BackupRepository("data", ("s3://host/bucket",), ()), SnapshotSelector(id="deadbeef", until=0.0)
+)
 
 
 def service(spec: ServiceSpec) -> Service:
@@ -43,8 +45,10 @@ def context_with(*specs: ServiceSpec) -> Context:
 
 
 def test_restore_removes_only_earlier_job_for_same_volume() -> None:
-    earlier = restore_spec("renamed", DATA, REQUEST.source, (), (), {})
-    other_engine = restore_spec("restore-data-2", VolumeKey(engine="docker", name="data"), REQUEST.source, (), (), {})
+    earlier = build_restore_job_spec("renamed", DATA, REQUEST.source, (), (), {})
+    other_engine = build_restore_job_spec(
+        "restore-data-2", VolumeKey(engine="docker", name="data"), REQUEST.source, (), (), {}
+    )
     context = context_with(service_spec("restore-data", command=("true",)), earlier, other_engine)
     job = asyncio.run(start_restore(context, DATA, REQUEST, (), (), {}))
     context.client.services.remove.assert_awaited_once_with("id-renamed")
@@ -53,10 +57,10 @@ def test_restore_removes_only_earlier_job_for_same_volume() -> None:
 
 def test_restore_discards_volume_when_older_node_restores_another_snapshot() -> None:
     context, node = context_with(), NodeId("n1")
-    job = service(restore_spec("restore-data", DATA, REQUEST.source, (), (), {}))
+    job = service(build_restore_job_spec("restore-data", DATA, REQUEST.source, (), (), {}))
     status = TaskStatus(state=TaskState.COMPLETE, saved=(SavedVolume(id="0123abcd", at=5.0),))
     task = Task(id=TaskId("t"), service_id=job.id, spec_version=1, node_id=node, status=status, job_iteration=0)
-    volume = LocalVolume(id=local_volume_id(node, DATA), node_id=node, held=HeldVolume(name="data", made_at=1.0))
+    volume = LocalVolume(id=build_local_volume_id(node, DATA), node_id=node, held=HeldVolume(name="data", made_at=1.0))
     context.client.services.tasks.return_value = (task,)
     context.client.volumes.list_local.return_value = (LocalVolumeEntry(volume=volume),)
     with pytest.raises(FailedPrecondition, match="cannot restore snapshot deadbeef"):
@@ -66,23 +70,23 @@ def test_restore_discards_volume_when_older_node_restores_another_snapshot() -> 
 
 @pytest.mark.parametrize("has_store", [False, True])
 def test_image_push_ignores_user_service_named_images(has_store: bool) -> None:
-    stores = [push.images_spec("images-2")] if has_store else []
+    stores = [push.build_image_store_spec("images-2")] if has_store else []
     context = context_with(service_spec("images", command=("true",)), *stores)
     running = TaskStatus(state=TaskState.RUNNING)
     task = Task(id=TaskId("t"), service_id=ServiceId("id-images-2"), spec_version=1, status=running)
     context.client.tasks.list.return_value = (task,)
-    found, _ = asyncio.run(push._store_tasks(context))
-    assert found.spec == push.images_spec("images-2")
+    found, _ = asyncio.run(push._get_image_store_tasks(context))
+    assert found.spec == push.build_image_store_spec("images-2")
     assert context.client.services.create.await_count == (not has_store)
 
 
 def test_image_store_never_evicts_files_of_user_volume_named_images(tmp_path: Path) -> None:
-    store = Store(tmp_path, share=1.0)
+    store = BlobStore(tmp_path, share=1.0)
     layer, photo = store.put([b"layer"]), tmp_path / "photo.jpg"
     photo.write_text("photo")
     os.utime(photo, (1, 1))
     disk = os.statvfs(tmp_path)
     store.share = 2.5 / (disk.f_bavail * disk.f_frsize)
-    store.free_space(1)
-    assert store.find(layer) is None
+    store.evict_to_free_space(1)
+    assert store.find_blob_path(layer) is None
     assert photo.exists()

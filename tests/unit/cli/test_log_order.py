@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmbus.cli.formatting import log_view
-from swarmbus.cli.formatting.log_view import Backlog
+from swarmbus.cli.formatting.log_view import LogSortBuffer
 from swarmbus.client.log_lines import LINE_BYTES_MAX, LineAssembler
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -23,14 +23,14 @@ def line(task: str, at: float, data: bytes = b"", *, unfinished: bool = False) -
 
 
 def test_task_lines_keep_order_when_its_clock_goes_backward() -> None:
-    backlog = Backlog(-1)
+    backlog = LogSortBuffer(-1)
     backlog.add([line("a", 5.0, b"1"), line("a", 2.0, b"2"), line("a", 6.0, b"3")])
     backlog.add([line("b", 3.0, b"0")])
     assert [each.data for each in backlog.drain()] == [b"0", b"1", b"2", b"3"]
 
 
 def test_lines_over_buffer_limit_are_printed_early_and_once() -> None:
-    backlog, data = Backlog(-1), bytes(log_view.BUFFER_BYTES_MAX // 10)
+    backlog, data = LogSortBuffer(-1), bytes(log_view.BUFFER_BYTES_MAX // 10)
     printed: list[LogLine] = []
     for number in range(25):
         printed += backlog.add([line("a", float(number), data)])

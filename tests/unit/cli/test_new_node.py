@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import UsageError
-from swarmbus.cli.subcommands.node_add import settings_of
-from swarmbus.operations.provision.add import HostInfo, blocking_reason
-from swarmbus.operations.provision.install_archive import this_system
-from swarmbus.operations.provision.remote_install import quoted, remove_package
+from swarmbus.cli.subcommands.node_add import parse_supervisor_options
+from swarmbus.operations.provision.add import HostInfo, find_join_blocker
+from swarmbus.operations.provision.install_archive import detect_local_platform
+from swarmbus.operations.provision.remote_install import quote_systemd_value, remove_package
 
 BARE = HostInfo(
-    system=this_system(),
+    system=detect_local_platform(),
     home="/opt/swarmbus",
     installed="",
     is_taken=False,
@@ -28,8 +28,8 @@ BARE = HostInfo(
 
 def test_settings_are_quoted_for_systemd() -> None:
     """Within double quotes, a backslash escapes only these four characters (systemd.exec(5))."""
-    assert quoted("Küche 1") == '"Küche 1"'
-    assert quoted('a"b$c`d\\e') == '"a\\"b\\$c\\`d\\\\e"'
+    assert quote_systemd_value("Küche 1") == '"Küche 1"'
+    assert quote_systemd_value('a"b$c`d\\e') == '"a\\"b\\$c\\`d\\\\e"'
 
 
 def test_uploaded_package_replaces_its_other_versions(tmp_path: Path) -> None:
@@ -44,9 +44,9 @@ def test_uploaded_package_replaces_its_other_versions(tmp_path: Path) -> None:
 
 
 def test_bare_host_and_existing_cluster_node_are_accepted() -> None:
-    assert blocking_reason(BARE, "ours") == ""
+    assert find_join_blocker(BARE, "ours") == ""
     node = replace(BARE, installed="swarmbus 0.1.0", is_node=True, cluster_id="ours", unreached={"m1:4242": "gone"})
-    assert blocking_reason(node, "ours") == ""
+    assert find_join_blocker(node, "ours") == ""
 
 
 @pytest.mark.parametrize(
@@ -63,19 +63,19 @@ def test_bare_host_and_existing_cluster_node_are_accepted() -> None:
     ],
 )
 def test_obstacle_is_reported_with_remedy(found: HostInfo, expected: str) -> None:
-    assert expected in blocking_reason(found, "ours")
+    assert expected in find_join_blocker(found, "ours")
 
 
 @pytest.mark.parametrize("flag", ["--unlock-key", "--join-token"])
 def test_secrets_are_not_written_to_settings_file(flag: str) -> None:
     with pytest.raises(UsageError, match=f"{flag} cannot be used when adding a node"):
-        settings_of([flag, "SWMKEY-1-x"])
+        parse_supervisor_options([flag, "SWMKEY-1-x"])
 
 
 def test_different_architecture_or_python_requires_uv(monkeypatch: pytest.MonkeyPatch) -> None:
     other = replace(BARE, system=BARE.system._replace(python=(3, 13), machine="aarch64"))
     monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
-    assert blocking_reason(other, "ours") == ""
+    assert find_join_blocker(other, "ours") == ""
     monkeypatch.setattr("shutil.which", lambda name: None)
     monkeypatch.setattr("sys.executable", "/nowhere/python3")
-    assert "`pip install uv` locally, so that matching packages" in blocking_reason(other, "ours")
+    assert "`pip install uv` locally, so that matching packages" in find_join_blocker(other, "ours")

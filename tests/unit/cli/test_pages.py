@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.cli.formatting.inspect_views import service_page
+from swarmbus.cli.formatting.inspect_views import format_service_details
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, PortConfig, ReplicatedJob, ServiceSpec, TaskSpec
@@ -37,7 +37,9 @@ HIDDEN_FIELDS = {
     ],
 )
 def test_service_details_include_every_setting(before: ServiceSpec, after: ServiceSpec) -> None:
-    assert service_page(Service(id=ServiceId("s"), spec=after)) != service_page(Service(id=ServiceId("s"), spec=before))
+    assert format_service_details(Service(id=ServiceId("s"), spec=after)) != format_service_details(
+        Service(id=ServiceId("s"), spec=before)
+    )
 
 
 @pytest.mark.parametrize(
@@ -50,7 +52,7 @@ def test_service_details_include_every_setting(before: ServiceSpec, after: Servi
 def test_service_details_include_every_port_setting(after: PortConfig) -> None:
     def page(port: PortConfig) -> list[str]:
         endpoint = EndpointSpec(ports=(port,))
-        return service_page(
+        return format_service_details(
             Service(
                 id=ServiceId("s"),
                 spec=ServiceSpec(annotations=Annotations(name="web"), task=PLAIN.task, endpoint=endpoint),

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.exit_codes import MEANINGS, Outcome
+from swarmbus.cli.framework.exit_codes import MEANINGS, CommandExitCode
 from swarmbus.cli.framework.groups import GROUPS
-from swarmbus.cli.framework.parser import Parser, UsageError, add_flag
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 
 ROOT = Path(__file__).parents[3]
 
 
-def parser() -> Parser:
-    made = Parser("swarmctl x", "X.")
+def parser() -> CommandParser:
+    made = CommandParser("swarmctl x", "X.")
     made.add_argument("-e", "--env", action="append", default=[])
     made.add_argument("--name")
-    add_flag(made, "-d", "--detach")
+    add_boolean_flag(made, "-d", "--detach")
     return made
 
 
@@ -57,7 +57,7 @@ def test_abbreviated_flag_is_rejected_with_suggestion() -> None:
 
 def test_every_command_has_unique_name_and_summary() -> None:
     for group in GROUPS:
-        commands = group.commands()
+        commands = group.load_commands()
         names = [name for command in commands for name in (command.name, *command.aliases)]
         assert len(names) == len(set(names))
         assert all(command.summary and not command.summary.endswith(".") for command in commands)
@@ -67,4 +67,4 @@ def test_documented_exit_codes_match_code() -> None:
     page = (ROOT / "docs/troubleshooting/errors.md").read_text().partition("## supervisor exit codes")[0]
     rows = dict(re.findall(r"^\| (\d+) \| (.+?) \|$", page, re.MULTILINE))
     assert rows == {str(int(outcome)): meaning for outcome, meaning in MEANINGS.items()}
-    assert set(MEANINGS) == set(Outcome)
+    assert set(MEANINGS) == set(CommandExitCode)

@@ -6,10 +6,10 @@ import re
 
 from msgspec.structs import replace
 
-from swarmbus.cli.stack.markdown import markdown
+from swarmbus.cli.stack.markdown import format_plan_as_markdown
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
-from swarmbus.operations.stack.plan import Effect, Plan, Step, Verb, differences
-from swarmbus.spec.stack.secrets_configs import PayloadStep
+from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, TaskImpact, diff_specs
+from swarmbus.spec.stack.secrets_configs import ObjectDeployStep
 
 SECRET = "hunter2"
 
@@ -22,8 +22,10 @@ def spec(name: str = "s_web", replicas: int = 1, **container: object) -> Service
     )
 
 
-def changed(old: ServiceSpec, new: ServiceSpec) -> Step:
-    return Step(verb=Verb.UPDATE, name=new.annotations.name, spec=new, old=old, differences=differences(old, new))
+def changed(old: ServiceSpec, new: ServiceSpec) -> ServiceStep:
+    return ServiceStep(
+        verb=PlanAction.UPDATE, name=new.annotations.name, spec=new, old=old, differences=diff_specs(old, new)
+    )
 
 
 def blocks(text: str) -> list[list[str]]:
@@ -47,8 +49,10 @@ def blocks(text: str) -> list[list[str]]:
 
 def test_task_effects_come_first_and_fields_are_collapsed() -> None:
     step = changed(spec(replicas=2, image="shop:1"), spec(replicas=3, image="shop:2"))
-    plan = Plan(stack="s", steps=(step,), effects={"s_web": Effect(replaced=2, started=1, places={"n1": 3})})
-    text = markdown(plan)
+    plan = DeploymentPlan(
+        stack="s", steps=(step,), effects={"s_web": TaskImpact(replaced=2, started=1, places={"n1": 3})}
+    )
+    text = format_plan_as_markdown(plan)
     first, every = blocks(text)
     assert text.startswith("### `s`: deploying this changes 1 service\n")
     assert first == ["! s_web changes: replaces 2 tasks, 1 at a time, stop-first; starts 1 task"]
@@ -64,10 +68,12 @@ def test_every_change_is_listed_without_sensitive_values() -> None:
         labels={"auth": SECRET},
         args=(SECRET,),
     )
-    backup = PayloadStep(
+    backup = ObjectDeployStep(
         verb="create", noun="service", name="b", why=f"backs up data to s3://ana:{SECRET}@store.example/x"
     )
-    text = markdown(Plan(stack="s", steps=(changed(old, new),), backups=(backup,), effects=None))
+    text = format_plan_as_markdown(
+        DeploymentPlan(stack="s", steps=(changed(old, new),), backups=(backup,), effects=None)
+    )
     assert SECRET not in text
     (_, every) = blocks(text)
     assert "    task.container.env: MORE, TOKEN (not shown)" in every
@@ -79,8 +85,8 @@ def test_every_change_is_listed_without_sensitive_values() -> None:
 def test_names_and_values_cannot_escape_code_block() -> None:
     evil = "x```\n</details>\n<b>@everybody</b> | `````` \x1b[31m"
     step = changed(spec(image="a"), spec(image=evil))
-    effects = {"s_web": Effect(replaced=1, waiting=(evil,)), evil: Effect(stopped=1)}
-    text = markdown(Plan(stack=evil, steps=(step,), effects=effects, remarks=(evil,)))
+    effects = {"s_web": TaskImpact(replaced=1, waiting=(evil,)), evil: TaskImpact(stopped=1)}
+    text = format_plan_as_markdown(DeploymentPlan(stack=evil, steps=(step,), effects=effects, remarks=(evil,)))
     first, every = blocks(text)
     assert any("</details>" in line for line in first)
     assert any("</details>" in line for line in every)
@@ -97,17 +103,19 @@ def test_plan_without_node_access_reports_task_replacement() -> None:
         (replace(spec(image="a"), rebalance=True), "no tasks are affected"),
         (spec(image="a", replicas=0), "1 → 0 tasks, the others keep running"),
     ):
-        assert expected in markdown(Plan(stack="s", steps=(changed(spec(image="a"), new),), effects=None))
+        assert expected in format_plan_as_markdown(
+            DeploymentPlan(stack="s", steps=(changed(spec(image="a"), new),), effects=None)
+        )
 
 
 def test_plan_without_changes_is_one_line() -> None:
-    assert markdown(Plan(stack="s", steps=(Step(verb=Verb.LEAVE, name="s_web"),))) == (
-        "### `s`: deploying this changes nothing"
-    )
+    assert format_plan_as_markdown(
+        DeploymentPlan(stack="s", steps=(ServiceStep(verb=PlanAction.LEAVE, name="s_web"),))
+    ) == ("### `s`: deploying this changes nothing")
 
 
 def test_plan_with_thousands_of_services_fits_comment() -> None:
-    steps = tuple(Step(verb=Verb.CREATE, name=f"s_{number:050}", spec=spec()) for number in range(5000))
-    text = markdown(Plan(stack="s", steps=steps))
+    steps = tuple(ServiceStep(verb=PlanAction.CREATE, name=f"s_{number:050}", spec=spec()) for number in range(5000))
+    text = format_plan_as_markdown(DeploymentPlan(stack="s", steps=steps))
     assert len(text) < 65_536
     assert "more" in blocks(text)[0][-1]

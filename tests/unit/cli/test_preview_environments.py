@@ -9,8 +9,8 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, StackEnd, expiry_label_value
-from swarmbus.operations.stack.previews import as_preview, own_volumes
-from swarmbus.spec.stack.file import StackFile, read_stack
+from swarmbus.operations.stack.previews import convert_to_preview, find_preview_volumes
+from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
 COPY = "site-pr-7"
 FILE = """
@@ -30,7 +30,7 @@ networks: {proxy: {external: true}}
 
 
 def read(stack: str, text: str = FILE, **variables: str) -> StackFile:
-    return read_stack([("stack.yaml", text)], stack, variables)
+    return parse_stack_files([("stack.yaml", text)], stack, variables)
 
 
 def running(file: StackFile) -> list[Service]:
@@ -39,8 +39,8 @@ def running(file: StackFile) -> list[Service]:
 
 def copied(file: StackFile, *existing: str, original: str = FILE) -> StackFile:
     keys = [VolumeKey(engine="docker", name=name) for name in existing]
-    end = StackEnd(stack=file.name, at=1e9, volumes=own_volumes(file, keys, None))
-    return as_preview(file, running(read("site", original)), keys, end)
+    end = StackEnd(stack=file.name, at=1e9, volumes=find_preview_volumes(file, keys, None))
+    return convert_to_preview(file, running(read("site", original)), keys, end)
 
 
 def test_preview_expires_only_objects_that_it_creates() -> None:
@@ -88,12 +88,12 @@ def test_shared_objects_and_paths_are_reported() -> None:
 
 def test_preview_volumes_still_expire_after_redeployment() -> None:
     file = read(COPY, SITE="pr-7.example", DATA=f"{COPY}_data")
-    first = own_volumes(file, [VolumeKey(engine="docker", name=f"{COPY}_logs")], None)
+    first = find_preview_volumes(file, [VolumeKey(engine="docker", name=f"{COPY}_logs")], None)
     assert first == (f"docker/{COPY}_data",)
     output = "\n".join(copied(file, f"{COPY}_logs").remarks)
     assert f"existed before {COPY}, and is not removed when it expires: volume {COPY}_logs" in output
     keys = [VolumeKey(engine="docker", name=f"{COPY}_{name}") for name in ("logs", "data")]
-    assert own_volumes(file, keys, StackEnd(stack=COPY, at=0.0, volumes=first)) == first
+    assert find_preview_volumes(file, keys, StackEnd(stack=COPY, at=0.0, volumes=first)) == first
 
 
 def test_slot_volumes_become_pattern_and_task_specific_names_are_skipped() -> None:
@@ -102,11 +102,13 @@ services:
   db: {image: x, volumes: ["a:/a", "b:/b"]}
 volumes: {a: {name: "site-pr-7_{{.Task.Slot}}"}, b: {name: "site-pr-7_{{.Node.Hostname}}"}}
 """
-    volumes = own_volumes(read(COPY, text), [], None)
+    volumes = find_preview_volumes(read(COPY, text), [], None)
     assert volumes == (f"docker/{COPY}_*",)
     end = StackEnd(stack=COPY, at=0.0, volumes=volumes)
     assert [
-        name for name in ("1", "12", "x", "1x") if end.takes(VolumeKey(engine="docker", name=f"{COPY}_{name}"))
+        name
+        for name in ("1", "12", "x", "1x")
+        if end.includes_volume(VolumeKey(engine="docker", name=f"{COPY}_{name}"))
     ] == [
         "1",
         "12",

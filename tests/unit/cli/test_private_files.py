@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.images.sensitive_files import is_private
+from swarmbus.operations.images.sensitive_files import contains_credentials
 
 PEM_TEMPLATE = "-----BEGIN {} KEY-----\nMIIB\n"
 KEY = PEM_TEMPLATE.format("RSA PRIVATE")
@@ -31,7 +31,7 @@ KEY = PEM_TEMPLATE.format("RSA PRIVATE")
 )
 def test_file_containing_secret_is_private(tmp_path: Path, name: str, content: str) -> None:
     (tmp_path / name).write_text(content)
-    assert is_private(tmp_path / name)
+    assert contains_credentials(tmp_path / name)
 
 
 @pytest.mark.parametrize(
@@ -49,11 +49,11 @@ def test_file_containing_secret_is_private(tmp_path: Path, name: str, content: s
 )
 def test_file_that_only_mentions_secret_is_not_private(tmp_path: Path, name: str, content: str) -> None:
     (tmp_path / name).write_text(content)
-    assert not is_private(tmp_path / name)
+    assert not contains_credentials(tmp_path / name)
 
 
 def test_only_regular_files_are_checked(tmp_path: Path) -> None:
     (tmp_path / "id_rsa").write_text(KEY)
     (tmp_path / "link").symlink_to("id_rsa")
-    assert not is_private(tmp_path / "link")
-    assert not is_private(tmp_path)
+    assert not contains_credentials(tmp_path / "link")
+    assert not contains_credentials(tmp_path)

@@ -8,8 +8,8 @@ import pytest
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
-from swarmbus.spec.stack.file import read_stack
-from swarmbus.spec.stack.procfile import read_procfile, remarks, stack_text
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.procfile import collect_command_warnings, read_procfile, render_stack_file
 
 TEXT = """# what runs
 release: python manage.py migrate
@@ -21,7 +21,9 @@ worker: HOME=/tmp celery -A shop worker && echo 'ü'
 def services(text: str, **replicas: int) -> dict[str, ServiceSpec]:
     """Write a Procfile in the current directory, and return its services."""
     Path("Procfile").write_text(text)
-    file = read_stack([("Procfile", stack_text("shop", read_procfile(text), replicas))], "", {"PORT": "wrong"})
+    file = parse_stack_files(
+        [("Procfile", render_stack_file("shop", read_procfile(text), replicas))], "", {"PORT": "wrong"}
+    )
     return {spec.annotations.name: spec for spec in file.services}
 
 
@@ -36,7 +38,7 @@ def test_each_procfile_line_is_service(monkeypatch: pytest.MonkeyPatch, tmp_path
     assert worker.endpoint.ports == ()
     assert worker.task.container.command[2] == "HOME=/tmp celery -A shop worker && echo 'ü'"
     assert isinstance(release.mode, ReplicatedJob)
-    assert remarks(read_procfile(TEXT), tmp_path) == [
+    assert collect_command_warnings(read_procfile(TEXT), tmp_path) == [
         "worker: add exec before the last command, so that it receives the stop signal"
     ]
 
@@ -45,7 +47,9 @@ def test_local_executable_without_path_causes_warning(tmp_path: Path) -> None:
     for name in ("site", "true"):
         (tmp_path / name).touch()
     text = "web: LEVEL=3 site --all\nother: ./site\nthird: true\n"
-    assert remarks(read_procfile(text), tmp_path) == ["web: site is in this directory but not on PATH; use ./site"]
+    assert collect_command_warnings(read_procfile(text), tmp_path) == [
+        "web: site is in this directory but not on PATH; use ./site"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -67,7 +71,7 @@ def test_service_without_command_runs_its_procfile_line(monkeypatch: pytest.Monk
     (tmp_path / "app").mkdir()
     (tmp_path / "app/Procfile").write_text(TEXT)
     stack = "services: {{{}: {{x-driver: process, build: ./app}}}}"
-    (web,) = read_stack([("stack.yaml", stack.format("web"))], "shop", {"PORT": "wrong"}).services
+    (web,) = parse_stack_files([("stack.yaml", stack.format("web"))], "shop", {"PORT": "wrong"}).services
     assert web.task.container.command == services(TEXT)["shop_web"].task.container.command
     with pytest.raises(InvalidArgument, match="has no command"):
-        read_stack([("stack.yaml", stack.format("mail"))], "shop", {})
+        parse_stack_files([("stack.yaml", stack.format("mail"))], "shop", {})

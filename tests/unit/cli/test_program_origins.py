@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from swarmbus.operations.stack.app_source import (
-    Origin,
+    AppOrigin,
+    compute_version_name,
+    detect_app_origin,
     format_origin,
     is_different_app,
-    origin_of,
-    updated_label,
-    version_of,
+    update_origin_label,
 )
 from tests.support.replay import ManualClock
 
@@ -26,12 +26,12 @@ def git(folder: Path, *arguments: str) -> None:
     subprocess.run(("git", "-C", str(folder), *identity, *arguments), check=True, capture_output=True)
 
 
-def clone(folder: Path, *urls: str) -> Origin:
+def clone(folder: Path, *urls: str) -> AppOrigin:
     """Return the origin of a directory that has these Git remotes."""
     git(folder, "init", "-q")
     for name, url in zip(("origin", "upstream"), urls, strict=False):
         git(folder, "remote", "add", name, url)
-    return origin_of(folder)
+    return detect_app_origin(folder)
 
 
 @pytest.mark.parametrize(
@@ -64,54 +64,56 @@ def test_repository_directory_can_move_but_two_are_distinct_applications(tmp_pat
     one, two = tmp_path / "all/one/shop", tmp_path / "all/two/shop"
     one.mkdir(parents=True)
     two.mkdir(parents=True)
-    known = origin_of(one).label
+    known = detect_app_origin(one).label
     assert format_origin(known) == "example.org/ana/all/one/shop"
-    assert is_different_app(known, origin_of(two))
-    assert not is_different_app(known, origin_of(one))
+    assert is_different_app(known, detect_app_origin(two))
+    assert not is_different_app(known, detect_app_origin(one))
     one.rmdir()
-    assert not is_different_app(known, origin_of(two))
+    assert not is_different_app(known, detect_app_origin(two))
 
 
 def test_two_directories_without_git_are_distinct_applications(tmp_path: Path) -> None:
     one, two = tmp_path / "my shop", tmp_path / "b/shop"
     one.mkdir()
     two.mkdir(parents=True)
-    known = origin_of(one).label
-    assert format_origin(known) == known == origin_of(one).location
-    assert not is_different_app(known, origin_of(one))
-    assert is_different_app(known, origin_of(two))
-    assert not is_different_app(f"elsewhere:{one}", origin_of(two)), "an origin on another host can't be compared"
+    known = detect_app_origin(one).label
+    assert format_origin(known) == known == detect_app_origin(one).location
+    assert not is_different_app(known, detect_app_origin(one))
+    assert is_different_app(known, detect_app_origin(two))
+    assert not is_different_app(f"elsewhere:{one}", detect_app_origin(two)), (
+        "an origin on another host can't be compared"
+    )
     one.rmdir()
-    assert not is_different_app(known, origin_of(two)), "a renamed directory is the same application"
-    assert updated_label(known, origin_of(two)) == known
+    assert not is_different_app(known, detect_app_origin(two)), "a renamed directory is the same application"
+    assert update_origin_label(known, detect_app_origin(two)) == known
 
 
 def test_application_can_gain_repository_later(tmp_path: Path) -> None:
     folder = tmp_path / "shop"
     folder.mkdir()
-    known = origin_of(folder).label
+    known = detect_app_origin(folder).label
     url = "https://example.org/ana/shop"
     origin = clone(folder, url)
     assert not is_different_app(known, origin)
     assert not is_different_app(known, clone(tmp_path / "clone", url)), (
         "the first directory now has the same repository"
     )
-    assert updated_label(known, origin) == origin.label
-    assert updated_label(origin.label, origin_of(tmp_path)) == origin.label
+    assert update_origin_label(known, origin) == origin.label
+    assert update_origin_label(origin.label, detect_app_origin(tmp_path)) == origin.label
 
 
 def test_version_uses_commit_and_time_of_uncommitted_changes(tmp_path: Path) -> None:
     clock = ManualClock()
     folder = tmp_path / "shop"
     folder.mkdir()
-    time = version_of(folder, clock)
+    time = compute_version_name(folder, clock)
     assert len(time) == len("19700101-000000")
     git(folder, "init", "-q")
-    assert version_of(folder, clock) == time
+    assert compute_version_name(folder, clock) == time
     (folder / "app.py").write_text("")
     git(folder, "add", ".")
     git(folder, "commit", "-qm", "first")
-    commit = version_of(folder, clock)
+    commit = compute_version_name(folder, clock)
     assert time not in commit
     (folder / "app.py").write_text("changed")
-    assert version_of(folder, clock) == f"{commit}-{time}"
+    assert compute_version_name(folder, clock) == f"{commit}-{time}"

@@ -11,11 +11,11 @@ from swarmbus.kit.model.specs import Annotations, Platform, ServiceSpec, TaskSpe
 from swarmbus.operations.stack.versions import (
     PROGRAM,
     VERSIONS,
-    previous_image,
-    program_labels,
+    build_version_labels,
+    choose_image_tag,
+    find_rollback_image,
+    format_short_image,
     rolled_back_spec,
-    short_image,
-    tag_for,
 )
 
 
@@ -24,25 +24,25 @@ def image(number: int) -> str:
 
 
 def updated(spec: ServiceSpec, number: int) -> ServiceSpec:
-    labels = {**spec.annotations.labels, **program_labels(spec, image(number))}
+    labels = {**spec.annotations.labels, **build_version_labels(spec, image(number))}
     return with_image(replace(spec, annotations=replace(spec.annotations, labels=labels)), image(number), ())
 
 
 def test_last_three_versions_are_recorded_newest_first() -> None:
     spec = with_image(ServiceSpec(annotations=Annotations(name="web"), task=TaskSpec(driver="process")), image(1), ())
-    assert program_labels(spec, image(1)) == {}
+    assert build_version_labels(spec, image(1)) == {}
     with pytest.raises(NotFound, match="available versions: none"):
-        previous_image(spec)
+        find_rollback_image(spec)
     for number in (2, 3, 4):
         spec = updated(spec, number)
     assert spec.annotations.labels[VERSIONS].split() == [image(4), image(3), image(2)]
-    assert previous_image(spec) == image(3)
-    assert previous_image(spec, "v2") == image(2)
+    assert find_rollback_image(spec) == image(3)
+    assert find_rollback_image(spec, "v2") == image(2)
     back = with_image(spec, image(3), ())
-    assert previous_image(back) == image(2)
+    assert find_rollback_image(back) == image(2)
     assert updated(back, 5).annotations.labels[VERSIONS].split() == [image(5), image(3), image(4)]
     with pytest.raises(NotFound, match="no version v1; available versions: v4, v3, v2"):
-        previous_image(spec, "v1")
+        find_rollback_image(spec, "v1")
 
 
 def test_rollback_restores_platforms_of_earlier_version() -> None:
@@ -64,24 +64,24 @@ def test_rollback_restores_platforms_of_earlier_version() -> None:
 
 def test_container_service_has_no_application_versions() -> None:
     spec = with_image(ServiceSpec(annotations=Annotations(name="web"), task=TaskSpec(driver="docker")), image(1), ())
-    assert program_labels(spec, image(2)) == {}
+    assert build_version_labels(spec, image(2)) == {}
 
 
 def test_unchanged_files_keep_their_tag() -> None:
     name = "127.0.0.1:4250/shop:20261222-071200.3f2a91c0@sha256:" + "0" * 64
     spec = with_image(ServiceSpec(annotations=Annotations(name="web"), task=TaskSpec(driver="process")), name, ())
-    assert tag_for("20261222-073100", "3f2a91c0", [spec]) == "20261222-071200.3f2a91c0"
-    assert tag_for("20261222-073100", "99999999", [spec]) == "20261222-073100.99999999"
+    assert choose_image_tag("20261222-073100", "3f2a91c0", [spec]) == "20261222-071200.3f2a91c0"
+    assert choose_image_tag("20261222-073100", "99999999", [spec]) == "20261222-073100.99999999"
     newer = updated(spec, 2)
-    assert tag_for("20261222-073100", "3f2a91c0", [newer]) == "20261222-071200.3f2a91c0", (
+    assert choose_image_tag("20261222-073100", "3f2a91c0", [newer]) == "20261222-071200.3f2a91c0", (
         "manually reverted files must reuse their tag"
     )
-    assert previous_image(newer, "20261222-071200") == name
-    assert short_image(name) == "shop:20261222-071200"
-    assert short_image("nginx:1.27") == "nginx:1.27"
+    assert find_rollback_image(newer, "20261222-071200") == name
+    assert format_short_image(name) == "shop:20261222-071200"
+    assert format_short_image("nginx:1.27") == "nginx:1.27"
 
 
 def test_application_label_persists_across_versions() -> None:
     annotations = Annotations(name="web", labels={PROGRAM: "example.org/ana/shop"})
     spec = with_image(ServiceSpec(annotations=annotations, task=TaskSpec(driver="process")), image(1), ())
-    assert program_labels(spec, image(2))[PROGRAM] == "example.org/ana/shop"
+    assert build_version_labels(spec, image(2))[PROGRAM] == "example.org/ana/shop"

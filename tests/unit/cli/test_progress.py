@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import io
 
-from swarmbus.cli.formatting.output import Output
-from swarmbus.cli.formatting.progress import Lines
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.formatting.progress import PlainTextDisplay
 from swarmbus.client.convergence import Progress, SlotProgress, Stage
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.states import TaskState
@@ -13,7 +13,7 @@ from swarmbus.kit.model.states import TaskState
 
 def test_image_pull_prints_one_line_and_each_failure_another() -> None:
     stderr = io.StringIO()
-    lines = Lines(Output(io.StringIO(), stderr))
+    lines = PlainTextDisplay(CommandOutput(io.StringIO(), stderr))
     pulls = [(TaskState.PREPARING, f"pulling app:1: {done} of 9 layers, {done}.5 MB") for done in range(9)]
     fails = [(state, "non-zero exit (1)") for state in (TaskState.READY, TaskState.ASSIGNED, TaskState.PREPARING)]
     for state, reason in (*pulls, *fails, (TaskState.READY, "non-zero exit (2)")):

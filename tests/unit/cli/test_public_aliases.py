@@ -12,14 +12,14 @@ import pytest
 
 import swarmbus
 from swarmbus.agent.drivers import api, fake
-from swarmbus.cli.framework.completion import _candidates
-from swarmbus.cli.framework.groups import GROUPS, parser_of
-from swarmbus.cli.supervisor import command_line
+from swarmbus.cli.framework.completion import _find_candidates
+from swarmbus.cli.framework.groups import GROUPS, build_command_parser
+from swarmbus.cli.supervisor import build_argument_parser
 from swarmbus.client import parsing
 from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.task_exec import ExecSession
-from swarmbus.kit.model.languages.flatten import plain
-from swarmbus.kit.model.networking.ingress import with_labels
+from swarmbus.kit.model.languages.flatten import to_json_value
+from swarmbus.kit.model.networking.ingress import apply_labels_to_port
 from swarmbus.kit.model.status.issues import Need
 
 FLAGS = [
@@ -46,33 +46,36 @@ FLAGS = [
 def find_parser(command: str) -> argparse.ArgumentParser:
     words = command.split()
     group = next(group for group in GROUPS if group.name == words[0])
-    return parser_of(group, next(each for each in group.commands() if words[-1] in each.accepted_names))
+    return build_command_parser(group, next(each for each in group.load_commands() if words[-1] in each.accepted_names))
 
 
 @pytest.mark.parametrize(("command", "old", "new", "arguments"), FLAGS)
 def test_old_flag_is_hidden_alias(command: str, old: str, new: str, arguments: str) -> None:
     parser = find_parser(command)
     assert parser.parse_args([old, *arguments.split()]) == parser.parse_args([new, *arguments.split()])
-    for shown in (parser.format_help().split(), dict(_candidates(command.split(), "--"))):
+    for shown in (parser.format_help().split(), dict(_find_candidates(command.split(), "--"))):
         assert new in shown
         assert old not in shown
 
 
 def test_supervisor_down_accepts_both_grace_period_flags() -> None:
     for flag in ("--for", "--grace-period"):
-        assert command_line().parse_args(["down", flag, "20m"]).back_within == "20m"
+        assert build_argument_parser().parse_args(["down", flag, "20m"]).back_within == "20m"
 
 
 @pytest.mark.parametrize(("old", "new"), [("keep", "pin"), ("drill", "test-restore")])
 def test_old_volume_subcommand_is_hidden_alias(old: str, new: str) -> None:
     assert find_parser(f"volume {old}").prog == f"swarmctl volume {new}"
-    assert {old, new} & set(dict(_candidates(["volume"], ""))) == {new}
+    assert {old, new} & set(dict(_find_candidates(["volume"], ""))) == {new}
 
 
 def test_mount_and_port_options_accept_both_names() -> None:
     mount, port = "source=data,target=/data,{}=no", "target=80,{}=5s"
     assert parsing.mount(mount.format("volume-keep"), "") == parsing.mount(mount.format("volume-pin"), "")
-    old, new = (parsing._long_port(port.format(name), "") for name in ("http-answer-timeout", "http-response-timeout"))
+    old, new = (
+        parsing._parse_long_port_syntax(port.format(name), "")
+        for name in ("http-answer-timeout", "http-response-timeout")
+    )
     assert old == new
 
 
@@ -81,9 +84,9 @@ def test_response_timeout_label_is_stored_under_old_name() -> None:
     stored = swarmbus.service_spec("web", image="web", labels=labels).annotations.labels
     assert stored == {"swarmbus.ingress.80.http-answer-timeout": "5s"}
     port = swarmbus.PortConfig(target_port=80)
-    assert with_labels(port, stored).ingress.http.answer_timeout_s == 5
+    assert apply_labels_to_port(port, stored).ingress.http.answer_timeout_s == 5
     with pytest.raises(swarmbus.InvalidArgument, match="http-answer-timeout"):
-        with_labels(port, labels)
+        apply_labels_to_port(port, labels)
 
 
 def test_old_python_names_are_aliases() -> None:
@@ -144,5 +147,5 @@ def test_keyword_alias_passes_value_under_new_name() -> None:
 
 
 def test_issue_json_has_old_and_new_keys() -> None:
-    issue = plain(Need(kind="service", id="a", name="web", severity="bad", text="", words="log", mend="fix"))
+    issue = to_json_value(Need(kind="service", id="a", name="web", severity="bad", text="", words="log", mend="fix"))
     assert [issue[key] for key in ("mend", "remedy", "words", "last_log_lines")] == ["fix", "fix", "log", "log"]

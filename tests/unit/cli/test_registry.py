@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.spec.registry import HUB, credentials, registry_of
+from swarmbus.spec.registry import HUB, get_image_registry, load_registry_auth
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ from swarmbus.spec.registry import HUB, credentials, registry_of
     ],
 )
 def test_registry_is_derived_from_image(image: str, registry: str) -> None:
-    assert registry_of(image) == registry
+    assert get_image_registry(image) == registry
 
 
 def read(encoded: str) -> dict[str, str]:
@@ -37,14 +37,14 @@ def test_credentials_are_read_from_docker_config(tmp_path: Path) -> None:
     auths = {"ghcr.io": {"auth": base64.b64encode(b"ann:pa:ss").decode()}, HUB: {"identitytoken": "t"}}
     (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
     environment = {"DOCKER_CONFIG": str(tmp_path)}
-    assert read(credentials("ghcr.io/x", environment)) == {
+    assert read(load_registry_auth("ghcr.io/x", environment)) == {
         "username": "ann",
         "password": "pa:ss",
         "serveraddress": "ghcr.io",
     }
-    assert read(credentials("redis", environment))["identitytoken"] == "t"
-    assert credentials("quay.io/x", environment) == ""
-    assert credentials("redis", {"HOME": str(tmp_path / "nobody")}) == ""
+    assert read(load_registry_auth("redis", environment))["identitytoken"] == "t"
+    assert load_registry_auth("quay.io/x", environment) == ""
+    assert load_registry_auth("redis", {"HOME": str(tmp_path / "nobody")}) == ""
 
 
 @pytest.mark.parametrize(
@@ -54,8 +54,8 @@ def test_registry_key_can_be_url(key: str, tmp_path: Path) -> None:
     auths = {key: {"auth": base64.b64encode(b"ann:pass").decode()}}
     (tmp_path / "config.json").write_text(json.dumps({"auths": auths}), encoding="utf-8-sig")
     environment = {"DOCKER_CONFIG": str(tmp_path)}
-    assert read(credentials("reg.example.org:5000/x:1", environment))["username"] == "ann"
-    assert credentials("example.org/x:1", environment) == ""
+    assert read(load_registry_auth("reg.example.org:5000/x:1", environment))["username"] == "ann"
+    assert load_registry_auth("example.org/x:1", environment) == ""
 
 
 def test_credential_helper_is_used_when_configured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,20 +68,20 @@ def test_credential_helper_is_used_when_configured(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     (tmp_path / "config.json").write_text('{"credsStore": "box", "credHelpers": {"quay.io": "missing"}}')
     environment = {"DOCKER_CONFIG": str(tmp_path)}
-    assert read(credentials("ghcr.io/x", environment))["password"] == "hush"
-    assert credentials("other.io/x", environment) == ""
+    assert read(load_registry_auth("ghcr.io/x", environment))["password"] == "hush"
+    assert load_registry_auth("other.io/x", environment) == ""
     with pytest.raises(FailedPrecondition, match="failed to run Docker credential helper docker-credential-missing"):
-        credentials("quay.io/x", environment)
+        load_registry_auth("quay.io/x", environment)
 
 
 def test_unreadable_docker_config_is_reported(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{")
     with pytest.raises(FailedPrecondition, match="cannot read the Docker configuration"):
-        credentials("redis", {"DOCKER_CONFIG": str(tmp_path)})
+        load_registry_auth("redis", {"DOCKER_CONFIG": str(tmp_path)})
     for wrong in ('{"auths": []}', '{"auths": {"a.io": {"auth": 5}}}', "[]", '{"auths": {"a.io": {"auth": "////"}}}'):
         (tmp_path / "config.json").write_text(wrong)
         with pytest.raises(FailedPrecondition, match="cannot read the Docker configuration"):
-            credentials("a.io/x", {"DOCKER_CONFIG": str(tmp_path)})
+            load_registry_auth("a.io/x", {"DOCKER_CONFIG": str(tmp_path)})
     for nothing in ('{"auths": null}', '{"auths": {"a.io": null}}', '{"auths": {"a.io": {}}, "credHelpers": null}'):
         (tmp_path / "config.json").write_text(nothing)
-        assert credentials("a.io/x", {"DOCKER_CONFIG": str(tmp_path)}) == ""
+        assert load_registry_auth("a.io/x", {"DOCKER_CONFIG": str(tmp_path)}) == ""

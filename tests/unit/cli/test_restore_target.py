@@ -10,8 +10,8 @@ from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, key_of, local_volume_id
-from swarmbus.operations.volume_backups.restore_target import Target, check_replaceable, choose_target
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id, get_volume_key
+from swarmbus.operations.volume_backups.restore_target import RestoreTarget, check_volume_replaceable, choose_target
 
 DATA = VolumeKey(engine="", name="data")
 
@@ -22,7 +22,7 @@ def node(name: str, state: NodeState = NodeState.READY) -> Node:
 
 def copy(on: str, name: str = "data", *, used_by: tuple[str, ...] = (), **fields: object) -> LocalVolumeEntry:
     held = HeldVolume(name=name, made_at=1.0)
-    volume = LocalVolume(id=local_volume_id(NodeId(on), key_of(held)), node_id=NodeId(on), held=held)
+    volume = LocalVolume(id=build_local_volume_id(NodeId(on), get_volume_key(held)), node_id=NodeId(on), held=held)
     return LocalVolumeEntry(volume=replace(volume, **fields), used_by=used_by)
 
 
@@ -30,31 +30,31 @@ NODES = {each.id: each for each in (node("n1", NodeState.DOWN), node("n2"), node
 LOST, OLD = copy("n1", kept=True, used_by=("db.1",)), copy("n2", moved_to="n1")
 
 
-def target(*volumes: LocalVolumeEntry, constraints: tuple[str, ...] = (), on: str = "") -> Target:
+def target(*volumes: LocalVolumeEntry, constraints: tuple[str, ...] = (), on: str = "") -> RestoreTarget:
     return choose_target(DATA, volumes, NODES, constraints, (), NODES.get(NodeId(on)))
 
 
 @pytest.mark.parametrize("copies", [[LOST, OLD], [LOST, copy("n2")], [OLD], [copy("n2", kept=True, missing=True)]])
 def test_old_copy_does_not_block_restore(copies: list[LocalVolumeEntry]) -> None:
-    check_replaceable(copies, NODES)
+    check_volume_replaceable(copies, NODES)
     assert "node.id!=n2" in target(*copies).constraints, "the old copy must be preserved when another node is available"
 
 
 @pytest.mark.parametrize("copies", [[copy("n3", kept=True), OLD], [OLD, copy("n3")]])
 def test_available_data_blocks_restore(copies: list[LocalVolumeEntry]) -> None:
     with pytest.raises(FailedPrecondition, match="data exists on n3"):
-        check_replaceable(copies, NODES)
+        check_volume_replaceable(copies, NODES)
 
 
 def test_old_copy_is_renamed_when_its_node_is_requested_or_is_only_choice() -> None:
-    expected = Target(("node.id==n2",), OLD.volume)
+    expected = RestoreTarget(("node.id==n2",), OLD.volume)
     assert target(LOST, OLD, on="n2") == expected
     assert target(LOST, OLD, constraints=("node.hostname!=n3",)) == expected
     assert target(LOST, OLD, copy("n3", used_by=("cache",))) == expected
 
 
 def test_restore_joins_other_volumes_of_same_task() -> None:
-    assert target(LOST, copy("n3", "wal", kept=True, used_by=("db.1",))) == Target(("node.id==n3",))
+    assert target(LOST, copy("n3", "wal", kept=True, used_by=("db.1",))) == RestoreTarget(("node.id==n3",))
 
 
 @pytest.mark.parametrize(("on", "reason"), [("n1", "the node is down"), ("n3", "cache uses the copy")])

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.cli.framework.parser import Parser
-from swarmbus.cli.subcommands.service_flags import create_arguments, update_arguments
+from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.subcommands.service_flags import add_service_create_flags, add_service_update_flags
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import CronSchedule, Dependency, DriverConfig, FileTarget, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition, Overlap
-from swarmbus.spec.flags.service import created_spec, updated_spec
-from swarmbus.spec.flags.swarm import KnownIds
+from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
+from swarmbus.spec.flags.swarm import ObjectIdsByName
 
-KNOWN = KnownIds(secrets={"token": "id-token"}, configs={"motd": "id-motd"})
+KNOWN = ObjectIdsByName(secrets={"token": "id-token"}, configs={"motd": "id-motd"})
 
 
 def created(*arguments: str) -> ServiceSpec:
-    parser = Parser("create", "")
-    create_arguments(parser)
+    parser = CommandParser("create", "")
+    add_service_create_flags(parser)
     flags = parser.read(["--name", "web", "--driver", "process", *arguments])
     flags.words, flags.dashed = [], ["sleep", "1"]
-    return created_spec(flags, KNOWN)
+    return build_spec_from_create_flags(flags, KNOWN)
 
 
 def updated(spec: ServiceSpec, *arguments: str) -> ServiceSpec:
-    parser = Parser("update", "")
-    update_arguments(parser)
+    parser = CommandParser("update", "")
+    add_service_update_flags(parser)
     flags = parser.read(list(arguments))
     flags.words, flags.dashed = [], None
-    return updated_spec(spec, flags, KNOWN)
+    return apply_update_flags(spec, flags, KNOWN)
 
 
 def test_secret_and_config_flags_become_file_references() -> None:

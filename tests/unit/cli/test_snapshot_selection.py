@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from swarmbus.addons.volume_backups.selection import Selection, select
+from swarmbus.addons.volume_backups.selection import SnapshotSelector, build_snapshot_selector
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.model.languages.time_format import ago, timestamp
+from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_backups import REPORTED_BACKUPS_MAX
 
@@ -60,14 +60,20 @@ LISTED = (
     ],
 )
 def test_select_resolves_times_and_ids(text: str | None, index: int) -> None:
-    selection = select(text, "data", LISTED, NOW)
-    assert [each for each in LISTED if selection.accepts(each.id, each.at)] == [LISTED[index]]
+    selection = build_snapshot_selector(text, "data", LISTED, NOW)
+    assert [each for each in LISTED if selection.matches_snapshot(each.id, each.at)] == [LISTED[index]]
 
 
 @pytest.mark.parametrize("snapshot", LISTED)
 def test_select_accepts_every_form_that_volume_backups_prints(snapshot: SavedVolume) -> None:
-    printed = (snapshot.id, timestamp(snapshot.at), ago(snapshot.at, NOW), repr(snapshot.at), str(int(snapshot.at)))
-    assert {select(text, "data", LISTED, NOW).id for text in printed} == {snapshot.id}
+    printed = (
+        snapshot.id,
+        format_timestamp(snapshot.at),
+        format_time_ago(snapshot.at, NOW),
+        repr(snapshot.at),
+        str(int(snapshot.at)),
+    )
+    assert {build_snapshot_selector(text, "data", LISTED, NOW).id for text in printed} == {snapshot.id}
 
 
 @pytest.mark.parametrize("listed", [LISTED, ()])
@@ -80,19 +86,19 @@ def test_select_accepts_every_form_that_volume_backups_prints(snapshot: SavedVol
 )
 def test_select_rejects_invalid_values(text: str, listed: tuple[SavedVolume, ...]) -> None:
     with pytest.raises(InvalidArgument, match="--at"):
-        select(text, "data", listed, NOW)
+        build_snapshot_selector(text, "data", listed, NOW)
 
 
 @pytest.mark.parametrize("text", ["deadbeef", "20261222", "2345", "1797850000000", "1999", "2026-11-29", "30d"])
 def test_select_fails_when_no_snapshot_matches(text: str) -> None:
     with pytest.raises(FailedPrecondition, match=r"no backup of data|no snapshot with the ID"):
-        select(text, "data", LISTED, NOW)
+        build_snapshot_selector(text, "data", LISTED, NOW)
 
 
 @pytest.mark.parametrize("text", ["3dbeef", "2025"])
 def test_select_rejects_ambiguous_values(text: str) -> None:
     with pytest.raises(InvalidArgument, match="could mean"):
-        select(text, "data", LISTED, NOW)
+        build_snapshot_selector(text, "data", LISTED, NOW)
 
 
 def test_select_leaves_choice_to_node_when_list_is_truncated() -> None:
@@ -100,13 +106,15 @@ def test_select_leaves_choice_to_node_when_list_is_truncated() -> None:
         SavedVolume(id=f"{number:08x}", at=NOW - REPORTED_BACKUPS_MAX + number)
         for number in range(REPORTED_BACKUPS_MAX)
     ]
-    assert select("deadbeef", "data", listed, NOW) == Selection(id="deadbeef", until=0.0)
-    assert select("1d", "data", listed, NOW) == Selection(until=NOW - 86400)
+    assert build_snapshot_selector("deadbeef", "data", listed, NOW) == SnapshotSelector(id="deadbeef", until=0.0)
+    assert build_snapshot_selector("1d", "data", listed, NOW) == SnapshotSelector(until=NOW - 86400)
 
 
 def test_selection_accepts_newer_snapshot_that_cluster_does_not_list() -> None:
-    assert select(None, "data", LISTED[:2], NOW).accepts(LISTED[3].id, LISTED[3].at)
-    assert not select(LISTED[1].id, "data", LISTED[:2], NOW).accepts(LISTED[3].id, LISTED[3].at)
+    assert build_snapshot_selector(None, "data", LISTED[:2], NOW).matches_snapshot(LISTED[3].id, LISTED[3].at)
+    assert not build_snapshot_selector(LISTED[1].id, "data", LISTED[:2], NOW).matches_snapshot(
+        LISTED[3].id, LISTED[3].at
+    )
 
 
 def test_older_node_restores_requested_snapshot_or_is_detected() -> None:
@@ -122,8 +130,8 @@ def test_older_node_restores_requested_snapshot_or_is_detected() -> None:
     for _ in range(200):
         until = round(rng.choice(LISTED).at + rng.choice((0, 1, 86400)) * rng.uniform(-1, 1), 2)
         expected = next((each for each in reversed(LISTED) if each.at <= until), None)
-        assert older_node(select(f"{until:.2f}", "data", (), NOW).arguments) == expected, until
-    unknown = select("deadbeef", "data", (), NOW)
+        assert older_node(build_snapshot_selector(f"{until:.2f}", "data", (), NOW).arguments) == expected, until
+    unknown = build_snapshot_selector("deadbeef", "data", (), NOW)
     wrong = older_node(unknown.arguments)
     assert wrong is not None
-    assert not unknown.accepts(wrong.id, wrong.at)
+    assert not unknown.matches_snapshot(wrong.id, wrong.at)

@@ -11,14 +11,21 @@ from swarmbus.kit.model.objects import Meta, Network, Node, NodeDescription, Ser
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
-from swarmbus.operations.stack.plan import Plan, Step, Verb, plan_lines, plan_services, required_networks
-from swarmbus.spec.stack.file import StackFile, read_stack
-from swarmbus.spec.stack.networks import plan_networks, remarks, with_drivers
+from swarmbus.operations.stack.plan import (
+    DeploymentPlan,
+    PlanAction,
+    ServiceStep,
+    format_plan,
+    plan_services,
+    select_networks_to_create,
+)
+from swarmbus.spec.stack.file import StackFile, parse_stack_files
+from swarmbus.spec.stack.networks import describe_driver_choices, plan_network_changes, select_network_drivers
 from tests.support.overlay_nodes import with_overlay_support
 
 
 def read(service: str, top: str = "") -> StackFile:
-    return read_stack([("stack.yaml", f"services: {{web: {{{service}}}}}\n{top}")], "s", {})
+    return parse_stack_files([("stack.yaml", f"services: {{web: {{{service}}}}}\n{top}")], "s", {})
 
 
 @pytest.mark.parametrize(
@@ -66,7 +73,7 @@ def deployed_without_networks(spec: ServiceSpec) -> Service:
     return Service(id=ServiceId("web"), meta=Meta(version=4), spec=old)
 
 
-def planned(file: StackFile, old: Service) -> Step:
+def planned(file: StackFile, old: Service) -> ServiceStep:
     (step,) = plan_services(file.services, [old], prune=False, by_default=file.by_default)
     return step
 
@@ -88,15 +95,19 @@ def test_service_joins_default_network_when_tasks_are_replaced_anyway(change: st
     step = planned(file, deployed_without_networks(read("image: x").services[0]))
     assert step.spec is not None
     assert [each.target for each in step.spec.task.networks] == (["s_default"] if joins else [])
-    assert [each.name for each in required_networks(file.networks, [step], {})] == (["s_default"] if joins else [])
-    notices = [line for line in plan_lines(Plan(stack="s", steps=(step,))) if "not on network s_default yet" in line]
+    assert [each.name for each in select_networks_to_create(file.networks, [step], {})] == (
+        ["s_default"] if joins else []
+    )
+    notices = [
+        line for line in format_plan(DeploymentPlan(stack="s", steps=(step,))) if "not on network s_default yet" in line
+    ]
     assert len(notices) == (not joins)
 
 
 def test_service_on_default_network_is_unchanged() -> None:
     file = read("image: x")
     step = planned(file, replace(deployed_without_networks(file.services[0]), spec=file.services[0]))
-    assert (step.verb, step.joins_later) == (Verb.LEAVE, False)
+    assert (step.verb, step.joins_later) == (PlanAction.LEAVE, False)
 
 
 def test_existing_network_keeps_driver_unless_file_sets_another() -> None:
@@ -105,14 +116,14 @@ def test_existing_network_keeps_driver_unless_file_sets_another() -> None:
     for name in ("", "bridge", "overlay", "macvlan"):
         made = replace(spec, driver=DriverConfig(name=name))
         known = {"s_default": Network(id=NetworkId("n"), spec=made)}
-        (step,) = plan_networks(read("image: x").networks, known, STACK_LABEL, "s", prune=False)
+        (step,) = plan_network_changes(read("image: x").networks, known, STACK_LABEL, "s", prune=False)
         assert step.verb == "leave"
         wanted = read("image: x", "networks: {default: {driver: bridge}}").networks
         if name in {"", "bridge"}:
-            assert plan_networks(wanted, known, STACK_LABEL, "s", prune=False)[0].verb == "leave"
+            assert plan_network_changes(wanted, known, STACK_LABEL, "s", prune=False)[0].verb == "leave"
         else:
             with pytest.raises(FailedPrecondition, match="different settings"):
-                plan_networks(wanted, known, STACK_LABEL, "s", prune=False)
+                plan_network_changes(wanted, known, STACK_LABEL, "s", prune=False)
 
 
 # -- network drivers
@@ -126,7 +137,7 @@ def test_network_is_unchanged_when_stack_expiry_changes() -> None:
     ending = replace(wanted.spec, annotations=replace(own, labels={**own.labels, EXPIRY_LABEL: "with s"}))
     for existing, requested in ((ending, wanted.spec), (wanted.spec, ending)):
         known = {"s_default": Network(id=NetworkId("n"), spec=existing)}
-        (step,) = plan_networks([replace(wanted, spec=requested)], known, STACK_LABEL, "s", prune=False)
+        (step,) = plan_network_changes([replace(wanted, spec=requested)], known, STACK_LABEL, "s", prune=False)
         assert step.verb == "leave"
 
 
@@ -162,7 +173,7 @@ ABLE_PLAIN = with_overlay_support(node("able-plain", "process"), "process")
 def test_stack_uses_overlay_networks_when_container_nodes_support_them(
     nodes: list[Node], driver: str, top: str
 ) -> None:
-    (network,) = with_drivers(read("image: x", top).networks, nodes)
+    (network,) = select_network_drivers(read("image: x", top).networks, nodes)
     assert network.spec is not None
     assert network.spec.driver.name == driver
 
@@ -172,7 +183,7 @@ def test_stack_uses_overlay_networks_when_container_nodes_support_them(
 )
 def test_single_node_network_keeps_its_driver(top: str) -> None:
     networks = read("image: x", f"networks: {{default: {top}}}").networks
-    assert with_drivers(networks, [ABLE]) == networks
+    assert select_network_drivers(networks, [ABLE]) == networks
 
 
 def test_unsupported_overlay_option_is_rejected_with_line() -> None:
@@ -201,9 +212,9 @@ def test_unsupported_overlay_option_is_rejected_with_line() -> None:
     ],
 )
 def test_remarks_explain_how_to_connect_all_nodes(nodes: list[Node], existing_driver: str, expected: list[str]) -> None:
-    wanted = with_drivers(read("image: x").networks, nodes)
+    wanted = select_network_drivers(read("image: x").networks, nodes)
     spec = NetworkSpec(annotations=Annotations(name="s_default"), driver=DriverConfig(name=existing_driver))
     known = {"s_default": Network(id=NetworkId("n"), spec=spec)} if existing_driver else {}
-    output = list(remarks(wanted, known, nodes))
+    output = list(describe_driver_choices(wanted, known, nodes))
     assert len(output) == bool(expected)
     assert all(fragment in output[0] for fragment in expected)

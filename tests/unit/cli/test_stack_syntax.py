@@ -9,10 +9,10 @@ import pytest
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.runtime.text_files import decoded
+from swarmbus.kit.runtime.text_files import decode_text
 from swarmbus.spec.error_collector import ErrorCollector
-from swarmbus.spec.stack.file import merged_file, read_stack
-from swarmbus.spec.stack.variables import read_variables
+from swarmbus.spec.stack.file import parse_stack_files, render_merged_stack_file
+from swarmbus.spec.stack.variables import read_env_file
 from tests.support.compose_keys import TOP
 
 
@@ -21,14 +21,14 @@ def web(*contents: str) -> ServiceSpec:
     files = [(f"{number}.yaml", content) for number, content in enumerate(contents)]
     return next(
         spec
-        for spec in read_stack(files, "s", {"HERE": "here"}, profiles="*").services
+        for spec in parse_stack_files(files, "s", {"HERE": "here"}, profiles="*").services
         if spec.annotations.name == "s_web"
     )
 
 
 def first_error(content: str) -> str:
     with pytest.raises(InvalidArgument) as caught:
-        read_stack([("stack.yaml", content)], "s", {})
+        parse_stack_files([("stack.yaml", content)], "s", {})
     return str(caught.value.problems[0])
 
 
@@ -80,7 +80,7 @@ def test_invalid_yaml_is_reported_with_line(content: str, message: str) -> None:
 def test_alias_expansion_bomb_is_rejected_quickly() -> None:
     lines = ["x-0: &x0 [a]"] + [f"x-{n}: &x{n} [{', '.join([f'*x{n - 1}'] * 9)}]" for n in range(1, 40)]
     with pytest.raises(InvalidArgument, match=r"a\.yaml:7: is not valid YAML: nested aliases expand to more than"):
-        merged_file([("a.yaml", "\n".join(lines))], {})
+        render_merged_stack_file([("a.yaml", "\n".join(lines))], {})
 
 
 def test_merged_file_is_readable_and_round_trips() -> None:
@@ -91,11 +91,11 @@ services:
   b: {<<: *base, environment: {<<: *env, B: ä 👍}}
 """
     for interpolates in (True, False):
-        merged = merged_file([("a.yaml", content)], {}, interpolates=interpolates)
+        merged = render_merged_stack_file([("a.yaml", content)], {}, interpolates=interpolates)
         assert not re.search(r"[&*]\w|<<", merged)
         assert merged.count("\n    restart: always\n") == 2
         assert "ä 👍" in merged
-        assert read_stack([("b.yaml", merged)], "s", {}) == read_stack([("a.yaml", content)], "s", {})
+        assert parse_stack_files([("b.yaml", merged)], "s", {}) == parse_stack_files([("a.yaml", content)], "s", {})
 
 
 def test_empty_entrypoint_clears_image_entrypoint() -> None:
@@ -161,7 +161,7 @@ def test_reset_key_in_single_file_is_unset() -> None:
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 def test_text_is_decoded_for_common_encodings_and_line_endings(encoding: str, ending: str) -> None:
     text = f"Grüße{ending}A=1{ending}"
-    assert decoded(text.encode(encoding)) == "Grüße\nA=1\n"
+    assert decode_text(text.encode(encoding)) == "Grüße\nA=1\n"
 
 
 def test_unsupported_encoding_is_rejected_with_location(tmp_path: Path) -> None:
@@ -169,7 +169,7 @@ def test_unsupported_encoding_is_rejected_with_location(tmp_path: Path) -> None:
     file = tmp_path / "stack.yaml"
     for key in ("env_file: old", "label_file: old", "extends: {file: old, service: a}"):
         with pytest.raises(InvalidArgument, match=r"is neither UTF-8 nor UTF-16: .*old:2") as caught:
-            read_stack([(str(file), f"services:\n  a: {{image: x, {key}}}")], "s", {})
+            parse_stack_files([(str(file), f"services:\n  a: {{image: x, {key}}}")], "s", {})
         assert caught.value.problems[0].path.startswith(f"{file}:2: services.a.")
 
 
@@ -180,7 +180,7 @@ def variables(folder: Path, content: str) -> tuple[dict[str, str], list[str]]:
     file = folder / "some.env"
     file.write_bytes(content.encode("utf-8-sig"))
     reading = ErrorCollector()
-    found = read_variables(file, "--env-file", {"HERE": "here"}, reading)
+    found = read_env_file(file, "--env-file", {"HERE": "here"}, reading)
     return found, [str(problem).removeprefix(f"{folder}/") for problem in reading.problems]
 
 
@@ -241,7 +241,7 @@ def test_raw_env_file_is_read_verbatim(tmp_path: Path) -> None:
     file = tmp_path / "raw.env"
     reading = ErrorCollector()
     file.write_text("# comment\nA='x' # y \nHERE\nNOT\nexport B=1\n")
-    found = read_variables(file, "env_file", {"HERE": "here"}, reading, raw=True)
+    found = read_env_file(file, "env_file", {"HERE": "here"}, reading, raw=True)
     assert found == {"A": "'x' # y ", "HERE": "here"}
     assert [problem.path for problem in reading.problems] == [f"{file}:5"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.cli.formatting.template import Template, column_name, table
+from swarmbus.cli.formatting.template import FormatTemplate, heading_to_field_name, table
 from swarmbus.cli.framework.parser import UsageError
 
 COLUMNS = {"ID": "abc", "Name": "web", "CurrentState": "Running"}
@@ -32,25 +32,25 @@ OBJECT = {
     ],
 )
 def test_format_template_expands(written: str, expected: str) -> None:
-    assert Template(written).render(COLUMNS, OBJECT) == expected
+    assert FormatTemplate(written).render(COLUMNS, OBJECT) == expected
 
 
 def test_table_format_has_heading() -> None:
-    read = Template(r"table {{.ID}}\t{{.CurrentState}}")
+    read = FormatTemplate(r"table {{.ID}}\t{{.CurrentState}}")
     assert read.is_table
-    lines = table([read.heading(), read.render(COLUMNS, OBJECT)])
+    lines = table([read.render_table_header(), read.render(COLUMNS, OBJECT)])
     assert lines == ["ID    CURRENT STATE", "abc   Running"]
 
 
 @pytest.mark.parametrize("written", ["{{.Nam}}", "{{.spec.mod}}", "{{.spec.mode.replicas.x}}"])
 def test_unknown_field_is_rejected(written: str) -> None:
     with pytest.raises(UsageError, match="unknown field"):
-        Template(written).render(COLUMNS, OBJECT)
+        FormatTemplate(written).render(COLUMNS, OBJECT)
 
 
 def test_unknown_field_gets_suggestion() -> None:
     with pytest.raises(UsageError) as caught:
-        Template("{{.Nam}}").render(COLUMNS, OBJECT)
+        FormatTemplate("{{.Nam}}").render(COLUMNS, OBJECT)
     assert caught.value.hint == "did you mean Name?"
 
 
@@ -76,7 +76,7 @@ def test_unknown_field_gets_suggestion() -> None:
     ],
 )
 def test_go_templates_behave_as_in_docker(written: str, expected: str) -> None:
-    assert Template(written).render(COLUMNS, OBJECT) == expected
+    assert FormatTemplate(written).render(COLUMNS, OBJECT) == expected
 
 
 @pytest.mark.parametrize(
@@ -95,16 +95,16 @@ def test_go_templates_behave_as_in_docker(written: str, expected: str) -> None:
 )
 def test_template_error_includes_position(written: str, message: str) -> None:
     with pytest.raises(UsageError) as caught:
-        Template(written).render(COLUMNS, OBJECT)
+        FormatTemplate(written).render(COLUMNS, OBJECT)
     assert caught.value.message == f"--format: {message}"
 
 
 def test_block_uses_heading_of_its_first_field() -> None:
-    read = Template(
+    read = FormatTemplate(
         r"table {{.ID}}\t{{if .note}}{{.spec.ReadOnly}}{{else}}-{{end}}\t{{range .ports}}{{upper .name}}{{end}}"
     )
-    assert read.heading() == "ID\tREAD ONLY\tNAME"
+    assert read.render_table_header() == "ID\tREAD ONLY\tNAME"
 
 
 def test_headings_become_names() -> None:
-    assert [column_name(heading) for heading in ("ID", "CURRENT STATE")] == ["ID", "CurrentState"]
+    assert [heading_to_field_name(heading) for heading in ("ID", "CURRENT STATE")] == ["ID", "CurrentState"]

@@ -9,7 +9,7 @@ import pytest
 
 from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.languages.time_format import age, format_duration, size, timestamp
+from swarmbus.kit.model.languages.time_format import format_age, format_duration, format_timestamp, size
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, Mount, PortConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, MountType, Protocol, PublishMode
 
@@ -24,7 +24,7 @@ def test_durations(written: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("written", ["9999999999d", "9" * 400])
 def test_huge_duration_is_capped_within_date_range(written: str) -> None:
-    assert timestamp(time.time() + parsing.duration_s(written, "x")) > "2300"
+    assert format_timestamp(time.time() + parsing.duration_s(written, "x")) > "2300"
 
 
 @pytest.fixture
@@ -241,7 +241,7 @@ def test_unparsable_value_is_rejected_with_its_flag(parse: Callable[[str, str], 
     ],
 )
 def test_ages(seconds: float, expected: str) -> None:
-    assert age(seconds) == expected
+    assert format_age(seconds) == expected
 
 
 @pytest.mark.parametrize("written", ["500ms", "10s", "1m30s", "2h", "1h1m1s", "90d", "0s"])

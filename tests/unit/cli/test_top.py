@@ -10,7 +10,7 @@ from textual.pilot import Pilot
 from textual.widgets import DataTable, Input, RichLog, Static
 
 from swarmbus.cli.top import view_model
-from swarmbus.cli.top.screen import Screen
+from swarmbus.cli.top.screen import TopApp
 from swarmbus.cli.top.view_model import DashboardState
 from swarmbus.kit.errors import Unavailable
 from tests.support.sample_cluster import FEW, MANY, sample_cluster
@@ -19,7 +19,7 @@ HEALTHY, FAILING = sample_cluster().dashboard_state(), sample_cluster(failing=Tr
 
 
 def test_plain_text_lists_problems_first() -> None:
-    lines = list(view_model.plain_lines(FAILING, width=100))
+    lines = list(view_model.render_as_plain_text(FAILING, width=100))
     assert lines[0].startswith(
         "2 of 5 services are failing, 1 of 4 nodes is down  alpha is the leader · 3 of 3 managers reachable"
     )
@@ -33,7 +33,7 @@ def test_plain_text_lists_problems_first() -> None:
 def test_node_line_truncates_services_and_shows_remaining_count(width: int) -> None:
     many = sample_cluster(MANY).dashboard_state()
     for node in many["nodes"]:
-        line = "".join(segment.text for segment in view_model.node_line(many, node, width=width))
+        line = "".join(segment.text for segment in view_model.format_node_line(many, node, width=width))
         assert len(line) <= max(width, 61)
         assert "+" in line or width < 70
 
@@ -48,12 +48,12 @@ def test_node_line_truncates_services_and_shows_remaining_count(width: int) -> N
     ],
 )
 def test_service_filter_matches_every_term(query: str, names: set[str]) -> None:
-    assert {service["name"] for service in view_model.select_services(FAILING, query, "failing")} == names
+    assert {service["name"] for service in view_model.filter_and_sort_services(FAILING, query, "failing")} == names
 
 
 def test_services_sort_by_cpu_usage() -> None:
-    cpus, _ = view_model.resource_usage(HEALTHY)
-    found = [cpus[service["name"]] for service in view_model.select_services(HEALTHY, "", "cpu")]
+    cpus, _ = view_model.compute_usage_by_service(HEALTHY)
+    found = [cpus[service["name"]] for service in view_model.filter_and_sort_services(HEALTHY, "", "cpu")]
     assert found == sorted(found, reverse=True)
     assert found[0] > 0
 
@@ -92,11 +92,11 @@ async def until(pilot: Pilot[str], condition: Callable[[], bool]) -> None:
 
 
 def run_on_terminal(
-    scenario: Callable[[Pilot[str], Screen, RecordingActions], Awaitable[None]], *states: DashboardState
+    scenario: Callable[[Pilot[str], TopApp, RecordingActions], Awaitable[None]], *states: DashboardState
 ) -> None:
     async def run() -> None:
         actions = RecordingActions()
-        screen = Screen(stream_states(*states), actions)
+        screen = TopApp(stream_states(*states), actions)
         async with screen.run_test(size=(120, 50)) as pilot:
             await until(pilot, lambda: first_name(screen) == states[-1]["services"][0]["name"])
             await scenario(pilot, screen, actions)
@@ -104,17 +104,17 @@ def run_on_terminal(
     asyncio.run(run())
 
 
-def detail(screen: Screen) -> str:
+def detail(screen: TopApp) -> str:
     return "\n".join(line.text for line in screen.query_one(RichLog).lines)
 
 
-def first_name(screen: Screen) -> str:
+def first_name(screen: TopApp) -> str:
     table = screen.query_one(DataTable)
     return str(table.get_row_at(0)[0]) if table.row_count else ""
 
 
 def test_screen_shows_failures_first_and_merges_partial_updates() -> None:
-    async def scenario(pilot: Pilot[str], screen: Screen, actions: RecordingActions) -> None:
+    async def scenario(pilot: Pilot[str], screen: TopApp, actions: RecordingActions) -> None:
         head = screen.query_one("#head", Static).content
         assert "2 of 5 services are failing" in str(head)
         assert (head.style, head.spans) == ("bold white", []), "the heading must be readable on a red background"
@@ -128,7 +128,7 @@ def test_screen_shows_failures_first_and_merges_partial_updates() -> None:
 
 
 def test_keys_filter_and_sort_services() -> None:
-    async def scenario(pilot: Pilot[str], screen: Screen, actions: RecordingActions) -> None:
+    async def scenario(pilot: Pilot[str], screen: TopApp, actions: RecordingActions) -> None:
         await pilot.press("slash", *"cart", "enter")
         await until(pilot, lambda: (first_name(screen), screen.query_one(DataTable).row_count) == ("shop_cart", 1))
         await pilot.press("escape", "o", "o", "o")
@@ -138,7 +138,7 @@ def test_keys_filter_and_sort_services() -> None:
 
 
 def test_keys_show_why_and_logs() -> None:
-    async def scenario(pilot: Pilot[str], screen: Screen, actions: RecordingActions) -> None:
+    async def scenario(pilot: Pilot[str], screen: TopApp, actions: RecordingActions) -> None:
         service = FAILING["services"][0]["id"]
         for key, expected in (("enter", f"{service} waits for nothing"), ("l", f"1@alpha | {service} [red]listens")):
             await pilot.press(key)
@@ -150,7 +150,7 @@ def test_keys_show_why_and_logs() -> None:
 
 
 def test_mutating_actions_require_confirmation() -> None:
-    async def scenario(pilot: Pilot[str], screen: Screen, actions: RecordingActions) -> None:
+    async def scenario(pilot: Pilot[str], screen: TopApp, actions: RecordingActions) -> None:
         service = FAILING["services"][0]["id"]
         await pilot.press("r", "enter", "s", "x", "enter", "s", "escape")
         await until(pilot, lambda: not screen.query_one(Input).has_class("open"))
@@ -166,7 +166,7 @@ def test_mutating_actions_require_confirmation() -> None:
 @pytest.mark.parametrize("size", [(40, 12), (200, 60)])
 def test_screen_exits_with_error_when_cluster_is_unreachable(size: tuple[int, int]) -> None:
     async def scenario() -> None:
-        screen = Screen(stream_states(HEALTHY, ends=True), RecordingActions())
+        screen = TopApp(stream_states(HEALTHY, ends=True), RecordingActions())
         async with screen.run_test(size=size) as pilot:
             await pilot.pause()
         assert screen.return_value == "nobody answers any more"

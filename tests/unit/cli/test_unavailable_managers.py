@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.error_mapping import outcome_of
-from swarmbus.cli.framework.exit_codes import Outcome
-from swarmbus.cli.framework.local_nodes import waiting_nodes
+from swarmbus.cli.framework.error_mapping import exit_code_for_error
+from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.framework.local_nodes import find_starting_or_locked_nodes
 from swarmbus.cli.framework.runner import unavailable_socket_hint
 from swarmbus.client.quorum import missing_managers
 from swarmbus.kit.errors import SwarmError
@@ -68,12 +68,14 @@ def test_starting_node_is_distinguished_from_absent_node(tmp_path: Path) -> None
         supervisor.bind(str(tmp_path / "run" / "supervisor.sock"))
         supervisor.listen()
         assert f"`supervisor status --state-dir {tmp_path}`" in unavailable_socket_hint(control)
-        assert str(tmp_path) in waiting_nodes(), "the node must also be found through the default socket"
+        assert str(tmp_path) in find_starting_or_locked_nodes(), (
+            "the node must also be found through the default socket"
+        )
         assert f"--state-dir {tmp_path}`" in unavailable_socket_hint("/run/swarmbus/control.sock", [str(tmp_path)])
         with socket.socket(socket.AF_UNIX) as gateway:
             gateway.bind(control)
             gateway.listen()
-            assert str(tmp_path) not in waiting_nodes()
+            assert str(tmp_path) not in find_starting_or_locked_nodes()
     assert unavailable_socket_hint(control).startswith("start a node with `supervisor up"), (
         "a stale socket must be treated as an absent node"
     )
@@ -89,4 +91,4 @@ def test_error_exit_codes_differ_from_plan_results() -> None:
     every = {kind for kind in kinds(SwarmError) if kind.__module__ == SwarmError.__module__}
     assert len(every) > 10
     for kind in every:
-        assert outcome_of(kind("no")) not in {Outcome.OK, Outcome.CHANGES}, kind
+        assert exit_code_for_error(kind("no")) not in {CommandExitCode.OK, CommandExitCode.CHANGES}, kind

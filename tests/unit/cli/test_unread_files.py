@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.addons.volume_backups.unread_files import unread_files
+from swarmbus.addons.volume_backups.unread_files import list_unreadable_files
 
 
 def error(item: str, details: object, during: str = "archival") -> str:
@@ -32,7 +32,7 @@ def volume(tmp_path: Path) -> Path:
     ],
 )
 def test_deleted_file_is_not_reported_as_unread(volume: Path, line: str) -> None:
-    assert unread_files([line, error("data/other", {"Err": 13}, "scan")], volume, started_at=0.0) == []
+    assert list_unreadable_files([line, error("data/other", {"Err": 13}, "scan")], volume, started_at=0.0) == []
 
 
 @pytest.mark.parametrize(
@@ -47,11 +47,11 @@ def test_deleted_file_is_not_reported_as_unread(volume: Path, line: str) -> None
     ],
 )
 def test_other_errors_make_snapshot_incomplete(volume: Path, line: str, cause: str) -> None:
-    [found] = unread_files([line], volume, started_at=0.0)
+    [found] = list_unreadable_files([line], volume, started_at=0.0)
     assert found.endswith(cause)
 
 
 def test_unexplained_error_counts_when_file_is_older_than_backup(volume: Path) -> None:
-    assert unread_files([error("data/journal", {}), error("data/gone", {})], volume, started_at=math.inf) == [
+    assert list_unreadable_files([error("data/journal", {}), error("data/gone", {})], volume, started_at=math.inf) == [
         f"{volume}/journal: restic could not read it"
     ]

@@ -11,14 +11,20 @@ from msgspec.structs import replace
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerStatus, Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState, Reachability, Role
-from swarmbus.kit.model.status.node_status_messages import restarting
-from swarmbus.operations.provision.install_archive import System
+from swarmbus.kit.model.status.node_status_messages import format_restarting_message
+from swarmbus.operations.provision.install_archive import TargetPlatform
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.upgrade import discovery, remote_upgrade
-from swarmbus.operations.upgrade.hosts import Fleet
-from swarmbus.operations.upgrade.plan import Release, RunningNode, restart_blocker, upgrade_blocker, upgrade_order
+from swarmbus.operations.upgrade.hosts import NodeUpgrader
+from swarmbus.operations.upgrade.plan import (
+    RunningNode,
+    TargetRelease,
+    find_restart_blocker,
+    find_upgrade_blocker,
+    upgrade_sort_key,
+)
 
-NEW = Release(digest="new", has_package=False)
+NEW = TargetRelease(digest="new", has_package=False)
 INSTALLED = RunningNode(
     python="/opt/swarmbus/bin/python3",
     state_dir="/var/lib/swarmbus",
@@ -30,7 +36,7 @@ INSTALLED = RunningNode(
     kind="environment",
     release="old",
     runs="old",
-    system=System((3, 11), "x86_64", "glibc"),
+    system=TargetPlatform((3, 11), "x86_64", "glibc"),
 )
 
 
@@ -41,29 +47,33 @@ def node(name: str, *, votes: bool | None = None, leads: bool = False, state: No
         id=NodeId(name),
         description=NodeDescription(hostname=name),
         role=Role.WORKER if votes is None else Role.MANAGER,
-        status=NodeStatus(state=state, message=restarting(1e9) if state is NodeState.DISCONNECTED else ""),
+        status=NodeStatus(
+            state=state, message=format_restarting_message(1e9) if state is NodeState.DISCONNECTED else ""
+        ),
         manager_status=None if votes is None else ManagerStatus(leader=leads, reachability=reachability),
     )
 
 
 def test_upgrade_order_puts_workers_first_and_leader_last() -> None:
     pending = [node("m1", votes=True, leads=True), node("m2", votes=True), node("w1")]
-    order = [each.id for each in sorted(pending, key=upgrade_order)]
+    order = [each.id for each in sorted(pending, key=upgrade_sort_key)]
     assert order == ["w1", "m2", "m1"]
 
 
 def test_unreachable_manager_blocks_manager_upgrade_but_not_worker_upgrade() -> None:
     unreachable = node("m2", votes=False)
-    assert "m2 cannot vote, so m1 must keep running" in restart_blocker(
+    assert "m2 cannot vote, so m1 must keep running" in find_restart_blocker(
         node("m1", votes=True), [unreachable, node("w1")]
     )
-    assert restart_blocker(node("m1", votes=True), [node("m2", votes=True), node("w1", state=NodeState.DOWN)]) == ""
-    assert restart_blocker(node("w1"), [unreachable]) == ""
+    assert (
+        find_restart_blocker(node("m1", votes=True), [node("m2", votes=True), node("w1", state=NodeState.DOWN)]) == ""
+    )
+    assert find_restart_blocker(node("w1"), [unreachable]) == ""
 
 
 @pytest.mark.parametrize(("state", "status_label"), [(NodeState.DOWN, "down"), (NodeState.DISCONNECTED, "restarting")])
 def test_unavailable_node_is_not_upgraded(state: NodeState, status_label: str) -> None:
-    assert f"w1 is {status_label}: recover it first" in restart_blocker(node("w1", state=state), [])
+    assert f"w1 is {status_label}: recover it first" in find_restart_blocker(node("w1", state=state), [])
 
 
 @pytest.mark.parametrize(
@@ -76,20 +86,22 @@ def test_unavailable_node_is_not_upgraded(state: NodeState, status_label: str) -
     ],
 )
 def test_install_obstacle_includes_remedy_unless_release_is_installed(running: RunningNode, expected: str) -> None:
-    assert expected in upgrade_blocker(running, NEW)
-    assert upgrade_blocker(replace(running, release="new"), NEW) == ""
+    assert expected in find_upgrade_blocker(running, NEW)
+    assert find_upgrade_blocker(replace(running, release="new"), NEW) == ""
 
 
 def test_systemd_node_is_skipped_without_restart_permission() -> None:
     running = replace(INSTALLED, unit="swarmbus.service", may_restart=False)
     for release in ("old", "new"):
-        assert "runs as the systemd unit swarmbus.service" in upgrade_blocker(replace(running, release=release), NEW)
-    assert upgrade_blocker(replace(running, release="new", runs="new"), NEW) == ""
+        assert "runs as the systemd unit swarmbus.service" in find_upgrade_blocker(
+            replace(running, release=release), NEW
+        )
+    assert find_upgrade_blocker(replace(running, release="new", runs="new"), NEW) == ""
 
 
 def test_compatible_release_has_no_obstacle() -> None:
-    assert upgrade_blocker(INSTALLED, NEW) == ""
-    assert upgrade_blocker(replace(INSTALLED, kind="deb"), replace(NEW, has_package=True)) == ""
+    assert find_upgrade_blocker(INSTALLED, NEW) == ""
+    assert find_upgrade_blocker(replace(INSTALLED, kind="deb"), replace(NEW, has_package=True)) == ""
 
 
 def test_restart_keeps_options_but_drops_join_flags() -> None:
@@ -118,10 +130,10 @@ def test_packages_are_compared_by_content(tmp_path: Path) -> None:
     same = [
         path.name
         for path in local.iterdir()
-        if remote_upgrade.release_of(path) == remote_upgrade.release_of(remote / path.name)
+        if remote_upgrade.compute_package_digest(path) == remote_upgrade.compute_package_digest(remote / path.name)
     ]
     assert sorted(same) == ["yaml", "zmq.py"]
-    assert remote_upgrade.release_of(local / "msgspec") == ""
+    assert remote_upgrade.compute_package_digest(local / "msgspec") == ""
 
 
 def test_discovery_ignores_other_nodes_on_same_host() -> None:
@@ -130,15 +142,15 @@ def test_discovery_ignores_other_nodes_on_same_host() -> None:
         return f"-----BEGIN CERTIFICATE-----\n{text}-----END CERTIFICATE-----\n"
 
     own = certificate("q7joa3n0k4ra2h4zl6e4w3c9p") + certificate("the authority")
-    assert discovery.names_node(own, "q7joa3n0k4ra2h4zl6e4w3c9p")
-    assert not discovery.names_node(own, "another")
-    assert not discovery.names_node("", "another")
+    assert discovery.certificate_has_node_id(own, "q7joa3n0k4ra2h4zl6e4w3c9p")
+    assert not discovery.certificate_has_node_id(own, "another")
+    assert not discovery.certificate_has_node_id("", "another")
 
 
 def test_node_needs_upgrade_when_dependency_differs_in_same_release() -> None:
-    fleet = Fleet(user="", package="", report=print)
+    fleet = NodeUpgrader(user="", package="", report=print)
     same = replace(INSTALLED, release=fleet._release.digest, runs=fleet._release.digest)
-    code = frozenset(name for name in fleet._packages if not name.endswith(".dist-info"))
+    code = frozenset(name for name in fleet._dependency_digests if not name.endswith(".dist-info"))
     assert "cryptography" in code
     for running, is_done in (
         (replace(same, held=code), True),
@@ -146,4 +158,4 @@ def test_node_needs_upgrade_when_dependency_differs_in_same_release() -> None:
         (replace(same, kind="deb"), True),
     ):
         fleet._hosts[NodeId("w1")] = RemoteHost("w1"), running
-        assert fleet.is_done(node("w1")) is is_done
+        assert fleet.is_node_upgraded(node("w1")) is is_done

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.operations.stack.backups import keys_of
-from swarmbus.operations.volume_backups.jobs import service_name
+from swarmbus.operations.stack.backups import list_backup_volume_keys
+from swarmbus.operations.volume_backups.jobs import build_service_name
 from swarmbus.spec.backup_destinations import (
     NodeDestination,
     S3Destination,
     SftpDestination,
+    format_restic_repository,
     parse_destination,
     parse_retention,
-    repository_of,
 )
-from swarmbus.spec.stack.file import StackFile, read_stack
+from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
 
 def test_destination_parses_node_directory_or_server() -> None:
@@ -52,8 +52,8 @@ def test_each_volume_gets_own_restic_repository() -> None:
     sftp, s3 = parse_destination("sftp://bob@nas/backup"), parse_destination("s3://s3.example.com/shop")
     assert isinstance(sftp, SftpDestination)
     assert isinstance(s3, S3Destination)
-    assert repository_of(sftp, "data") == "sftp://bob@nas:22//backup/data"
-    assert repository_of(s3, "data") == "s3:https://s3.example.com/shop/data"
+    assert format_restic_repository(sftp, "data") == "sftp://bob@nas:22//backup/data"
+    assert format_restic_repository(s3, "data") == "s3:https://s3.example.com/shop/data"
 
 
 def test_retention_parses_days_weeks_months_and_years() -> None:
@@ -70,8 +70,8 @@ def test_retention_parses_days_weeks_months_and_years() -> None:
 
 
 def test_backup_service_names_are_valid_and_unique_per_volume() -> None:
-    assert service_name("backup", "data") == "backup-data"
-    names = {service_name("backup", text) for text in ("a.b", "a-b", "a_b", "x" * 255, "x" * 254)}
+    assert build_service_name("backup", "data") == "backup-data"
+    names = {build_service_name("backup", text) for text in ("a.b", "a-b", "a_b", "x" * 255, "x" * 254)}
     assert len(names) == 5
     assert all(len(name) <= 63 for name in names)
 
@@ -88,13 +88,13 @@ volumes:
 
 
 def stack(text: str) -> StackFile:
-    return read_stack([("stack.yaml", text)], "shop", {})
+    return parse_stack_files([("stack.yaml", text)], "shop", {})
 
 
 def test_stack_file_defines_volume_backups() -> None:
     file = stack(STACK)
     [backup] = file.backups
-    assert [key.name for key in keys_of(backup, file.services)] == ["db-1", "db-2"]
+    assert [key.name for key in list_backup_volume_keys(backup, file.services)] == ["db-1", "db-2"]
     assert backup.options.destination == NodeDestination(node="n4", path="/srv/backup")
     assert backup.options.given == {"SSH_KEY": "nas"}
     assert backup.options.schedule is not None

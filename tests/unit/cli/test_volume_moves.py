@@ -24,7 +24,6 @@ from swarmbus.addons.volume_migration.protocol import (
     VERSION,
     Answer,
     Create,
-    Entry,
     File,
     Frame,
     Greeting,
@@ -33,13 +32,14 @@ from swarmbus.addons.volume_migration.protocol import (
     Present,
     Ready,
     Refused,
-    compute_proof,
+    VolumeDirectoryEntry,
+    compute_auth_hmac,
     receive_frame,
     send_frame,
 )
-from swarmbus.addons.volume_migration.receiver import Receiver
+from swarmbus.addons.volume_migration.receiver import VolumeReceiver
 from swarmbus.addons.volume_migration.scanning import DEPTH_MAX, walk
-from swarmbus.addons.volume_migration.sender import Sender
+from swarmbus.addons.volume_migration.sender import VolumeSender
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from tests.support.file_trees import scratch_directory, unprivileged
 from tests.support.volume_moves import SECRET, Connection, move, receiving, send_pass, sending
@@ -52,7 +52,7 @@ def handshake(connection: Connection, secret: str = SECRET, *, is_last: bool = F
     connection.stream.flush()
     reply = receive_frame(connection.stream)
     assert isinstance(reply, Answer)
-    proof = compute_proof(secret, SENDER, b"salt", reply.salt)
+    proof = compute_auth_hmac(secret, SENDER, b"salt", reply.salt)
     send_frame(connection.stream, Offer(proof=proof, is_last=is_last, version=version))
     connection.stream.flush()
 
@@ -69,7 +69,7 @@ def destination(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def target(destination: Path) -> Iterator[Receiver]:
+def target(destination: Path) -> Iterator[VolumeReceiver]:
     with receiving(destination) as receiver:
         yield receiver
 
@@ -126,27 +126,27 @@ def test_old_copy_is_retained_until_new_copy_is_complete(tmp_path: Path, replace
     for top, text in ((source, "new"), (target_dir, "old")):
         top.mkdir(parents=True)
         (top / "a").write_text(text)
-    receiver = Receiver(target_dir, SECRET, replaces=replaces)
-    receiver.prepare()
+    receiver = VolumeReceiver(target_dir, SECRET, replaces=replaces)
+    receiver.create_staging_directory()
     for is_last in (False, True):
         connection = Connection(receiver)
         try:
-            sender = Sender(str(source), connection.stream)
+            sender = VolumeSender(str(source), connection.stream)
             if not replaces:
                 with pytest.raises(FailedPrecondition, match="volume data already exists"):
-                    sender.greet(SECRET, is_last=is_last)
+                    sender.perform_handshake(SECRET, is_last=is_last)
                 continue
-            sender.greet(SECRET, is_last=is_last)
+            sender.perform_handshake(SECRET, is_last=is_last)
             assert (target_dir / "a").read_text() == "old"
             sender.send(is_last=is_last)
         finally:
             connection.close()
-    receiver.clear()
+    receiver.remove_staging_and_old_copy()
     assert (target_dir / "a").read_text() == ("new" if replaces else "old")
     assert [path for path in tmp_path.rglob("a") if path.parent not in {source, target_dir}] == []
 
 
-def test_move_includes_write_that_changes_no_timestamp(source: Path, destination: Path, target: Receiver) -> None:
+def test_move_includes_write_that_changes_no_timestamp(source: Path, destination: Path, target: VolumeReceiver) -> None:
     """Only the first write to a mapped page updates the file's times. Coarse timestamps have the same effect."""
     (source / "a").write_bytes(b"one")
     with (source / "a").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
@@ -158,14 +158,16 @@ def test_move_includes_write_that_changes_no_timestamp(source: Path, destination
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_copy_matches_source_after_random_writes_between_passes(tmp_path: Path, target: Receiver, seed: int) -> None:
+def test_copy_matches_source_after_random_writes_between_passes(
+    tmp_path: Path, target: VolumeReceiver, seed: int
+) -> None:
     rng, source = random.Random(seed), tmp_path / "source"
     (source / "d").mkdir(parents=True)
     for _ in range(4):
         connection = Connection(target)
         try:
-            sender = Sender(str(source), connection.stream)
-            sender.greet(SECRET, is_last=False)
+            sender = VolumeSender(str(source), connection.stream)
+            sender.perform_handshake(SECRET, is_last=False)
             for _ in range(rng.randrange(1, 4)):
                 for _ in range(rng.randrange(12)):
                     mutate_randomly(rng, source)
@@ -176,8 +178,8 @@ def test_copy_matches_source_after_random_writes_between_passes(tmp_path: Path, 
         mutate_randomly(rng, source)
     connection = Connection(target)
     try:
-        sender = Sender(str(source), connection.stream)
-        sender.greet(SECRET, is_last=True)
+        sender = VolumeSender(str(source), connection.stream)
+        sender.perform_handshake(SECRET, is_last=True)
         sender.send(is_last=True)
     finally:
         connection.close()
@@ -185,14 +187,14 @@ def test_copy_matches_source_after_random_writes_between_passes(tmp_path: Path, 
     assert snapshot_tree(tmp_path / "target" / "data") == snapshot_tree(source)
 
 
-def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: Receiver) -> None:
+def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: VolumeReceiver) -> None:
     source = tmp_path / "source"
     source.mkdir()
     (source / "table").write_bytes(os.urandom(100 * BLOCK_BYTES))
     connection = Connection(target)
     try:
-        sender = Sender(str(source), connection.stream)
-        sender.greet(SECRET, is_last=False)
+        sender = VolumeSender(str(source), connection.stream)
+        sender.perform_handshake(SECRET, is_last=False)
         assert sender.send(is_last=False).sent_bytes == 100 * BLOCK_BYTES
         with (source / "table").open("r+b") as file:
             file.seek(50 * BLOCK_BYTES)
@@ -202,25 +204,25 @@ def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: Receiver) 
         connection.close()
     connection = Connection(target)
     try:
-        sender = Sender(str(source), connection.stream)
-        sender.greet(SECRET, is_last=True)
+        sender = VolumeSender(str(source), connection.stream)
+        sender.perform_handshake(SECRET, is_last=True)
         assert sender.send(is_last=True).sent_bytes == 0, "a new sender must skip data that the receiver already has"
     finally:
         connection.close()
 
 
-def test_interrupted_move_leaves_no_volume_directory(tmp_path: Path, target: Receiver) -> None:
+def test_interrupted_move_leaves_no_volume_directory(tmp_path: Path, target: VolumeReceiver) -> None:
     connection = Connection(target)
     handshake(connection, is_last=True)
     send_frame(connection.stream, File((1, 2), 100, is_sparse=False))
     connection.stream.flush()
     connection.close()
     assert isinstance(connection.error, ConnectionError)
-    target.clear()
+    target.remove_staging_and_old_copy()
     assert list((tmp_path / "target").iterdir()) == []
 
 
-def test_receiver_sends_heartbeats(target: Receiver) -> None:
+def test_receiver_sends_heartbeats(target: VolumeReceiver) -> None:
     connection = Connection(target)
     handshake(connection, is_last=True)
     assert isinstance(receive_frame(connection.stream), Ready)
@@ -228,7 +230,7 @@ def test_receiver_sends_heartbeats(target: Receiver) -> None:
     connection.close()
 
 
-def test_receiver_disconnects_sender_with_wrong_secret(target: Receiver) -> None:
+def test_receiver_disconnects_sender_with_wrong_secret(target: VolumeReceiver) -> None:
     connection = Connection(target)
     handshake(connection, secret="open barley")
     with pytest.raises(ConnectionError):
@@ -242,12 +244,12 @@ def test_sender_reveals_no_data_or_secret_to_unauthenticated_peer(tmp_path: Path
     with near, far, near.makefile("rwb") as stream:
         far.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         with pytest.raises(FailedPrecondition, match="another process on this node is listening"):
-            Sender(str(tmp_path), cast("BinaryIO", stream)).greet(SECRET, is_last=True)
+            VolumeSender(str(tmp_path), cast("BinaryIO", stream)).perform_handshake(SECRET, is_last=True)
         assert len(far.recv(1 << 16)) < 64, "only a greeting may be sent"
 
 
 def create(depth: int, name: bytes, mode: int, **fields: object) -> Create:
-    return Create(Entry(depth, name, mode=mode | 0o700, owner=(os.getuid(), os.getgid()), **fields))  # type: ignore[arg-type]
+    return Create(VolumeDirectoryEntry(depth, name, mode=mode | 0o700, owner=(os.getuid(), os.getgid()), **fields))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -266,7 +268,7 @@ def create(depth: int, name: bytes, mode: int, **fields: object) -> Create:
         [Ready()],
     ],
 )
-def test_receiver_rejects_writes_outside_volume(target: Receiver, tmp_path: Path, frames: list[Frame]) -> None:
+def test_receiver_rejects_writes_outside_volume(target: VolumeReceiver, tmp_path: Path, frames: list[Frame]) -> None:
     connection = Connection(target)
     try:
         handshake(connection)
@@ -281,12 +283,12 @@ def test_receiver_rejects_writes_outside_volume(target: Receiver, tmp_path: Path
     assert os.listdir(tmp_path) == ["target"]
 
 
-def test_existing_volume_is_not_overwritten(tmp_path: Path, target: Receiver) -> None:
+def test_existing_volume_is_not_overwritten(tmp_path: Path, target: VolumeReceiver) -> None:
     (tmp_path / "target" / "data").mkdir()
     (tmp_path / "target" / "data" / "old").touch()
     connection = Connection(target)
     with pytest.raises(FailedPrecondition, match="volume data already exists"):
-        Sender(str(tmp_path), connection.stream).greet(SECRET, is_last=False)
+        VolumeSender(str(tmp_path), connection.stream).perform_handshake(SECRET, is_last=False)
     connection.close()
 
 
@@ -300,7 +302,7 @@ def staged_file(destination: Path) -> Path:
 
 @pytest.mark.parametrize("damage", [b"PRECIOUS", bytes(8), b""])
 def test_move_fails_when_copy_is_damaged_on_disk(
-    source: Path, destination: Path, target: Receiver, damage: bytes
+    source: Path, destination: Path, target: VolumeReceiver, damage: bytes
 ) -> None:
     (source / "a").write_bytes(b"precious")
     send_pass(source, target, is_last=False)
@@ -310,7 +312,7 @@ def test_move_fails_when_copy_is_damaged_on_disk(
     assert not destination.exists()
 
 
-def test_move_fails_when_copied_file_is_missing(source: Path, destination: Path, target: Receiver) -> None:
+def test_move_fails_when_copied_file_is_missing(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "a").write_bytes(b"precious")
     send_pass(source, target, is_last=False)
     staged_file(destination).unlink()
@@ -331,12 +333,14 @@ class FlushHook:
         self._flush()
 
 
-def test_move_fails_when_source_changes_during_last_pass(source: Path, destination: Path, target: Receiver) -> None:
+def test_move_fails_when_source_changes_during_last_pass(
+    source: Path, destination: Path, target: VolumeReceiver
+) -> None:
     (source / "a").write_text("one")
     connection = Connection(target)
     stream = FlushHook(connection.stream)
-    sender = Sender(str(source), cast("BinaryIO", stream))
-    sender.greet(SECRET, is_last=True)
+    sender = VolumeSender(str(source), cast("BinaryIO", stream))
+    sender.perform_handshake(SECRET, is_last=True)
     stream.on_flush = lambda: (source / "a").write_text("a late write")
     with pytest.raises(FailedPrecondition, match="the volume changed after its tasks stopped"):
         sender.send(is_last=True)
@@ -349,7 +353,7 @@ def test_move_fails_when_source_changes_during_last_pass(source: Path, destinati
 
 @pytest.mark.parametrize("sibling", ["file", "symlink"])
 def test_changed_hard_link_leaves_other_files_alone(
-    tmp_path: Path, source: Path, destination: Path, target: Receiver, sibling: str
+    tmp_path: Path, source: Path, destination: Path, target: VolumeReceiver, sibling: str
 ) -> None:
     (source / "a").write_text("one")
     (source / "b").hardlink_to(source / "a")
@@ -374,7 +378,7 @@ def test_walk_stays_in_volume_when_directory_becomes_symlink(tmp_path: Path, sou
         if inode.path == swap_after:
             (source / "dir").rename(source / "renamed")
             (source / "dir").symlink_to(tmp_path / "outside")
-        if inode.has_content and (descriptor := inode.open()) is not None:
+        if inode.is_first_link_to_regular_file and (descriptor := inode.open()) is not None:
             with open(descriptor) as file:
                 contents.append(file.read())
     assert contents == ["inside", "inside"]
@@ -417,7 +421,7 @@ def test_early_passes_change_no_mode_on_source() -> None:
         assert closed.stat().st_ctime_ns == before
 
 
-def test_move_keeps_holes_of_file_larger_than_disk(source: Path, destination: Path, target: Receiver) -> None:
+def test_move_keeps_holes_of_file_larger_than_disk(source: Path, destination: Path, target: VolumeReceiver) -> None:
     with (source / "image").open("wb", buffering=0) as file:
         file.truncate(1 << 40)
         for index in range(64):
@@ -431,7 +435,7 @@ def test_move_keeps_holes_of_file_larger_than_disk(source: Path, destination: Pa
         assert os.pread(file.fileno(), 3, (1 << 39) - 1) == b"\0x\0"
 
 
-def test_move_frees_space_of_data_that_became_hole(source: Path, destination: Path, target: Receiver) -> None:
+def test_move_frees_space_of_data_that_became_hole(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "image").write_bytes(os.urandom(2 << 20) + bytes(2 << 20))
     send_pass(source, target, is_last=False)
     os.truncate(source / "image", 1)
@@ -447,14 +451,14 @@ def test_move_keeps_space_of_preallocated_file(source: Path, destination: Path) 
     assert (destination / "wal").stat().st_blocks >= (source / "wal").stat().st_blocks
 
 
-def test_renamed_file_is_not_sent_again(source: Path, target: Receiver) -> None:
+def test_renamed_file_is_not_sent_again(source: Path, target: VolumeReceiver) -> None:
     (source / "log").write_bytes(os.urandom(BLOCK_BYTES))
     send_pass(source, target, is_last=False)
     (source / "log").rename(source / "log.1")
     assert send_pass(source, target, is_last=True).sent_bytes == 0
 
 
-def test_deleted_file_is_dropped_in_next_pass(source: Path, destination: Path, target: Receiver) -> None:
+def test_deleted_file_is_dropped_in_next_pass(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "temporary").write_text("x")
     with sending(source, target, is_last=False) as sender:
         sender.send(is_last=False)
@@ -488,7 +492,7 @@ def test_move_handles_paths_longer_than_path_max_up_to_depth_limit(depth: int, r
 
 
 @pytest.mark.parametrize("is_last", [False, True])
-def test_receiver_rejects_sender_of_older_release(target: Receiver, is_last: bool) -> None:
+def test_receiver_rejects_sender_of_older_release(target: VolumeReceiver, is_last: bool) -> None:
     connection = Connection(target)
     handshake(connection, is_last=is_last, version=1)
     frame = receive_frame(connection.stream)
@@ -504,13 +508,15 @@ def test_sender_rejects_receiver_of_older_release(source: Path) -> None:
         def respond() -> None:
             greeting = receive_frame(cast("BinaryIO", peer))
             assert isinstance(greeting, Greeting)
-            send_frame(cast("BinaryIO", peer), Answer(b"salt", compute_proof(SECRET, RECEIVER, greeting.salt, b"salt")))
+            send_frame(
+                cast("BinaryIO", peer), Answer(b"salt", compute_auth_hmac(SECRET, RECEIVER, greeting.salt, b"salt"))
+            )
             peer.flush()
 
         thread = threading.Thread(target=respond)
         thread.start()
         with pytest.raises(FailedPrecondition, match="the destination node runs an older release"):
-            Sender(str(source), cast("BinaryIO", stream)).greet(SECRET, is_last=False)
+            VolumeSender(str(source), cast("BinaryIO", stream)).perform_handshake(SECRET, is_last=False)
         thread.join()
 
 
@@ -535,7 +541,7 @@ def send_over_tcp(source: Path, handlers: list[Callable[[socket.socket], object]
             thread.join()
 
 
-def test_sender_retries_when_gateway_drops_connection(source: Path, destination: Path, target: Receiver) -> None:
+def test_sender_retries_when_gateway_drops_connection(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "a").write_text("data")
     send_over_tcp(source, [lambda link: link.recv(1), lambda link: serve_connection(target, link)], is_last=True)
     assert (destination / "a").read_text() == "data"
@@ -546,10 +552,10 @@ def disconnect_after_handshake(link: socket.socket) -> None:
         stream = cast("BinaryIO", file)
         greeting = receive_frame(stream)
         assert isinstance(greeting, Greeting)
-        send_frame(stream, Answer(b"salt", compute_proof(SECRET, RECEIVER, greeting.salt, b"salt"), VERSION))
+        send_frame(stream, Answer(b"salt", compute_auth_hmac(SECRET, RECEIVER, greeting.salt, b"salt"), VERSION))
 
 
-def test_only_early_pass_resumes_after_disconnect(source: Path, destination: Path, target: Receiver) -> None:
+def test_only_early_pass_resumes_after_disconnect(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "a").write_text("data")
     handlers = [disconnect_after_handshake, lambda link: serve_connection(target, link)]
     send_over_tcp(source, handlers, is_last=False)
@@ -559,8 +565,8 @@ def test_only_early_pass_resumes_after_disconnect(source: Path, destination: Pat
 
 
 def test_receiver_waits_until_previous_receiver_has_cleaned_up(destination: Path) -> None:
-    second = Receiver(destination, SECRET)
-    thread = threading.Thread(target=second.prepare)
+    second = VolumeReceiver(destination, SECRET)
+    thread = threading.Thread(target=second.create_staging_directory)
     with receiving(destination):
         (marker := destination.parent / ".arriving-data" / "marker").touch()
         thread.start()
@@ -571,4 +577,4 @@ def test_receiver_waits_until_previous_receiver_has_cleaned_up(destination: Path
         assert marker.exists()
     thread.join()
     assert os.listdir(marker.parent) == ["files"]
-    second.clear()
+    second.remove_staging_and_old_copy()

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.cli.subcommands.events import event_line
-from swarmbus.cli.subcommands.history import changes_of, step_lines
-from swarmbus.cli.subcommands.why import why_lines
+from swarmbus.cli.subcommands.events import format_event_line
+from swarmbus.cli.subcommands.history import format_field_changes, format_transaction_lines
+from swarmbus.cli.subcommands.why import format_diagnosis
 from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.messages.diagnosis import Finding, NearestMiss, PlacementFailure, WhyReply
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.languages.time_format import timestamp
+from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Endpoint, Meta, Service, Task
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, Placement, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.state.tables import Table, encode_object
@@ -27,7 +27,7 @@ def test_why_shows_counts_nearest_miss_and_remedy() -> None:
         nearest=NearestMiss(node_id="n1", node_name="alpha", lacks=("4 GiB of memory wanted, 1 GiB of memory free",)),
         mend="reserve less",
     )
-    assert list(why_lines(WhyReply(noun="service", name="web", findings=(finding,)), 160.0)) == [
+    assert list(format_diagnosis(WhyReply(noun="service", name="web", findings=(finding,)), 160.0)) == [
         "3 tasks, task web.1.x and others (pending, wanted running)",
         "  waits for a node that fits, for 1 minute",
         "    insufficient resources on 2 nodes",
@@ -37,7 +37,7 @@ def test_why_shows_counts_nearest_miss_and_remedy() -> None:
 
 
 def test_why_reports_healthy_object() -> None:
-    assert list(why_lines(WhyReply(noun="node", name="alpha"), 0.0)) == ["node alpha is in its desired state"]
+    assert list(format_diagnosis(WhyReply(noun="node", name="alpha"), 0.0)) == ["node alpha is in its desired state"]
 
 
 def test_history_shows_actor_and_changed_fields() -> None:
@@ -48,19 +48,19 @@ def test_history_shows_actor_and_changed_fields() -> None:
     step = ObjectEvents(
         version=7, events=(event,), actor="user 0 on osejb6q1yx8l", cause="control.update_service", at=0.0
     )
-    assert list(step_lines(step, {NodeId("osejb6q1yx8l"): "n1"})) == [
+    assert list(format_transaction_lines(step, {NodeId("osejb6q1yx8l"): "n1"})) == [
         "7  -  user 0 on n1: control.update_service",
         "    update service web",
         "        spec.mode.replicas: 1 → 3",
     ]
-    assert changes_of(replace(event, old=b"")) == []
+    assert format_field_changes(replace(event, old=b"")) == []
     served = replace(event, old=encode_object(old), object=encode_object(replace(old, endpoint=Endpoint())))
-    assert changes_of(served) == ["endpoint.spec.mode: nothing → vip"]
+    assert format_field_changes(served) == ["endpoint.spec.mode: nothing → vip"]
     constrained = replace(new.spec.task, placement=Placement(constraints=("node.role==worker",)))
     later = replace(
         event, old=event.object, object=encode_object(replace(new, spec=replace(new.spec, task=constrained)))
     )
-    assert changes_of(later) == ['spec.task.placement.constraints: nothing → ["node.role==worker"]']
+    assert format_field_changes(later) == ['spec.task.placement.constraints: nothing → ["node.role==worker"]']
 
 
 def test_history_shows_added_and_removed_list_items() -> None:
@@ -70,7 +70,7 @@ def test_history_shows_added_and_removed_list_items() -> None:
     )
     new = replace(old, spec=replace(old.spec, endpoint=EndpointSpec(ports=ports)))
     event = ObjectEvent(action="update", table="service", object=encode_object(new), old=encode_object(old))
-    (change,) = changes_of(event)
+    (change,) = format_field_changes(event)
     assert change.startswith("spec.endpoint.ports: nothing → ")
     assert "published_port=8081" in change
 
@@ -78,11 +78,11 @@ def test_history_shows_added_and_removed_list_items() -> None:
 def test_remove_event_uses_transaction_time() -> None:
     gone = Service(id=ServiceId("s"), meta=Meta(updated_at=60.0), spec=ServiceSpec(annotations=Annotations(name="web")))
     change = ObjectChange(version=7, action="remove", table=Table.SERVICE, object=gone, at=120.0)
-    assert event_line(change, {}, {}) == f"7  {timestamp(120.0)}  service  remove  s  web"
+    assert format_event_line(change, {}, {}) == f"7  {format_timestamp(120.0)}  service  remove  s  web"
 
 
 def test_task_event_shows_task_name_and_actor() -> None:
     task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, slot=2)
     change = ObjectChange(version=7, action="update", table=Table.TASK, object=task, at=120.0, actor="user 0 on n")
-    line = event_line(change, {NodeId("n"): "alpha"}, {ServiceId("s"): "web"})
+    line = format_event_line(change, {NodeId("n"): "alpha"}, {ServiceId("s"): "web"})
     assert line.endswith("task  update  t  web.2  new, desired running  by user 0 on alpha")

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import service_spec
-from swarmbus.cli.formatting.progress import overall_line
+from swarmbus.cli.formatting.progress import format_overall_progress
 from swarmbus.client.convergence import Convergence, Stage
 from swarmbus.client.waiting import StabilityCheck
-from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import JobStatus, Meta, Service, SpecVersion, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.specs import (
     CronSchedule,
@@ -55,7 +55,7 @@ def task(name: str, slot: int, state: TaskState, *, version: int = 2, at: float 
 def template(version: int, command: str) -> SpecVersion:
     base = spec(Replicated(), command)
     return SpecVersion(
-        id=spec_version_id(WEB, version),
+        id=build_spec_version_id(WEB, version),
         service_id=WEB,
         version=version,
         annotations=base.annotations,
@@ -240,11 +240,11 @@ def test_completed_job_skips_stability_check() -> None:
 def test_job_progress_uses_docker_wording() -> None:
     job = service(ReplicatedJob(max_concurrent=2, total_completions=2))
     view = Convergence(job, [task("a", 1, TaskState.COMPLETE), task("b", 2, RUNNING)], [])
-    assert overall_line(view.progress()) == "job progress: 1 out of 2 complete"
+    assert format_overall_progress(view.progress()) == "job progress: 1 out of 2 complete"
     view.absorb("update", task("b", 2, TaskState.COMPLETE))
-    assert overall_line(view.progress()) == "job progress: 2 out of 2 complete, job complete"
+    assert format_overall_progress(view.progress()) == "job progress: 2 out of 2 complete, job complete"
     daily = service(ReplicatedJob(schedule=CronSchedule(cron="@daily")), job_status=JobStatus())
-    assert overall_line(Convergence(daily, [], []).progress()).endswith("waiting for its next run")
+    assert format_overall_progress(Convergence(daily, [], []).progress()).endswith("waiting for its next run")
 
 
 def test_client_reports_converged_when_dispatcher_replaces_no_tasks() -> None:
@@ -255,8 +255,8 @@ def test_client_reports_converged_when_dispatcher_replaces_no_tasks() -> None:
     drained = EndpointSpec(ports=(replace(port, ingress=IngressConfig(drain_s=5.0)),))
     labelled = replace(spec.annotations, labels={"a": "b"})
     swarm.update_service("web", replace(spec, endpoint=drained, annotations=labelled))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [task.id for task in swarm.running()] == [task.id for task in before]
     base = swarm.service()
-    seen = Convergence(base, swarm.tasks(), swarm.state.specs_of(base.id).values()).progress()
+    seen = Convergence(base, swarm.tasks(), swarm.state.get_spec_versions(base.id).values()).progress()
     assert seen.stage is Stage.CONVERGED

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.client.images import with_image, with_resolved_image
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import runs_on
+from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import is_platform_compatible
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.specs import Annotations, Platform, ServiceSpec
 
@@ -26,7 +26,7 @@ PLAIN = with_image(ServiceSpec(annotations=Annotations(name="web")), "shop:1", (
 def test_image_architecture_matches_node_architecture(image_architecture: str, node: str, fits: bool) -> None:
     found = RegistryImage(digest="sha256:1", platforms=(Platform(architecture=image_architecture, os="linux"),))
     (platform,) = with_resolved_image(PLAIN, found).task.placement.platforms
-    assert runs_on(platform, node) is fits
+    assert is_platform_compatible(platform, node) is fits
 
 
 def test_explicit_platforms_are_preserved() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
-from swarmbus.dispatcher.core.allocator.ports import PORT_COUNT, first_port_of
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinning
-from swarmbus.dispatcher.core.planning.passes import load_planning
+from swarmbus.dispatcher.core.allocator.ports import PORT_COUNT, compute_first_dynamic_port
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.planning.passes import load_control_loop_runner
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Endpoint
@@ -16,7 +16,7 @@ from swarmbus.kit.model.states import Protocol, PublishMode, TaskState
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
-FIRST = first_port_of(Swarm(0).state.cluster.id)
+FIRST = compute_first_dynamic_port(Swarm(0).state.cluster.id)
 
 
 def spec_with(name: str, *ports: PortConfig) -> ServiceSpec:
@@ -44,7 +44,7 @@ def test_dynamic_ports_come_from_range_and_are_unique() -> None:
 
 
 def test_clusters_start_at_different_dynamic_ports() -> None:
-    assert len({first_port_of(f"cluster-{n}") for n in range(10)}) == 10
+    assert len({compute_first_dynamic_port(f"cluster-{n}") for n in range(10)}) == 10
 
 
 def test_port_published_by_another_service_is_not_allocated() -> None:
@@ -137,7 +137,9 @@ def test_allocated_service_causes_no_writes() -> None:
     )
     assert (
         run_to_completion(
-            load_planning(swarm.state, (Allocator(VolumePinning(lambda: TaskId("unused"))),)).run(swarm.now)
+            load_control_loop_runner(swarm.state, (Allocator(VolumePinningLoop(lambda: TaskId("unused"))),)).run(
+                swarm.now
+            )
         )
         == []
     )

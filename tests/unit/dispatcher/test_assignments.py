@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from swarmbus.agent.core.bundle import NodeFacts
-from swarmbus.agent.core.worker import Change, MissingDependency, Remove, Worker
+from swarmbus.agent.core.worker import AssignmentTracker, ChangeDesiredState, MissingDependency, RemoveAssignedTask
 from swarmbus.dispatcher.core.sessions.assignments import TASKS_MAX, AssignmentsBuilder
 from swarmbus.kit.bus.api import Limits
 from swarmbus.kit.messages.session import Assignments
-from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Secret, Service, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -25,8 +25,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event, State
-from swarmbus.kit.state.transaction import Op, Transaction, create, remove, update
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
+from swarmbus.kit.state.transaction import Op, Transaction, build_remove_op, build_update_op, create
 from swarmbus.kit.wire.codec import encode
 from tests.support.convergence import Swarm, a_service_spec
 
@@ -40,7 +40,7 @@ class Scene:
     """A store with an assignments builder that receives its changes."""
 
     def __init__(self) -> None:
-        self.state = State()
+        self.state = StoreState()
         self._sequence = 0
         self.builder: AssignmentsBuilder | None = None
         secrets = [
@@ -57,7 +57,7 @@ class Scene:
         task = TaskSpec(driver="fake", container=ContainerSpec(secrets=used, configs=configs))
         annotations = Annotations(name="web")
         return SpecVersion(
-            id=spec_version_id(S, version), service_id=S, version=version, annotations=annotations, task=task
+            id=build_spec_version_id(S, version), service_id=S, version=version, annotations=annotations, task=task
         )
 
     def write(self, *ops: Op) -> bool:
@@ -69,8 +69,10 @@ class Scene:
         must_notify = False
         for change in changes:
             new = self.state.get(change.table, change.id)
-            event = Event(action=change.action, table=change.table, old=before[change.table, change.id], new=new)
-            must_notify = (self.builder is not None and self.builder.notice(event)) or must_notify
+            event = ObjectChangeEvent(
+                action=change.action, table=change.table, old=before[change.table, change.id], new=new
+            )
+            must_notify = (self.builder is not None and self.builder.on_task_change(event)) or must_notify
         return must_notify
 
     def add(self, name: str, state: TaskState = TaskState.ASSIGNED, *, version: int = 1, node: NodeId = N) -> Task:
@@ -79,7 +81,7 @@ class Scene:
         return self.state.tasks[task.id]
 
     def change(self, name: str, **fields: object) -> bool:
-        return self.write(update(_replace(self.state.tasks[TaskId(name)], **fields)))
+        return self.write(build_update_op(_replace(self.state.tasks[TaskId(name)], **fields)))
 
     def take(self) -> Assignments:
         assert self.builder is not None
@@ -154,7 +156,7 @@ def test_secrets_are_removed_with_last_task_that_uses_them() -> None:
     assert scene.change("b", status=TaskStatus(state=TaskState.FAILED))
     message = scene.take()
     assert (message.removed_secrets, message.removed_configs) == (("s2",), ())
-    scene.write(remove(scene.state.tasks[TaskId("a")]))
+    scene.write(build_remove_op(scene.state.tasks[TaskId("a")]))
     message = scene.take()
     assert (message.removed_tasks, message.removed_secrets, message.removed_configs) == (("a",), ("s1",), ("c1",))
 
@@ -165,7 +167,7 @@ def test_changes_between_messages_are_coalesced() -> None:
     scene.add("a")
     scene.change("a", desired_state=TaskState.SHUTDOWN)
     task = scene.add("b")
-    scene.write(remove(task))
+    scene.write(build_remove_op(task))
     (assigned,) = scene.take().tasks
     assert (assigned.task.id, assigned.task.desired_state) == ("a", TaskState.SHUTDOWN)
     assert scene.builder is not None
@@ -177,13 +179,15 @@ def test_changed_or_removed_secret_is_not_sent() -> None:
     scene.add("a")
     scene.open()
     secret = scene.state.secrets[SecretId("s1")]
-    assert not scene.write(update(_replace(secret, spec=_replace(secret.spec, annotations=Annotations(name="x")))))
-    assert not scene.write(remove(scene.state.secrets[SecretId("s1")]))
+    assert not scene.write(
+        build_update_op(_replace(secret, spec=_replace(secret.spec, annotations=Annotations(name="x"))))
+    )
+    assert not scene.write(build_remove_op(scene.state.secrets[SecretId("s1")]))
 
 
 def test_missing_secret_is_omitted() -> None:
     scene = Scene()
-    scene.write(remove(scene.state.secrets[SecretId("s1")]))
+    scene.write(build_remove_op(scene.state.secrets[SecretId("s1")]))
     scene.add("a")
     message = scene.open()
     assert (names(message), message.secrets) == (["a"], ())
@@ -211,7 +215,7 @@ def test_reconnecting_agent_keeps_tasks_when_full_set_spans_messages() -> None:
     held = list(scene.state.tasks.values())
     scene.change("t5", desired_state=TaskState.SHUTDOWN)
     gone = msgspec.structs.replace(held[0], id=TaskId("gone"))
-    agent = Worker((task, spec) for task in (gone, *held))
+    agent = AssignmentTracker((task, spec) for task in (gone, *held))
     parts = [scene.open(), scene.take(), scene.take()]
     assert [part.more_follows for part in parts] == [True, True, False]
     complete = []
@@ -219,7 +223,7 @@ def test_reconnecting_agent_keeps_tasks_when_full_set_spans_messages() -> None:
     for part in parts:
         actions += agent.apply(part)
         complete.append(agent.complete)
-    assert actions == [Change(scene.state.tasks[TaskId("t5")]), Remove(TaskId("gone"))]
+    assert actions == [ChangeDesiredState(scene.state.tasks[TaskId("t5")]), RemoveAssignedTask(TaskId("gone"))]
     assert complete == [False, False, True], "only the last message may mark the set as complete"
 
 
@@ -238,7 +242,7 @@ def test_oversized_configs_are_sent_before_their_task() -> None:
     template = _replace(scene.template(3), task=TaskSpec(driver="fake", container=ContainerSpec(configs=used)))
     scene.write(create(template))
     scene.add("t1", TaskState.RUNNING)
-    agent = Worker()
+    agent = AssignmentTracker()
 
     def deliver(message: Assignments | None) -> list[Assignments]:
         messages = []
@@ -253,14 +257,14 @@ def test_oversized_configs_are_sent_before_their_task() -> None:
     parts = deliver(scene.open())
     assert [part.more_follows for part in parts] == [*(True for _ in configs), False]
     node = NodeFacts(id=N, hostname="n", platform=Platform())
-    payloads = agent.bundle(scene.state.tasks[TaskId("t2")], template, node).payloads
+    payloads = agent.build_task_bundle(scene.state.tasks[TaskId("t2")], template, node).payloads
     assert len(payloads) == len(configs)
     scene.change("t2", desired_state=TaskState.REMOVE)
     deliver(scene.take())
     scene.add("t3", version=3)
     parts = deliver(scene.take())
     assert not any(part.full or part.more_follows for part in parts)
-    assert agent.bundle(scene.state.tasks[TaskId("t3")], template, node).payloads == payloads
+    assert agent.build_task_bundle(scene.state.tasks[TaskId("t3")], template, node).payloads == payloads
 
 
 def test_large_templates_are_split_across_messages() -> None:
@@ -283,12 +287,12 @@ def test_network_is_sent_with_first_task_and_removed_with_last() -> None:
     swarm = Swarm(1)
     swarm.create_network("back")
     builder = AssignmentsBuilder(NodeId("n1"), swarm.state)
-    worker = Worker()
+    worker = AssignmentTracker()
     worker.apply(builder.next_message(swarm.state))  # type: ignore[arg-type]
 
-    def on_events(events: list[Event]) -> None:
+    def on_events(events: list[ObjectChangeEvent]) -> None:
         for event in events:
-            builder.notice(event)
+            builder.on_task_change(event)
 
     swarm.on_events.append(on_events)
     attachment = NetworkAttachmentConfig(target=NetworkId("back"), aliases=("db",))
@@ -301,7 +305,7 @@ def test_network_is_sent_with_first_task_and_removed_with_last() -> None:
     task = swarm.tasks()[0]
     spec = swarm.state.spec(task.service_id, task.spec_version)
     assert spec is not None
-    bundle = worker.bundle(task, spec, NodeFacts(id=NodeId("n1"), hostname="n1", platform=Platform()))
+    bundle = worker.build_task_bundle(task, spec, NodeFacts(id=NodeId("n1"), hostname="n1", platform=Platform()))
     (attached,) = bundle.attachments
     assert attached.addresses == task.networks[0].addresses
     assert attached.aliases == ("web", "tasks.web", "db", "web.1", "db.1")
@@ -312,7 +316,7 @@ def test_network_is_sent_with_first_task_and_removed_with_last() -> None:
     assert message.removed_networks == ("id-back",)
     worker.apply(message)
     with pytest.raises(MissingDependency, match="network id-back"):
-        worker.bundle(task, spec, NodeFacts(id=NodeId("n1"), hostname="n1", platform=Platform()))
+        worker.build_task_bundle(task, spec, NodeFacts(id=NodeId("n1"), hostname="n1", platform=Platform()))
 
 
 def test_stopping_task_uses_current_stop_grace_period() -> None:

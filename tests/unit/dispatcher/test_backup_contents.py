@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, split_into_batches
 from swarmbus.kit.model.cluster_specs import CaConfig, ExternalCa
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm
 
 
@@ -14,10 +14,10 @@ def test_backup_omits_key_of_external_ca() -> None:
     swarm = Swarm()
     cluster = swarm.state.cluster
     ca = CaConfig(external_cas=(ExternalCa(url="https://ca.test", options={"auth_key": "0123abcd"}),))
-    swarm.write(update(replace(cluster, spec=replace(cluster.spec, ca=ca))))
+    swarm.write(build_update_op(replace(cluster, spec=replace(cluster.spec, ca=ca))))
     stored = [
         each.object
-        for part in split_into_batches(objects_to_back_up(swarm.state, swarm.state.freeze()))
+        for part in split_into_batches(objects_to_back_up(swarm.state, swarm.state.take_snapshot()))
         for each in part
     ]
     assert stored

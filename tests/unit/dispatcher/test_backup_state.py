@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.output import Cell
-from swarmbus.cli.subcommands.local_volumes import local_rows
-from swarmbus.dispatcher.core.control.backup_status import backup_problems, list_with_backups
+from swarmbus.cli.formatting.output import TableCell
+from swarmbus.cli.subcommands.local_volumes import build_rows_by_volume_name
+from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
 from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.nodes import drain_and_demote_node, remove_node
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
@@ -32,7 +32,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, SAVE, STORE, UNREACHABLE_EXIT_CODE
 from swarmbus.kit.state.transaction import create
-from swarmbus.web.core.storage_view import StorageObjects, storage_state
+from swarmbus.web.core.storage_view import StorageObjects, build_storage_view
 from tests.support.convergence import a_service_spec
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_volume_pinning import a_database
@@ -55,7 +55,7 @@ class Cluster:
         )
         endpoint = EndpointSpec(ports=(PortConfig(target_port=4260, published_port=PORT),))
         self.swarm.create_service(replace(a_service_spec("store", task=task), endpoint=endpoint))
-        self.swarm.pass_time(5)
+        self.swarm.advance_time(5)
         self.swarm.responsive_nodes.discard(self.pinned_node_id)
         spec = job_spec(f"{self.node}:/srv/backup", str(PORT))
         labels = {RESTORE_TEST_LABEL: "2026-12-21 03:00:00 UTC: good"}
@@ -66,7 +66,7 @@ class Cluster:
         """Finish the job's current attempt."""
         self.swarm.settle()
         task = max(self.swarm.tasks("job"), key=lambda each: (each.job_iteration, each.attempt))
-        self.swarm.report(
+        self.swarm.report_task_statuses(
             self.pinned_node_id, [StatusUpdate(task_id=task.id, status=replace(task.status, state=state, **status))]
         )
         self.swarm.settle()
@@ -81,23 +81,23 @@ class Cluster:
     def set_availability(self, availability: Availability) -> None:
         spec = self.swarm.state.nodes[self.node].spec
         self.swarm.change_node(self.node, spec=replace(spec, availability=availability))
-        self.swarm.pass_time(30)
+        self.swarm.advance_time(30)
 
     def remove_node(self, *, force: bool = False) -> None:
         request = RemoveNodeRequest(node_id=self.node, force=force)
         self.swarm.write(*remove_node(self.swarm.state, request, None, self.swarm.now).ops)
-        self.swarm.pass_time(30)
+        self.swarm.advance_time(30)
 
     def columns(self) -> tuple[str, ...]:
         """Return the last backup and restore test columns of ``volume ls``."""
         state = self.swarm.state
-        [row] = local_rows(list_with_backups(state, Filters()), state.nodes, self.swarm.now)
-        return tuple(cell.text if isinstance(cell, Cell) else cell for cell in row[-2:])
+        [row] = build_rows_by_volume_name(list_with_backups(state, Filters()), state.nodes, self.swarm.now)
+        return tuple(cell.text if isinstance(cell, TableCell) else cell for cell in row[-2:])
 
     def snapshots_on_dashboard(self) -> list[str]:
         state = self.swarm.state
-        storage = StorageObjects(local=list_with_backups(state, Filters()), problems=tuple(backup_problems(state)))
-        [volume] = storage_state(storage, tuple(state.services.values()), (), {})["volumes"]
+        storage = StorageObjects(local=list_with_backups(state, Filters()), problems=tuple(find_backup_problems(state)))
+        [volume] = build_storage_view(storage, tuple(state.services.values()), (), {})["volumes"]
         return [each["id"] for each in volume["backup"]["saved"]]
 
     def issues(self) -> list[Need]:
@@ -144,7 +144,7 @@ def test_why_offers_restore_when_only_old_copy_is_left(cluster: Cluster) -> None
     cluster.swarm.set_node_state(cluster.pinned_node_id, NodeState.DOWN)
     request = RemoveNodeRequest(node_id=cluster.pinned_node_id, force=True)
     cluster.swarm.write(*remove_node(cluster.swarm.state, request, None, cluster.swarm.now).ops)
-    cluster.swarm.pass_time(30)
+    cluster.swarm.advance_time(30)
     assert "`swarmctl volume pin data" in cluster.why("db")[0].mend
     assert "`swarmctl volume restore data`" in cluster.why("db")[0].mend
 
@@ -186,7 +186,7 @@ def test_backups_are_unreachable_while_their_node_is_drained(cluster: Cluster) -
 
 def test_backups_are_unreachable_while_their_node_is_down(cluster: Cluster) -> None:
     cluster.swarm.set_node_state(cluster.node, NodeState.DOWN)
-    cluster.swarm.pass_time(30)
+    cluster.swarm.advance_time(30)
     assert cluster.columns() == ("unreachable", "-")
     [issue] = cluster.issues()
     assert issue.mend.startswith(f"start {cluster.node} again")
@@ -202,7 +202,7 @@ def test_failure_is_reported_from_first_attempt_until_one_succeeds(cluster: Clus
     [issue] = cluster.issues()
     assert (issue.text, issue.since) == ("the last backup of data failed: the repository is damaged", failed_at)
     assert cluster.columns()[0].endswith("(failed)")
-    cluster.swarm.pass_time(70)
+    cluster.swarm.advance_time(70)
     assert cluster.issues() == [issue], "a retry is in progress"
     cluster.run_again()
     assert cluster.issues() == [issue], "the next run is in progress"

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.agent.core.status_reports import Reports
-from swarmbus.dispatcher.core.control.backup_status import backup_problems, list_with_backups
+from swarmbus.agent.core.status_reports import StatusReportQueue
+from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.input_limits import TEXT_MAX
 from swarmbus.kit.messages.session import StatusUpdate
@@ -40,20 +40,20 @@ def backup(*, stop: bool = False, schedule: CronSchedule | None = None, is_new: 
 def report(swarm: Swarm, task: Task, state: TaskState, *saved: SavedVolume) -> None:
     assert task.node_id is not None
     status = replace(task.status, state=state, saved=saved)
-    swarm.report(task.node_id, [StatusUpdate(task_id=task.id, status=status)])
+    swarm.report_task_statuses(task.node_id, [StatusUpdate(task_id=task.id, status=status)])
 
 
 def test_backup_runs_on_node_of_volume() -> None:
     swarm, node = a_database()
     swarm.create_service(backup())
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [task.node_id for task in swarm.tasks("backup")] == [node]
 
 
 def test_backup_waits_when_no_node_has_volume() -> None:
     swarm = Swarm(2)
     swarm.create_service(backup())
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     [task] = swarm.tasks("backup")
     assert task.node_id is None
     assert "volume data, which is not pinned to any node" in task.status.message
@@ -62,7 +62,7 @@ def test_backup_waits_when_no_node_has_volume() -> None:
 def test_restore_to_new_volume_is_scheduled_on_any_node() -> None:
     swarm = Swarm(2)
     swarm.create_service(backup(is_new=True))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert swarm.tasks("backup")[0].node_id is not None
 
 
@@ -71,7 +71,7 @@ def test_stopped_writer_is_replaced_after_backup() -> None:
         spec = with_volume()
         swarm = Swarm(3)
         swarm.create_service(replace(spec, task=replace(spec.task, restart=RestartPolicy(condition=condition))))
-        swarm.pass_time(5)
+        swarm.advance_time(5)
         [before] = swarm.running("db")
         assert before.node_id is not None
         swarm.responsive_nodes.discard(before.node_id)
@@ -88,7 +88,7 @@ def test_stopped_writer_is_replaced_after_backup() -> None:
         swarm.settle()
         assert active_tasks(swarm) == [after], "a new leader must not stop the task again"
         swarm.responsive_nodes.add(NodeId(before.node_id))
-        swarm.pass_time(90)
+        swarm.advance_time(90)
         assert [task.id for task in swarm.running("db")] == [after.id]
 
 
@@ -102,7 +102,7 @@ def test_backup_does_not_advance_paused_update() -> None:
     report(swarm, swarm.tasks("backup")[0], TaskState.STARTING)
     swarm.settle()
     swarm.responsive_nodes.add(NodeId(node))
-    swarm.pass_time(90)
+    swarm.advance_time(90)
     assert swarm.images(swarm.running("db")) == ["v1"]
 
 
@@ -110,7 +110,7 @@ def test_backup_without_stop_leaves_writers_running() -> None:
     swarm, _ = a_database()
     before = swarm.running("db")
     swarm.create_service(backup())
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.running("db") == before
 
 
@@ -154,9 +154,9 @@ def test_long_snapshot_list_is_truncated_to_newest() -> None:
             for number in range(count)
         )
         [task] = swarm.tasks("backup")
-        reports = Reports()
+        reports = StatusReportQueue()
         reports.put(task.id, replace(task.status, state=TaskState.FAILED, error="é" * TEXT_MAX, saved=snapshots))
-        swarm.report(NodeId(node), reports.next_batch(0.0))
+        swarm.report_task_statuses(NodeId(node), reports.next_batch(0.0))
         swarm.settle()
         status = swarm.service("backup").job_status
         assert status is not None
@@ -167,29 +167,29 @@ def test_long_snapshot_list_is_truncated_to_newest() -> None:
 def test_forced_scheduled_job_runs_immediately() -> None:
     swarm, _ = a_database()
     swarm.create_service(backup(schedule=LATER))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert not swarm.tasks("backup")
     spec = swarm.service("backup").spec
     swarm.update_service("backup", replace(spec, rebalance=True))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert not swarm.tasks("backup"), "other changes must not start a run"
     swarm.update_service("backup", replace(spec, task=replace(spec.task, force_update=1)))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert len(swarm.tasks("backup")) == 1
 
 
 def test_missing_and_failed_backups_are_reported() -> None:
     swarm, node = a_database()
-    [problem] = backup_problems(swarm.state)
+    [problem] = find_backup_problems(swarm.state)
     assert problem.what == "never backed up: data (db.1)"
     assert "swarmctl volume backup data" in problem.mend
     swarm.create_service(backup())
     swarm.responsive_nodes.discard(NodeId(node))
     swarm.settle()
-    assert not list(backup_problems(swarm.state)), "a backup in progress is not a problem"
+    assert not list(find_backup_problems(swarm.state)), "a backup in progress is not a problem"
     report(swarm, swarm.tasks("backup")[0], TaskState.COMPLETE, SavedVolume(id="a", at=7.0))
     swarm.settle()
-    assert not list(backup_problems(swarm.state))
+    assert not list(find_backup_problems(swarm.state))
     assert [entry.saved_at for entry in list_with_backups(swarm.state, Filters())] == [7.0]
     spec = swarm.service("backup").spec
     never = RestartPolicy(condition=RestartCondition.NONE)
@@ -199,7 +199,7 @@ def test_missing_and_failed_backups_are_reported() -> None:
     failed = replace(newest, status=replace(newest.status, error="the disk is full"))
     report(swarm, failed, TaskState.FAILED)
     swarm.settle()
-    [problem] = backup_problems(swarm.state)
+    [problem] = find_backup_problems(swarm.state)
     assert (problem.what, problem.since) == ("the last backup of data failed: the disk is full", swarm.now)
     labels = {RESTORE_TEST_LABEL: "2026-12-21 03:00:00 UTC: bad: no such table"}
     swarm.update_service("backup", replace(spec, annotations=replace(spec.annotations, labels=labels)))

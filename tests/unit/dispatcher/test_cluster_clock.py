@@ -33,7 +33,7 @@ def test_clock_follows_host_time_by_default() -> None:
 def test_term_starts_after_previous_leader_timestamp_and_converges_to_host_time() -> None:
     host_clock = SettableClock()
     clock = ClusterClock(host_clock)
-    clock.apply_stamp(START_TIME + 22.0)
+    clock.observe_leader_timestamp(START_TIME + 22.0)
     clock.start_term()
     assert clock.wall() == START_TIME + 22.0
     seen = []
@@ -59,7 +59,7 @@ def test_host_clock_jump_is_applied_gradually() -> None:
 def test_timestamp_far_in_future_is_ignored() -> None:
     host_clock = SettableClock()
     clock = ClusterClock(host_clock)
-    clock.apply_stamp(START_TIME + AHEAD_MAX_S + 1.0)
+    clock.observe_leader_timestamp(START_TIME + AHEAD_MAX_S + 1.0)
     assert clock.wall() == START_TIME
 
 

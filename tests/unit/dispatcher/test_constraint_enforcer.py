@@ -26,7 +26,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, RestartCondition, Role, TaskState, UpdateOrder
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -83,7 +83,7 @@ def test_oldest_tasks_stay_when_node_memory_shrinks(seed: int) -> None:
     swarm.create_service(a_service_spec(replicas=2, task=reserving(4 << 30)))
     swarm.settle()
     first = {task.id for task in swarm.running()}
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.scale("web", 4)
     swarm.settle()
     with_resources(swarm, "n1", memory_bytes=9 << 30)
@@ -96,7 +96,7 @@ def set_overcommit(swarm: Swarm, memory_overcommit: float) -> None:
     cluster = swarm.state.cluster
     assert cluster is not None
     spec = _replace(cluster.spec, scheduling=SchedulingConfig(memory_overcommit=memory_overcommit))
-    swarm.write(update(_replace(cluster, spec=spec)))
+    swarm.write(build_update_op(_replace(cluster, spec=spec)))
 
 
 def test_lowering_overcommit_evicts_newest_tasks_immediately() -> None:
@@ -173,7 +173,7 @@ def test_oldest_tasks_stay_when_generic_resource_count_shrinks() -> None:
     swarm.create_service(a_service_spec(task=reserving(generic=(GenericResource(kind="gpu", count=2),))))
     swarm.settle()
     (first,) = swarm.running()
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.scale("web", 2)
     swarm.settle()
     with_resources(swarm, "n1", generic=(GenericResource(kind="gpu", count=4),))
@@ -199,7 +199,7 @@ def test_current_constraints_apply_to_tasks_of_older_version() -> None:
         "a placement change must not restart tasks that still satisfy it"
     )
     swarm.change_node("n1", spec=labeled("hdd"))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert {task.node_id for task in swarm.running()} == {"n2"}
 
 
@@ -257,7 +257,7 @@ def test_older_pending_task_causes_no_eviction() -> None:
     swarm.now += 1
     for task in swarm.running():
         younger = _replace(task, id=TaskId(f"younger-{task.id}"), meta=Meta())
-        swarm.write(remove(task), create(younger))
+        swarm.write(build_remove_op(task), create(younger))
     swarm.become_leader()
     swarm.settle()
     assert (len(swarm.running()), len(swarm.running("everywhere"))) == (2, 0)

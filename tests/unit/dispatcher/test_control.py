@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.allocator.ports import first_port_of
+from swarmbus.dispatcher.core.allocator.ports import compute_first_dynamic_port
 from swarmbus.dispatcher.core.control.cluster import update_cluster
 from swarmbus.dispatcher.core.control.filters import PREFIXES_MAX, list_nodes, list_services, with_indexed_filters
 from swarmbus.dispatcher.core.control.nodes import remove_node, update_node, with_manager_status
 from swarmbus.dispatcher.core.control.refs import find_node, find_service, find_task
-from swarmbus.dispatcher.core.control.results import RequestResult, conflict_error
-from swarmbus.dispatcher.core.control.services import create_service, remove_task, service_status
+from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
+from swarmbus.dispatcher.core.control.services import compute_service_status, create_service, remove_task
 from swarmbus.dispatcher.core.control.task_list import list_tasks
 from swarmbus.kit.errors import (
     AlreadyExists,
@@ -72,7 +72,7 @@ from swarmbus.kit.model.states import (
 )
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.state.redaction import redact_cluster
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.kit.wire.chunking import join_parts
 from tests.support.convergence import Swarm, a_service_spec
 
@@ -111,7 +111,7 @@ def test_service_name_is_immutable_and_unique_ignoring_case() -> None:
     result = create_service(swarm.state, CreateServiceRequest(spec=a_service_spec("WEB")), ServiceId("x"), NOW)
     conflict = swarm.write(*result.ops).conflict
     assert conflict is not None
-    assert isinstance(conflict_error(conflict), AlreadyExists)
+    assert isinstance(conflict_to_user_error(conflict), AlreadyExists)
 
 
 def test_job_rejects_update_config() -> None:
@@ -148,7 +148,7 @@ def test_update_stores_previous_spec_and_clears_update_status() -> None:
     swarm.create_service()
     swarm.settle()
     swarm.set_image("web", "v2")
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.service().update_status is not None
     before = swarm.service()
     swarm.scale("web", 2)
@@ -218,7 +218,7 @@ def test_store_rejects_conflicting_published_port(held: PublishMode, requested: 
     conflict = swarm.write(*create_service(swarm.state, request, ServiceId("b"), NOW).ops).conflict
     assert (conflict is None) == is_ok
     if conflict is not None:
-        assert "already published by service 'a'" in str(conflict_error(conflict))
+        assert "already published by service 'a'" in str(conflict_to_user_error(conflict))
     swarm.update_service("a", _replace(swarm.service("a").spec, endpoint=ports((80, held), (81, held))))
 
 
@@ -233,7 +233,7 @@ def test_released_port_is_available_immediately() -> None:
     swarm.create_service(a_service_spec("new", endpoint=publishing(8080)))
     swarm.settle()
     ports = {name: swarm.service(name).endpoint for name in ("old", "new")}
-    first = first_port_of(swarm.state.cluster.id)
+    first = compute_first_dynamic_port(swarm.state.cluster.id)
     assert {name: [port.published_port for port in each.ports] for name, each in ports.items() if each} == {
         "old": [8081, first],
         "new": [8080, first + 1],
@@ -262,7 +262,7 @@ def test_service_status_counts_desired_running_and_completed_tasks() -> None:
     for name in ("c", "d"):
         swarm.end_task(swarm.tasks(name)[0], TaskState.COMPLETE)
     swarm.settle()
-    counts = {name: service_status(swarm.state, swarm.service(name)) for name in "abcd"}
+    counts = {name: compute_service_status(swarm.state, swarm.service(name)) for name in "abcd"}
     assert [(c.desired, c.running, c.completed) for c in counts.values()] == [
         (4, 4, 0),
         (3, 3, 0),
@@ -270,7 +270,7 @@ def test_service_status_counts_desired_running_and_completed_tasks() -> None:
         (3, 2, 1),
     ]
     swarm.update_service("c", swarm.service("c").spec)
-    assert service_status(swarm.state, swarm.service("c")).completed == 0, "only the current run counts"
+    assert compute_service_status(swarm.state, swarm.service("c")).completed == 0, "only the current run counts"
 
 
 def test_service_update_with_stale_version_is_rejected() -> None:
@@ -375,7 +375,7 @@ def test_tasks_on_unresponsive_nodes_count_as_running_and_unknown() -> None:
     swarm.create_service(replicas=6)
     swarm.settle()
     swarm.set_node_state("n2", NodeState.UNKNOWN)
-    status = service_status(swarm.state, swarm.service())
+    status = compute_service_status(swarm.state, swarm.service())
     assert (status.running, status.unknown, status.desired) == (6, 2, 6)
 
 
@@ -488,7 +488,7 @@ def test_task_list_supports_all_filters(filters: Filters, count: int) -> None:
     swarm.settle()
     first = next(task for task in swarm.running("a") if task.slot == 1)
     swarm.end_task(first, TaskState.FAILED)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     on_first = sum(task.node_id == "n1" for task in swarm.tasks("a"))
     listed = join_parts(list_tasks(swarm.state, ListRequest(filters=filters)))
     found, specs = listed.tasks, listed.specs
@@ -547,7 +547,7 @@ def change(swarm: Swarm, **how: bool) -> Cluster:
 
 def with_cluster(**fields: object) -> Swarm:
     swarm = Swarm(0)
-    swarm.write(update(_replace(cluster_of(swarm), **fields)))
+    swarm.write(build_update_op(_replace(cluster_of(swarm), **fields)))
     return swarm
 
 
@@ -574,13 +574,13 @@ def test_autolock_creates_rotates_and_removes_unlock_key() -> None:
     with pytest.raises(FailedPrecondition, match="autolock is disabled"):
         change(swarm, rotate_unlock_key=True)
     cluster = cluster_of(swarm)
-    swarm.write(update(_replace(cluster, spec=_replace(cluster.spec, auto_lock_managers=True))))
+    swarm.write(build_update_op(_replace(cluster, spec=_replace(cluster.spec, auto_lock_managers=True))))
     assert change(swarm).unlock_key == entropy(32)
-    swarm.write(update(_replace(cluster_of(swarm), unlock_key=b"old")))
+    swarm.write(build_update_op(_replace(cluster_of(swarm), unlock_key=b"old")))
     assert change(swarm).unlock_key == b"old"
     assert change(swarm, rotate_unlock_key=True).unlock_key == entropy(32)
     unlocked = _replace(cluster_of(swarm).spec, auto_lock_managers=False)
-    swarm.write(update(_replace(cluster_of(swarm), spec=unlocked)))
+    swarm.write(build_update_op(_replace(cluster_of(swarm), spec=unlocked)))
     assert change(swarm).unlock_key == b""
 
 

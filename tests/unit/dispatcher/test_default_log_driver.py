@@ -7,7 +7,7 @@ import pytest
 
 from swarmbus.kit.model.specs import DriverConfig, Global, ReplicatedJob, ServiceMode, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -17,7 +17,7 @@ SYSLOG = DriverConfig(name="syslog", options={"tag": "{{.Name}}"})
 def set_default(swarm: Swarm, driver: DriverConfig) -> None:
     cluster = swarm.state.cluster
     assert cluster is not None
-    swarm.write(update(_replace(cluster, spec=_replace(cluster.spec, log_driver=driver))))
+    swarm.write(build_update_op(_replace(cluster, spec=_replace(cluster.spec, log_driver=driver))))
 
 
 @pytest.mark.parametrize("mode", [None, Global(), ReplicatedJob(max_concurrent=2, total_completions=2)])
@@ -43,8 +43,8 @@ def test_changed_default_log_driver_applies_only_to_new_tasks() -> None:
     swarm.settle()
     (first,) = swarm.running()
     set_default(swarm, SYSLOG)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.running() == [first]
     swarm.end_task(first, TaskState.FAILED)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [task.log_driver for task in swarm.running()] == [SYSLOG]

@@ -10,7 +10,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 NOW = 1_700_000_000.0
@@ -28,7 +28,7 @@ def test_new_service_is_isolated_and_existing_service_is_unchanged() -> None:
     swarm = Swarm(0)
     result = create_service(swarm.state, CreateServiceRequest(spec=SPEC), ServiceId("x"), NOW)
     assert isolation(result.obj) == PROCESS_ISOLATION
-    swarm.write(update(replace(swarm.create_service(SPEC), spec=SPEC)))  # as an older manager stored it
+    swarm.write(build_update_op(replace(swarm.create_service(SPEC), spec=SPEC)))  # as an older manager stored it
     old = swarm.service()
     request = UpdateServiceRequest(service_id=old.id, version=old.meta.version, spec=SPEC)
     assert isolation(update_service(swarm.state, request, NOW).obj) == "default"

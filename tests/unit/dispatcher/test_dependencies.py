@@ -10,7 +10,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Dependency, Replicated, ReplicatedJob, RestartPolicy
 from swarmbus.kit.model.states import DependencyCondition, TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
 from tests.support.convergence import Swarm, a_service_spec
@@ -45,8 +45,10 @@ def test_removed_dependent_service_is_not_planned_again() -> None:
     swarm.remove_service("web")
     swarm.settle()
     swarm.create_service(a_service_spec("db"))
-    event = Event(action=Action.UPDATE, table=Table.SERVICE, old=swarm.service("db"), new=swarm.service("db"))
-    assert list(swarm.planning.loop(Allocator).notice(swarm.planning.pending, event)) == ["id-db"]
+    event = ObjectChangeEvent(
+        action=Action.UPDATE, table=Table.SERVICE, old=swarm.service("db"), new=swarm.service("db")
+    )
+    assert list(swarm.planning.loop(Allocator).on_store_event(swarm.planning.pending, event)) == ["id-db"]
 
 
 def test_healthy_condition_requires_running_tasks_and_started_requires_starting() -> None:
@@ -87,7 +89,7 @@ def test_failed_job_blocks_dependents_until_retry_succeeds() -> None:
     def end(state: TaskState) -> None:
         (task,) = swarm.tasks("migrate", where=lambda t: t.status.state is TaskState.RUNNING)
         swarm.end_task(task, state)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
 
     end(TaskState.FAILED)
     assert swarm.running() == []

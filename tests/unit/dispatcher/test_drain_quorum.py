@@ -20,7 +20,7 @@ def cluster_of(replicas: int, nodes: int = 3, source: str = "data-{{.Task.Slot}}
     mounts = (Mount(type=MountType.VOLUME, source=source, target="/data"),)
     task = TaskSpec(driver="fake", container=ContainerSpec(image="v1", mounts=mounts))
     swarm.create_service(a_service_spec("db", task=task, mode=Replicated(replicas=replicas)))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running("db")) == replicas
     return swarm
 
@@ -32,7 +32,7 @@ def drain(swarm: Swarm, name: str, *, force: bool = False, availability: Availab
     request = UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=spec, force=force)
     assert update_node(swarm.state, request, None).ops
     swarm.change_node(name, spec=spec)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
 
 
 def node_of(swarm: Swarm, slot: int) -> str:
@@ -66,7 +66,7 @@ def test_down_node_can_be_drained() -> None:
     swarm = cluster_of(3)
     first, second = node_of(swarm, 1), node_of(swarm, 2)
     swarm.lose_node(first)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     drain(swarm, first)
     with pytest.raises(FailedPrecondition, match=r"db\.2 is on"):
         drain(swarm, second)

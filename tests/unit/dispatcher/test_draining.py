@@ -14,10 +14,10 @@ TASK, OTHER = TaskId("t1"), TaskId("t2")
 
 def two_gateways() -> ConnectionDraining:
     draining = ConnectionDraining()
-    draining.joined(ONE)
-    draining.joined(TWO)
+    draining.on_gateway_connected(ONE)
+    draining.on_gateway_connected(TWO)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=1))
+        draining.record_route_table_ack(node, AckRoutes(epoch=1))
     return draining
 
 
@@ -27,165 +27,165 @@ def stopping_task(task: TaskId = TASK) -> Task:
 
 def test_held_task_is_released_by_last_acknowledgment() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
-    draining.acknowledge(ONE, AckRoutes(epoch=2))
-    assert draining.released(10.1) == ()
-    draining.acknowledge(TWO, AckRoutes(epoch=2))
-    assert draining.released(10.2) == (TASK,)
-    assert draining.released(10.3) == ()
-    draining.check()
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
+    assert draining.release_drained_tasks(10.1) == ()
+    draining.record_route_table_ack(TWO, AckRoutes(epoch=2))
+    assert draining.release_drained_tasks(10.2) == (TASK,)
+    assert draining.release_drained_tasks(10.3) == ()
+    draining.check_invariants()
 
 
 def test_acknowledgment_of_earlier_table_releases_nothing() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
-    assert draining.released(10.0) == (), "no acknowledged table marks the task as draining yet"
+    draining.defer_task_shutdown(TASK, 10.0)
+    assert draining.release_drained_tasks(10.0) == (), "no acknowledged table marks the task as draining yet"
     draining.published(3)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=2))
-    assert draining.released(10.1) == ()
+        draining.record_route_table_ack(node, AckRoutes(epoch=2))
+    assert draining.release_drained_tasks(10.1) == ()
 
 
 def test_task_held_later_waits_for_later_table() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
-    draining.hold(OTHER, 10.1)
+    draining.defer_task_shutdown(OTHER, 10.1)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=2))
-    assert draining.released(10.2) == (TASK,)
+        draining.record_route_table_ack(node, AckRoutes(epoch=2))
+    assert draining.release_drained_tasks(10.2) == (TASK,)
     draining.published(3)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=3))
-    assert draining.released(10.3) == (OTHER,)
+        draining.record_route_table_ack(node, AckRoutes(epoch=3))
+    assert draining.release_drained_tasks(10.3) == (OTHER,)
 
 
 def test_unresponsive_gateway_delays_release_until_timeout() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
-    draining.acknowledge(ONE, AckRoutes(epoch=2))
-    assert draining.deadline() == 10.0 + ACK_TIMEOUT_S
-    assert draining.released(10.0 + ACK_TIMEOUT_S - 0.01) == ()
-    assert draining.released(10.0 + ACK_TIMEOUT_S) == (TASK,)
-    assert draining.deadline() is None
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
+    assert draining.next_release_time() == 10.0 + ACK_TIMEOUT_S
+    assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S - 0.01) == ()
+    assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S) == (TASK,)
+    assert draining.next_release_time() is None
 
 
 def test_task_is_released_immediately_without_gateways() -> None:
     draining = ConnectionDraining()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(1)
-    assert draining.released(10.0) == (TASK,)
+    assert draining.release_drained_tasks(10.0) == (TASK,)
 
 
 def test_recently_disconnected_gateway_still_delays_release() -> None:
     draining = two_gateways()
     draining.left(TWO, 9.0)
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
-    draining.acknowledge(ONE, AckRoutes(epoch=2))
-    assert draining.released(10.0) == ()
-    assert draining.deadline() == 9.0 + ACK_TIMEOUT_S
-    assert draining.released(9.0 + ACK_TIMEOUT_S) == (TASK,)
-    draining.check()
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
+    assert draining.release_drained_tasks(10.0) == ()
+    assert draining.next_release_time() == 9.0 + ACK_TIMEOUT_S
+    assert draining.release_drained_tasks(9.0 + ACK_TIMEOUT_S) == (TASK,)
+    draining.check_invariants()
 
 
 def test_reconnected_gateway_must_acknowledge_again() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=2))
-    draining.joined(TWO)
+        draining.record_route_table_ack(node, AckRoutes(epoch=2))
+    draining.on_gateway_connected(TWO)
     draining.left(TWO, 10.1)
-    draining.hold(OTHER, 10.2)
+    draining.defer_task_shutdown(OTHER, 10.2)
     draining.published(2)
-    assert OTHER not in draining.released(10.2)
-    draining.acknowledge(TWO, AckRoutes(epoch=2))
-    assert OTHER in {*draining.released(10.3)}
+    assert OTHER not in draining.release_drained_tasks(10.2)
+    draining.record_route_table_ack(TWO, AckRoutes(epoch=2))
+    assert OTHER in {*draining.release_drained_tasks(10.3)}
 
 
 def test_down_node_does_not_delay_release() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
-    draining.acknowledge(ONE, AckRoutes(epoch=2))
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
     draining.remove_gateway(TWO)
-    assert draining.released(10.0) == (TASK,)
+    assert draining.release_drained_tasks(10.0) == (TASK,)
 
 
 def test_new_leader_waits_for_gateways_of_known_nodes() -> None:
     draining = ConnectionDraining()
-    draining.await_nodes((ONE, TWO), 10.0)
-    draining.hold(TASK, 10.0)
+    draining.expect_gateways((ONE, TWO), 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(0)
-    draining.joined(ONE)
-    draining.acknowledge(ONE, AckRoutes(epoch=0))
-    assert draining.released(10.0 + ACK_TIMEOUT_S) == (), (
+    draining.on_gateway_connected(ONE)
+    draining.record_route_table_ack(ONE, AckRoutes(epoch=0))
+    assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S) == (), (
         "the other node's data plane may still use the old leader's table"
     )
-    draining.joined(TWO)
-    draining.acknowledge(TWO, AckRoutes(epoch=0))
-    assert draining.released(10.0 + ACK_TIMEOUT_S) == (TASK,)
+    draining.on_gateway_connected(TWO)
+    draining.record_route_table_ack(TWO, AckRoutes(epoch=0))
+    assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S) == (TASK,)
 
 
 def test_new_leader_stops_waiting_for_gateway_that_never_connects() -> None:
     draining = ConnectionDraining()
-    draining.hold(TASK, 10.0)  # a leader loads tasks before nodes
-    draining.await_nodes((ONE,), 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)  # a leader loads tasks before nodes
+    draining.expect_gateways((ONE,), 10.0)
     draining.published(0)
-    assert draining.deadline() == 10.0 + LEADER_DISCOVERY_S
-    assert draining.released(10.0 + LEADER_DISCOVERY_S) == (TASK,)
-    draining.hold(OTHER, 11.0 + LEADER_DISCOVERY_S)
+    assert draining.next_release_time() == 10.0 + LEADER_DISCOVERY_S
+    assert draining.release_drained_tasks(10.0 + LEADER_DISCOVERY_S) == (TASK,)
+    draining.defer_task_shutdown(OTHER, 11.0 + LEADER_DISCOVERY_S)
     draining.published(1)
-    assert draining.released(11.0 + LEADER_DISCOVERY_S) == (OTHER,)
+    assert draining.release_drained_tasks(11.0 + LEADER_DISCOVERY_S) == (OTHER,)
 
 
 def test_open_connections_get_port_drain_time() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0, drain_s=5.0)
+    draining.defer_task_shutdown(TASK, 10.0, drain_s=5.0)
     draining.published(2)
     for node, count in ((ONE, 0), (TWO, 3)):
-        draining.acknowledge(node, AckRoutes(epoch=2, connections={TASK: count}))
-    assert draining.released(10.5) == ()
-    assert draining.deadline() == 15.5
-    draining.acknowledge(TWO, AckRoutes(epoch=2, connections={TASK: 0}))
-    assert draining.released(11.0) == (TASK,)
+        draining.record_route_table_ack(node, AckRoutes(epoch=2, connections={TASK: count}))
+    assert draining.release_drained_tasks(10.5) == ()
+    assert draining.next_release_time() == 15.5
+    draining.record_route_table_ack(TWO, AckRoutes(epoch=2, connections={TASK: 0}))
+    assert draining.release_drained_tasks(11.0) == (TASK,)
 
 
 def test_task_is_released_after_drain_time_despite_open_connections() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0, drain_s=5.0)
+    draining.defer_task_shutdown(TASK, 10.0, drain_s=5.0)
     draining.published(2)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=2, connections={TASK: 3}))
-    assert draining.released(10.0) == ()
-    assert draining.released(15.0) == (TASK,)
+        draining.record_route_table_ack(node, AckRoutes(epoch=2, connections={TASK: 3}))
+    assert draining.release_drained_tasks(10.0) == ()
+    assert draining.release_drained_tasks(15.0) == (TASK,)
 
 
 def test_open_connections_do_not_delay_release_without_drain_time() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
+    draining.defer_task_shutdown(TASK, 10.0)
     draining.published(2)
     for node in (ONE, TWO):
-        draining.acknowledge(node, AckRoutes(epoch=2, connections={TASK: 3}))
-    assert draining.released(10.0) == (TASK,)
+        draining.record_route_table_ack(node, AckRoutes(epoch=2, connections={TASK: 3}))
+    assert draining.release_drained_tasks(10.0) == (TASK,)
 
 
 def test_held_task_appears_running_until_released() -> None:
     draining = ConnectionDraining()
-    draining.hold(TASK, 10.0)
-    assert draining.agent_view(stopping_task()).desired_state is TaskState.RUNNING
-    assert draining.agent_view(stopping_task(OTHER)).desired_state is TaskState.SHUTDOWN
+    draining.defer_task_shutdown(TASK, 10.0)
+    assert draining.get_task_for_agent(stopping_task()).desired_state is TaskState.RUNNING
+    assert draining.get_task_for_agent(stopping_task(OTHER)).desired_state is TaskState.SHUTDOWN
     draining.published(1)
-    draining.released(10.0)
-    assert draining.agent_view(stopping_task()).desired_state is TaskState.SHUTDOWN
+    draining.release_drained_tasks(10.0)
+    assert draining.get_task_for_agent(stopping_task()).desired_state is TaskState.SHUTDOWN
 
 
 def test_exited_task_is_no_longer_held() -> None:
     draining = two_gateways()
-    draining.hold(TASK, 10.0)
-    draining.drop(TASK)
-    assert not draining.holds(TASK)
-    assert draining.deadline() is None
+    draining.defer_task_shutdown(TASK, 10.0)
+    draining.remove_task(TASK)
+    assert not draining.is_shutdown_deferred(TASK)
+    assert draining.next_release_time() is None

@@ -9,8 +9,8 @@ from swarmbus.dispatcher.core.sessions.exec_broker import (
     EXEC_SESSIONS_MAX,
     ExecBroker,
     User,
-    cause_of,
-    is_recorded,
+    describe_exec_action,
+    is_audited_action,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from swarmbus.kit.messages.exec import (
@@ -86,16 +86,16 @@ def test_exec_session_count_is_limited() -> None:
 
 def test_input_is_accepted_once_in_order_and_only_from_owner() -> None:
     broker, _ = started_session()
-    assert broker.is_new(ALICE, exec_input(1))
+    assert broker.is_new_input(ALICE, exec_input(1))
     broker.apply_input(exec_input(1))
-    assert not broker.is_new(ALICE, exec_input(1)), "repeated input must be ignored"
-    assert broker.is_new(ALICE, exec_input(2))
+    assert not broker.is_new_input(ALICE, exec_input(1)), "repeated input must be ignored"
+    assert broker.is_new_input(ALICE, exec_input(2))
     with pytest.raises(InvalidArgument, match="must be at most 2"):
-        broker.is_new(ALICE, exec_input(3))
+        broker.is_new_input(ALICE, exec_input(3))
     with pytest.raises(InvalidArgument, match="longer"):
-        broker.is_new(ALICE, exec_input(2, b"a" * (CHUNK_BYTES_MAX + 1)))
+        broker.is_new_input(ALICE, exec_input(2, b"a" * (CHUNK_BYTES_MAX + 1)))
     with pytest.raises(NotFound):
-        broker.is_new(BOB, exec_input(2))
+        broker.is_new_input(BOB, exec_input(2))
 
 
 def test_other_node_cannot_read_or_write_session() -> None:
@@ -116,7 +116,7 @@ def test_finished_session_rejects_data_and_sends_no_close_request() -> None:
     with pytest.raises(NotFound):
         broker.apply_output(task.node_id, ExecOutput(conversation_id=EXEC_ID))
     with pytest.raises(NotFound):
-        broker.is_new(ALICE, exec_input(1))
+        broker.is_new_input(ALICE, exec_input(1))
     assert broker.end(EXEC_ID) is None
     assert len(broker) == 0
 
@@ -141,14 +141,14 @@ def test_node_disconnect_closes_its_sessions_once() -> None:
 
 def test_exec_event_omits_environment_and_is_truncated() -> None:
     act = RunCommand(argv=("sh", "-c", "echo hi"), env=("TOKEN=secret",), user="root", terminal=True)
-    assert cause_of(act) == "exec: runs sh -c 'echo hi' as root in a terminal"
-    assert len(cause_of(RunCommand(argv=("x" * 1000,)))) == CAUSE_LENGTH_MAX
+    assert describe_exec_action(act) == "exec: runs sh -c 'echo hi' as root in a terminal"
+    assert len(describe_exec_action(RunCommand(argv=("x" * 1000,)))) == CAUSE_LENGTH_MAX
     acts: tuple[Act, ...] = (Attach(input=True), ReadFiles(path="/a"), WriteFiles(path="/a"), ForwardPort(port="web"))
-    assert [cause_of(act) for act in acts] == [
+    assert [describe_exec_action(act) for act in acts] == [
         "exec: attaches with input",
         "exec: copies files from /a",
         "exec: copies files to /a",
         "exec: connects to port web",
     ]
-    assert all(map(is_recorded, acts))
-    assert not is_recorded(Measure())
+    assert all(map(is_audited_action, acts))
+    assert not is_audited_action(Measure())

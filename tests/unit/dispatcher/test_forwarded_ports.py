@@ -12,7 +12,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.overlay import OverlayNode, OverlayTask, WatchOverlays
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig, ClusterSpec, NetworkingConfig
-from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
     Endpoint,
@@ -36,8 +36,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Transaction, create, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Transaction, build_update_op, create
 
 NODE, NETWORK, SERVICE, ADDRESS = NodeId("n1"), NetworkId("back"), ServiceId("web"), "10.0.0.5"
 PORTS = (
@@ -58,7 +58,7 @@ def build_tables(
     container_id: str = "",
 ) -> tuple[OverlayNode | None, OverlayTask | None, Backend]:
     """Return the table entries for a node and its single task, which publishes port 8080."""
-    state = State()
+    state = StoreState()
     task_spec = TaskSpec(networks=(NetworkAttachmentConfig(target=NETWORK),))
     named = Annotations(name="web")
     spec = ClusterSpec(
@@ -69,7 +69,9 @@ def build_tables(
         Network(id=NETWORK, spec=NetworkSpec(annotations=Annotations(name="b"), driver=DriverConfig(name=driver))),
         Node(id=NODE, status=NodeStatus(addr="192.0.2.1", state=NodeState.READY)),
         Service(id=SERVICE, spec=ServiceSpec(annotations=named, task=task_spec), endpoint=Endpoint(ports=PORTS)),
-        SpecVersion(id=spec_version_id(SERVICE, 1), service_id=SERVICE, version=1, annotations=named, task=task_spec),
+        SpecVersion(
+            id=build_spec_version_id(SERVICE, 1), service_id=SERVICE, version=1, annotations=named, task=task_spec
+        ),
         Task(
             id=TaskId("t1"),
             service_id=SERVICE,
@@ -88,11 +90,11 @@ def build_tables(
     overlays = OverlayTableBuilder(state)
     overlays.set_tunnel_endpoint(state, NODE, tunnel_endpoint)
     overlays.refresh(state)
-    table = overlays.full(frozenset({NETWORK, GATEWAY_NETWORK}))
+    table = overlays.build_full_table(frozenset({NETWORK, GATEWAY_NETWORK}))
     routes = RouteTableBuilder(state)
-    routes.mesh_opened(state, NODE, 4240)
+    routes.record_gateway_mesh_port(state, NODE, 4240)
     routes.refresh(state)
-    (backend,) = next(route.backends for route in routes.full().routes if route.published_port == 8080)
+    (backend,) = next(route.backends for route in routes.build_full_table().routes if route.published_port == 8080)
     return next(iter(table.nodes), None), next(iter(table.tasks), None), backend
 
 
@@ -131,7 +133,7 @@ def test_unencrypted_route_is_direct_unless_task_address_is_private() -> None:
 
 
 def test_tunnel_key_must_be_unique_among_live_nodes() -> None:
-    state, other = State(), NodeId("n2")
+    state, other = StoreState(), NodeId("n2")
     nodes = tuple(Node(id=each, status=NodeStatus(addr="192.0.2.1", state=NodeState.READY)) for each in (NODE, other))
     state.apply(Transaction(client="t", sequence=1, at=1.0, ops=tuple(map(create, nodes))))
     overlays = OverlayTableBuilder(state)
@@ -139,7 +141,7 @@ def test_tunnel_key_must_be_unique_among_live_nodes() -> None:
     with pytest.raises(InvalidArgument, match="another node"):
         overlays.set_tunnel_endpoint(state, other, IN_KERNEL)
     gone = replace(state.nodes[NODE], status=NodeStatus(addr="192.0.2.1", state=NodeState.DOWN))
-    state.apply(Transaction(client="t", sequence=2, at=2.0, ops=(update(gone),)))
+    state.apply(Transaction(client="t", sequence=2, at=2.0, ops=(build_update_op(gone),)))
     overlays.set_tunnel_endpoint(state, other, IN_KERNEL)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.sessions.acme_routes import front_routes
+from swarmbus.dispatcher.core.sessions.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import ClusterId, ServiceId
@@ -17,9 +17,9 @@ from swarmbus.kit.model.specs import (
     PortConfig,
     ServiceSpec,
 )
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF
-from swarmbus.kit.state.transaction import Op, Transaction, create, remove, update
+from swarmbus.kit.state.transaction import Op, Transaction, build_remove_op, build_update_op, create
 
 
 def auto(*hosts: str, **more: object) -> IngressConfig:
@@ -35,7 +35,7 @@ def route(service: str, port: int, ingress: IngressConfig) -> Route:
 
 
 def redirects(*routes: Route) -> dict[str, tuple[tuple[str, ...], int]]:
-    fronts = front_routes(routes)
+    fronts = build_port_80_routes(routes)
     assert all(front.key == key and not front.backends for key, front in fronts.items())
     return {key: (front.ingress.http.hosts, front.redirect_port) for key, front in fronts.items() if front.ingress.http}
 
@@ -49,9 +49,9 @@ def test_port_80_redirects_to_tls_port() -> None:
 
 
 def test_front_is_uncertified_until_certificate_exists() -> None:
-    (front,) = front_routes((SHOP,)).values()
+    (front,) = build_port_80_routes((SHOP,)).values()
     assert front.is_uncertified
-    (front,) = front_routes((replace(SHOP, certificate=b"chain"),)).values()
+    (front,) = build_port_80_routes((replace(SHOP, certificate=b"chain"),)).values()
     assert not front.is_uncertified
 
 
@@ -82,7 +82,7 @@ def test_claimed_host_does_not_remove_front_for_other_hosts() -> None:
 
 def test_front_copies_shared_settings_of_port_80() -> None:
     peer = route("other", 80, http("other.org", connections_max=7, idle_timeout_s=5.0))
-    front = front_routes((SHOP, peer))["80/tcp/shop/443"]
+    front = build_port_80_routes((SHOP, peer))["80/tcp/shop/443"]
     assert (front.ingress.connections_max, front.ingress.idle_timeout_s) == (7, 5.0)
     assert redirects(SHOP, route("blog", 443, auto("blog.org", connections_max=3))).keys() == {
         "80/tcp/blog/443",
@@ -100,23 +100,23 @@ class Table:
     """A route table builder, and the table of a gateway that applies every change."""
 
     def __init__(self) -> None:
-        self.state = State()
+        self.state = StoreState()
         self._write(create(Cluster(id=ClusterId("c"))))
         self.builder = RouteTableBuilder(self.state)
-        self.routes = {each.key: each for each in self.builder.full().routes}
+        self.routes = {each.key: each for each in self.builder.build_full_table().routes}
         self.challenges: dict[str, str] | None = None
 
     def write(self, op: Op, old: Object | None, new: Object | None) -> None:
         self._write(op)
         table = TABLE_OF[type(new or old)]  # type: ignore[arg-type]
-        self.builder.notice(self.state, Event(action=op.action, table=table, old=old, new=new))
+        self.builder.on_store_event(self.state, ObjectChangeEvent(action=op.action, table=table, old=old, new=new))
         change = self.builder.refresh(self.state)
         if change is not None:
             for key in change.removed:
                 del self.routes[key]
             self.routes |= {each.key: each for each in change.routes}
             self.challenges = change.answers
-        assert self.routes == {each.key: each for each in self.builder.full().routes}
+        assert self.routes == {each.key: each for each in self.builder.build_full_table().routes}
 
     def _write(self, op: Op) -> None:
         result, _ = self.state.apply(Transaction(client="t", sequence=self.state.version + 1, at=1.0, ops=(op,)))
@@ -130,12 +130,12 @@ def test_fronts_are_updated_when_other_services_change_ports() -> None:
     assert table.routes.keys() == {"443/tcp/shop", "80/tcp/shop/443"}
     table.write(create(plain), None, plain)
     assert table.routes.keys() == {"443/tcp/shop", "80/tcp/plain"}
-    table.write(remove(table.state.services[plain.id]), plain, None)
+    table.write(build_remove_op(table.state.services[plain.id]), plain, None)
     assert table.routes.keys() == {"443/tcp/shop", "80/tcp/shop/443"}
     own = replace(shop, endpoint=service("shop", 80, http("shop.org")).endpoint)
-    table.write(update(own, base=table.state.services[shop.id].meta.version), shop, own)
+    table.write(build_update_op(own, base=table.state.services[shop.id].meta.version), shop, own)
     assert table.routes.keys() == {"80/tcp/shop"}, "the service's own port must replace the redirect"
-    table.write(remove(table.state.services[shop.id]), own, None)
+    table.write(build_remove_op(table.state.services[shop.id]), own, None)
     assert table.routes == {}
 
 
@@ -145,9 +145,9 @@ def test_gateways_receive_acme_challenge_responses() -> None:
     assert cluster is not None
     order = CertificateOrder(secret="shop.org", names=("shop.org",), answers={"/.well-known/acme-challenge/a": "a.b"})
     with_order = replace(cluster, certificate_orders=(order,))
-    table.write(update(with_order), cluster, with_order)
-    assert table.challenges == order.answers == table.builder.full().answers
+    table.write(build_update_op(with_order), cluster, with_order)
+    assert table.challenges == order.answers == table.builder.build_full_table().answers
     done = table.state.cluster
     assert done is not None
-    table.write(update(replace(done, certificate_orders=())), done, cluster)
+    table.write(build_update_op(replace(done, certificate_orders=())), done, cluster)
     assert table.challenges == {}

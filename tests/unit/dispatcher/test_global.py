@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Meta
 from swarmbus.kit.model.specs import ContainerSpec, Global, NodeSpec, Placement, RestartPolicy, TaskSpec, UpdateConfig
@@ -19,7 +19,7 @@ from swarmbus.kit.model.states import (
     UpdateOrder,
     UpdateState,
 )
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -75,10 +75,10 @@ def test_update_skips_paused_node_until_activated() -> None:
     swarm = swarm_with()
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.PAUSE))
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert {task.node_id: task.spec_version for task in swarm.running()} == {"n1": 1, "n2": 2, "n3": 2}
     swarm.change_node("n1", spec=NodeSpec())
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert {task.node_id: task.spec_version for task in swarm.running()} == {"n1": 2, "n2": 2, "n3": 2}
 
 
@@ -86,10 +86,10 @@ def test_failure_on_skipped_node_does_not_roll_back_update() -> None:
     swarm = swarm_with(update=UpdateConfig(failure_action=FailureAction.ROLLBACK), restart=RestartPolicy(delay_s=1))
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.PAUSE))
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     swarm.behavior = lambda task: TaskState.FAILED if task.node_id == "n1" else None
     swarm.change_node("n1", spec=NodeSpec())
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert {task.node_id: task.spec_version for task in swarm.running()} == {"n2": 2, "n3": 2}
     assert swarm.service().spec_version == 2
 
@@ -123,7 +123,7 @@ def test_node_gets_new_task_after_power_loss(condition: RestartCondition) -> Non
 def test_task_of_removed_node_is_deleted() -> None:
     swarm = swarm_with()
     swarm.responsive_nodes.discard("n1")
-    swarm.write(remove(swarm.state.nodes["n1"]))  # type: ignore[index]
+    swarm.write(build_remove_op(swarm.state.nodes["n1"]))  # type: ignore[index]
     swarm.settle()
     assert {task.node_id for task in swarm.tasks()} == {"n2", "n3"}
 
@@ -134,10 +134,10 @@ def test_task_of_removed_node_is_deleted() -> None:
 def test_failed_task_restarts_on_its_node_according_to_policy(condition: RestartCondition, runs: int) -> None:
     swarm = swarm_with(restart=RestartPolicy(condition=condition, delay_s=0))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running()) == runs
     swarm.become_leader()
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running()) == runs
 
 
@@ -147,16 +147,16 @@ def test_services_on_same_node_follow_own_restart_policies() -> None:
     swarm.settle()
     for name in ("web", "other"):
         swarm.end_task(swarm.running(name)[0], TaskState.FAILED)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.ACTIVE, desired_role=Role.MANAGER))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert (len(swarm.running("web")), len(swarm.running("other"))) == (0, 1)
 
 
 def test_update_replaces_task_on_every_node() -> None:
     swarm = swarm_with()
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"] * 3
     assert running_nodes(swarm) == ["n1", "n2", "n3"]
 
@@ -170,11 +170,11 @@ def test_update_with_narrower_constraints_stops_excluded_tasks_and_completes(ord
         placement=Placement(constraints=("node.hostname!=n2",)),
     )
     swarm.update_service("web", _replace(swarm.service().spec, task=narrower))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.COMPLETED
-    assert [(task.node_id, task.spec_version) for task in swarm.tasks(where=is_wanted)] == [("n1", 2), ("n3", 2)]
+    assert [(task.node_id, task.spec_version) for task in swarm.tasks(where=is_task_active)] == [("n1", 2), ("n3", 2)]
 
 
 def test_removing_service_removes_all_tasks() -> None:
@@ -187,7 +187,7 @@ def test_removing_service_removes_all_tasks() -> None:
 def test_deleted_task_is_recreated_on_its_node() -> None:
     swarm = swarm_with()
     task = swarm.running()[0]
-    swarm.write(remove(task))
+    swarm.write(build_remove_op(task))
     swarm.settle()
     assert running_nodes(swarm) == ["n1", "n2", "n3"]
     assert task.id not in {each.id for each in swarm.tasks()}
@@ -203,11 +203,11 @@ def test_new_leader_reconciles_global_services() -> None:
     swarm.remove_service("gone")
     swarm.change_node("n2", spec=NodeSpec(availability=Availability.DRAIN))
     swarm.responsive_nodes.discard(NodeId("n3"))
-    swarm.write(remove(swarm.state.nodes[NodeId("n3")]))
+    swarm.write(build_remove_op(swarm.state.nodes[NodeId("n3")]))
     failed = next(task for task in swarm.running() if task.node_id == "n4")
-    swarm.write(update(_replace(failed, status=_replace(failed.status, state=TaskState.FAILED))))
+    swarm.write(build_update_op(_replace(failed, status=_replace(failed.status, state=TaskState.FAILED))))
     swarm.become_leader()
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     assert running_nodes(swarm) == ["n1", "n4"]
     assert swarm.tasks("gone") == []
     assert {task.node_id for task in swarm.tasks()} <= {"n1", "n2", "n4"}

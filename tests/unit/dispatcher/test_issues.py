@@ -11,13 +11,13 @@ from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyz
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
-from swarmbus.kit.bus.node_key import new_key
+from swarmbus.kit.bus.node_key import generate_key
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import JobStatus, NodeCertificate, NodeStatus, SavedVolume, Secret
-from swarmbus.kit.model.security.certificates import ORDERED_FROM, validity_period
+from swarmbus.kit.model.security.certificates import ORDERED_FROM, parse_validity_period
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -37,8 +37,8 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.status.node_status_messages import restarting
-from swarmbus.kit.state.transaction import create, update
+from swarmbus.kit.model.status.node_status_messages import format_restarting_message
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.pki import Authority
 from tests.unit.dispatcher.test_volume_pinning import a_database
@@ -77,17 +77,17 @@ def test_failing_service_issue_has_start_time_and_failed_task() -> None:
         task = next(each for each in swarm.running() if each.slot == 1)
         swarm.end_task(task, TaskState.FAILED, error="task: non-zero exit (3)")
         first_failed_at = first_failed_at or swarm.now
-        swarm.pass_time(2)
+        swarm.advance_time(2)
         failed = task
         issue = only_issue(swarm)
-        swarm.pass_time(4)
+        swarm.advance_time(4)
     assert (issue.kind, issue.id, issue.name, issue.stack) == ("service", swarm.service().id, "web", "shop")
     assert issue.severity == "bad"
     assert issue.text == "service web runs 1 of 2 tasks: failed 3 times: exit code 3"
     assert issue.since == pytest.approx(first_failed_at, abs=1)
     assert issue.task == failed.id
     assert f"swarmctl logs {failed.id}" in issue.mend
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert issues(swarm) == (), "no log lines are expected once the task runs again"
 
 
@@ -99,11 +99,11 @@ def test_issue_refers_to_failed_task_in_any_replacement_state(state: TaskState) 
     for _ in range(3):
         (failed,) = swarm.running()
         swarm.end_task(failed, TaskState.FAILED, error="task: non-zero exit (3)")
-        swarm.pass_time(2)
+        swarm.advance_time(2)
     (failed,) = swarm.running()
     swarm.responsive_nodes.clear()
     swarm.end_task(failed, TaskState.FAILED, error="task: non-zero exit (3)")
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     (next_one,) = swarm.tasks(where=lambda task: task.desired_state is TaskState.RUNNING)
     swarm.end_task(next_one, state)
     swarm.settle(agents=False)
@@ -117,7 +117,7 @@ def test_failure_start_time_is_estimated_after_old_tasks_are_pruned() -> None:
     started_at = swarm.now
     for _ in range(20):
         swarm.end_task(swarm.running()[0], TaskState.FAILED, error="task: non-zero exit (3)")
-        swarm.pass_time(6)
+        swarm.advance_time(6)
     assert only_issue(swarm).since == pytest.approx(started_at, abs=10)
 
 
@@ -137,7 +137,7 @@ def test_task_that_takes_too_long_to_start_is_reported() -> None:
     swarm.create_service(a_service_spec(depends_on=(Dependency(service="db"),)))
     swarm.settle()
     assert issues(swarm) == ()
-    swarm.pass_time(700)
+    swarm.advance_time(700)
     issue = only_issue(swarm)
     assert issue.severity == "warn"
     assert "service db to exist" in issue.text
@@ -148,7 +148,7 @@ def test_task_that_is_not_restarted_is_reported() -> None:
     swarm.create_service(restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.settle()
     swarm.end_task(swarm.running()[0], TaskState.FAILED, error="task: non-zero exit (1)")
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert only_issue(swarm).text == "service web runs 0 of 1 task: exit code 1; it will not be restarted"
 
 
@@ -159,21 +159,23 @@ def test_rolled_back_update_is_reported_until_next_update() -> None:
     swarm.settle()
     swarm.set_image("web", "broken", config)
     while not (fresh := [task for task in swarm.running() if task.spec_version == 2]):
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     swarm.end_task(fresh[0], TaskState.FAILED, error="task: non-zero exit (1)")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     issue = only_issue(swarm)
     assert (issue.kind, issue.severity) == ("update", "warn")
     assert issue.text.startswith("service web: the last update was rolled back because web.1")
     assert issue.task == fresh[0].id
     swarm.set_image("web", "good", config)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert issues(swarm) == ()
 
 
 def test_down_node_is_reported_but_restarting_node_is_not() -> None:
     swarm = Swarm(2)
-    restarts = NodeStatus(state=NodeState.DISCONNECTED, message=restarting(swarm.now + 300), since=swarm.now)
+    restarts = NodeStatus(
+        state=NodeState.DISCONNECTED, message=format_restarting_message(swarm.now + 300), since=swarm.now
+    )
     swarm.change_node("n1", status=restarts)
     assert issues(swarm) == ()
     swarm.set_node_state("n2", NodeState.DOWN)
@@ -186,7 +188,7 @@ def test_down_node_is_reported_but_restarting_node_is_not() -> None:
 def test_service_with_unavailable_volume_has_one_issue_naming_node() -> None:
     swarm, pinned_node = a_database()
     swarm.set_node_state(pinned_node, NodeState.DOWN)
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     by_kind = {issue.kind: issue for issue in issues(swarm)}
     assert set(by_kind) == {"node", "service"}
     assert by_kind["service"].name == "db"
@@ -231,7 +233,7 @@ def create_backup_job(swarm: Swarm, *, saved_days_ago: float) -> None:
     swarm.create_service(a_service_spec("backup-data", mode=ReplicatedJob(schedule=schedule), task=task))
     job = swarm.service("backup-data")
     saved = (SavedVolume(id="1", at=swarm.now - saved_days_ago * DAY_S),)
-    swarm.write(update(replace(job, job_status=replace(job.job_status or JobStatus(), saved=saved))))
+    swarm.write(build_update_op(replace(job, job_status=replace(job.job_status or JobStatus(), saved=saved))))
 
 
 @pytest.mark.parametrize(("days", "is_late"), [(0.5, False), (3, True)])
@@ -249,22 +251,22 @@ def test_issues_are_sorted_by_severity_then_age() -> None:
     swarm = Swarm(3)
     create_backup_job(swarm, saved_days_ago=5)
     swarm.set_node_state("n2", NodeState.DOWN)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     swarm.set_node_state("n1", NodeState.DOWN)
     assert [(issue.severity, issue.name) for issue in issues(swarm)] == [("bad", "n2"), ("bad", "n1"), ("warn", "data")]
 
 
 def publish_website(swarm: Swarm, labels: dict[str, str]) -> float:
     """Publish a website, and return its certificate's expiry time."""
-    pem = Authority().issue(public_key=new_key().public, days=90)
+    pem = Authority().issue(public_key=generate_key().public, days=90)
     secret = SecretSpec(annotations=Annotations(name="shop", labels=labels), data=pem)
     swarm.write(create(Secret(id=SecretId("s"), spec=secret)))
     ingress = IngressConfig(tls_secret="shop", tls_auto=bool(labels), http=HttpConfig(hosts=("shop.example.org",)))
     port = PortConfig(target_port=80, published_port=443, ingress=ingress)
     service = swarm.create_service()
-    swarm.write(update(replace(service, spec=replace(service.spec, endpoint=EndpointSpec(ports=(port,))))))
+    swarm.write(build_update_op(replace(service, spec=replace(service.spec, endpoint=EndpointSpec(ports=(port,))))))
     swarm.settle()
-    return validity_period(pem)[1]
+    return parse_validity_period(pem)[1]
 
 
 @pytest.mark.parametrize("labels", [{}, {ORDERED_FROM: "https://ca.example.org"}])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.control.services import service_status
-from swarmbus.dispatcher.core.orchestrator.jobs import Jobs
+from swarmbus.dispatcher.core.control.services import compute_service_status
+from swarmbus.dispatcher.core.orchestrator.jobs import JobLoop
 from swarmbus.dispatcher.core.orchestrator.restart import JOBS_WAIT_S
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE
 from swarmbus.kit.model.ids import NodeId, TaskId
@@ -22,7 +22,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import Availability, DependencyCondition, NodeState, Overlap, RestartCondition, TaskState
-from swarmbus.kit.state.transaction import create, remove
+from swarmbus.kit.state.transaction import build_remove_op, create
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -50,7 +50,7 @@ def active_tasks(swarm: Swarm) -> list[Task]:
 def complete(swarm: Swarm, count: int | None = None) -> None:
     for task in running_tasks(swarm)[:count]:
         swarm.end_task(task, TaskState.COMPLETE)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
 
 
 def completed_count(swarm: Swarm) -> int:
@@ -69,13 +69,13 @@ def test_job_respects_max_concurrent_until_complete() -> None:
     assert sorted(task.slot for task in swarm.tasks()) == [1, 2, 3, 4, 5]
     assert {task.desired_state for task in swarm.tasks()} == {TaskState.COMPLETE}
     swarm.become_leader()
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
     assert len(swarm.tasks()) == 5, "a completed job must not create more tasks"
 
 
 def test_planning_large_job_yields_between_batches() -> None:
     swarm = job(3 * BATCH_SIZE, 3 * BATCH_SIZE)
-    slices = swarm.planning.loop(Jobs).plan(swarm.planning.pending, [swarm.service().id], swarm.now)
+    slices = swarm.planning.loop(JobLoop).plan(swarm.planning.pending, [swarm.service().id], swarm.now)
     assert len(list(slices)) == 1 + 3 + 3, "planning must yield before each batch of old and new tasks"
 
 
@@ -90,9 +90,9 @@ def test_next_task_starts_when_one_completes() -> None:
 def test_failed_task_is_retried_in_its_slot(condition: RestartCondition) -> None:
     swarm = job(1, 1, restart=RestartPolicy(condition=condition, delay_s=5))
     swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
-    swarm.pass_time(4.5)
+    swarm.advance_time(4.5)
     assert running_tasks(swarm) == []
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert [task.slot for task in running_tasks(swarm)] == [1]
     complete(swarm)
     assert completed_count(swarm) == 1
@@ -102,7 +102,7 @@ def test_failed_task_is_retried_in_its_slot(condition: RestartCondition) -> None
 def test_failed_slot_is_not_reused_when_restart_is_disabled() -> None:
     swarm = job(1, 3, restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     complete(swarm)
     complete(swarm)
     assert running_tasks(swarm) == []
@@ -113,7 +113,7 @@ def test_exhausted_slot_does_not_use_attempts_of_other_slots() -> None:
     swarm = job(2, 2, restart=RestartPolicy(max_attempts=1, delay_s=0))
     for slots_left in ([1, 2], [2], [2], []):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
         assert [task.slot for task in running_tasks(swarm)] == slots_left
 
 
@@ -121,17 +121,17 @@ def test_restart_attempts_are_counted_per_slot() -> None:
     swarm = job(1, 1, restart=RestartPolicy(max_attempts=2, delay_s=0))
     for _ in range(3):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert running_tasks(swarm) == []
     swarm.become_leader()
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
     assert running_tasks(swarm) == []
 
 
 def test_job_tasks_are_rescheduled_from_drained_node() -> None:
     swarm = job(2, 2)
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.DRAIN))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert {task.node_id for task in running_tasks(swarm)} == {"n2"}
     complete(swarm)
     assert completed_count(swarm) == 2
@@ -140,20 +140,20 @@ def test_job_tasks_are_rescheduled_from_drained_node() -> None:
 def test_job_tasks_are_rescheduled_when_down_node_does_not_return() -> None:
     swarm = job(2, 2)
     swarm.lose_node("n1")
-    swarm.pass_time(JOBS_WAIT_S - 1)
+    swarm.advance_time(JOBS_WAIT_S - 1)
     assert {task.node_id for task in active_tasks(swarm)} == {"n1", "n2"}
     swarm.become_leader()
-    swarm.pass_time(1.5)
+    swarm.advance_time(1.5)
     assert {task.node_id for task in active_tasks(swarm)} == {"n2"}
 
 
 def test_task_completed_on_paused_host_is_not_run_again() -> None:
     swarm = job(2, 2)
     swarm.lose_node("n1")
-    swarm.pass_time(JOBS_WAIT_S - 1)
+    swarm.advance_time(JOBS_WAIT_S - 1)
     swarm.set_node_state("n1", NodeState.READY)
     complete(swarm)
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
     assert (len(swarm.tasks()), completed_count(swarm)) == (2, 2)
 
 
@@ -165,15 +165,15 @@ def test_slot_completed_on_two_nodes_counts_once() -> None:
     (first,) = running_tasks(swarm)
     assert first.node_id is not None
     swarm.lose_node(first.node_id)
-    swarm.pass_time(JOBS_WAIT_S + 1)
+    swarm.advance_time(JOBS_WAIT_S + 1)
     (second,) = (task for task in running_tasks(swarm) if task.id != first.id)
     swarm.end_task(second, TaskState.COMPLETE)
     swarm.end_task(first, TaskState.COMPLETE)
     swarm.settle()
-    assert service_status(swarm.state, swarm.service()).completed == 1
+    assert compute_service_status(swarm.state, swarm.service()).completed == 1
     assert swarm.running("after") == []
     complete(swarm)
-    assert service_status(swarm.state, swarm.service()).completed == 2
+    assert compute_service_status(swarm.state, swarm.service()).completed == 2
     assert len(swarm.running("after")) == 1
 
 
@@ -185,11 +185,11 @@ def test_reschedule_is_immediate_after_drain_removal_or_wrong_clock(how: str) ->
         case "drained":
             swarm.change_node("n1", spec=NodeSpec(availability=Availability.DRAIN))
         case "removed":
-            swarm.write(remove(swarm.state.nodes[NodeId("n1")]))
+            swarm.write(build_remove_op(swarm.state.nodes[NodeId("n1")]))
         case _:
             status = swarm.state.nodes[NodeId("n1")].status
             swarm.change_node("n1", status=_replace(status, since=status.since + HOUR))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert {task.node_id for task in active_tasks(swarm)} == {"n2"}
 
 
@@ -204,7 +204,7 @@ def test_abandoned_task_that_completes_is_not_run_again(history: int) -> None:
     swarm.end_task(abandoned, TaskState.COMPLETE)
     swarm.settle()
     swarm.responsive_nodes.update(swarm.state.nodes)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert [(task.slot, task.node_id != abandoned.node_id) for task in running_tasks(swarm)] == [(2, True)]
     complete(swarm)
     assert (completed_count(swarm), running_tasks(swarm)) == (2, [])
@@ -214,7 +214,7 @@ def test_update_starts_new_run_and_stops_previous_run() -> None:
     swarm = job(2, 4)
     complete(swarm, 1)
     swarm.set_image("web", "v2")
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert swarm.images(running_tasks(swarm)) == ["v2", "v2"]
     assert {task.job_iteration for task in running_tasks(swarm)} == {1}
     while running_tasks(swarm):
@@ -226,7 +226,7 @@ def test_new_run_starts_after_previous_run_stops() -> None:
     swarm = job(2, 4)
     swarm.responsive_nodes.clear()
     swarm.set_image("web", "v2")
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     assert {task.desired_state for task in active_tasks(swarm)} == {TaskState.READY}
     swarm.responsive_nodes.update(swarm.state.nodes)
     swarm.settle()
@@ -238,7 +238,7 @@ def test_finished_runs_beyond_history_limit_are_deleted() -> None:
     for number in range(8):
         complete(swarm)
         swarm.set_image("web", f"v{number + 2}")
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert sorted(task.job_iteration for task in swarm.tasks()) == [4, 5, 6, 7, 8]
 
 
@@ -246,7 +246,7 @@ def test_job_restarts_are_limited_by_task_history() -> None:
     swarm = job(1, 1)
     for _ in range(12):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert len(swarm.tasks()) == 5
 
 
@@ -298,14 +298,14 @@ def test_global_job_desired_count_ignores_failed_attempts() -> None:
     for _ in range(4):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
         swarm.settle()
-    assert service_status(swarm.state, swarm.service()).desired == 3
+    assert compute_service_status(swarm.state, swarm.service()).desired == 3
 
 
 def test_global_job_task_completed_during_partition_is_not_run_again() -> None:
     swarm = global_job(2)
     (task,) = (task for task in running_tasks(swarm) if task.node_id == "n1")
     swarm.lose_node("n1")
-    swarm.pass_time(JOBS_WAIT_S + 1)
+    swarm.advance_time(JOBS_WAIT_S + 1)
     swarm.set_node_state("n1", NodeState.READY)
     swarm.settle()
     swarm.end_task(task, TaskState.COMPLETE)
@@ -313,7 +313,7 @@ def test_global_job_task_completed_during_partition_is_not_run_again() -> None:
     swarm.settle()
     assert [task.node_id for task in running_tasks(swarm)] == ["n2"]
     complete(swarm)
-    counts = service_status(swarm.state, swarm.service())
+    counts = compute_service_status(swarm.state, swarm.service())
     assert (counts.completed, counts.desired) == (2, 2)
 
 
@@ -346,7 +346,7 @@ def test_global_job_retries_failed_task_up_to_max_attempts() -> None:
     swarm = global_job(1, restart=RestartPolicy(max_attempts=1, delay_s=0))
     for _ in range(2):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert running_tasks(swarm) == []
     assert len(swarm.tasks()) == 2
 
@@ -379,7 +379,7 @@ def test_scheduled_job_runs_once_per_due_time() -> None:
     swarm = scheduled()
     assert swarm.tasks() == []
     for number in range(1, 4):
-        swarm.pass_time(HOUR)
+        swarm.advance_time(HOUR)
         assert current_run(swarm) == number
         assert len(running_tasks(swarm)) == 1
         complete(swarm)
@@ -389,11 +389,11 @@ def test_scheduled_job_runs_once_per_due_time() -> None:
 
 def test_due_run_starts_exactly_once_across_leader_changes() -> None:
     swarm = scheduled()
-    swarm.pass_time(HOUR - 60)
+    swarm.advance_time(HOUR - 60)
     assert current_run(swarm) == 1
     for _ in range(3):
         swarm.become_leader()
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert current_run(swarm) == 1
     assert len(swarm.tasks()) == 1
 
@@ -431,42 +431,42 @@ def test_run_missed_beyond_window_is_skipped() -> None:
     swarm.become_leader()
     swarm.settle()
     assert current_run(swarm) == 0
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
     assert current_run(swarm) == 1
 
 
 def test_schedule_continues_after_leader_with_clock_one_day_ahead() -> None:
     swarm = scheduled()
     swarm.now += 24 * HOUR
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     complete(swarm)
     assert current_run(swarm) == 1
     swarm.now -= 24 * HOUR
     swarm.become_leader()
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert current_run(swarm) == 1
     for number in (2, 3):
-        swarm.pass_time(HOUR)
+        swarm.advance_time(HOUR)
         complete(swarm)
         assert current_run(swarm) == number
 
 
 def test_overlap_forbid_waits_within_window_then_skips_run() -> None:
     swarm = scheduled(window=300)
-    swarm.pass_time(HOUR)
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
+    swarm.advance_time(HOUR)
     assert current_run(swarm) == 1
     complete(swarm)
     assert current_run(swarm) == 2, "two minutes late is within the window"
-    swarm.pass_time(HOUR + 600)
+    swarm.advance_time(HOUR + 600)
     complete(swarm)
     assert current_run(swarm) == 2
 
 
 def test_overlap_forbid_waits_for_all_completions_of_previous_run() -> None:
     swarm = scheduled(total=3)
-    swarm.pass_time(HOUR)
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
+    swarm.advance_time(HOUR)
     for completions in (1, 2):
         complete(swarm)
         assert (current_run(swarm), completed_count(swarm), len(running_tasks(swarm))) == (1, completions, 1)
@@ -476,23 +476,23 @@ def test_overlap_forbid_waits_for_all_completions_of_previous_run() -> None:
 
 def test_overlap_replace_stops_previous_run() -> None:
     swarm = scheduled(Overlap.REPLACE)
-    swarm.pass_time(HOUR)
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
+    swarm.advance_time(HOUR)
     assert current_run(swarm) == 2
     assert [task.job_iteration for task in running_tasks(swarm)] == [2]
 
 
 def test_overlap_allow_runs_concurrently() -> None:
     swarm = scheduled(Overlap.ALLOW)
-    swarm.pass_time(HOUR)
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
+    swarm.advance_time(HOUR)
     assert [task.job_iteration for task in running_tasks(swarm)] == [1, 2]
 
 
 def test_failed_task_is_retried_while_earlier_run_continues() -> None:
     swarm = scheduled(Overlap.ALLOW)
-    swarm.pass_time(HOUR)
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
+    swarm.advance_time(HOUR)
     swarm.end_task(running_tasks(swarm)[1], TaskState.FAILED)
     swarm.settle()
     assert [task.job_iteration for task in running_tasks(swarm)] == [1, 2]
@@ -500,10 +500,10 @@ def test_failed_task_is_retried_while_earlier_run_continues() -> None:
 
 def test_spec_change_applies_to_next_run_without_starting_one() -> None:
     swarm = scheduled()
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
     complete(swarm)
     swarm.set_image("web", "v2")
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert current_run(swarm) == 1
-    swarm.pass_time(HOUR)
+    swarm.advance_time(HOUR)
     assert swarm.images(running_tasks(swarm)) == ["v2"]

@@ -7,13 +7,13 @@ from collections.abc import Generator
 import pytest
 
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
-from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalMode
+from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
-from swarmbus.dispatcher.core.orchestrator.update import Update
-from swarmbus.dispatcher.core.planning.loop import Loop
-from swarmbus.dispatcher.core.planning.passes import DueKeys
-from swarmbus.dispatcher.core.planning.slots import SLOTS_PER_SPAN, Slots
+from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
+from swarmbus.dispatcher.core.planning.loop import ControlLoop
+from swarmbus.dispatcher.core.planning.passes import LoopWorkQueue
+from swarmbus.dispatcher.core.planning.slots import SLOTS_PER_SPAN, TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, run_to_completion
 from swarmbus.dispatcher.core.scheduler.pending_tasks import PendingTasks
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
@@ -31,12 +31,12 @@ def tasks_of(slots: int) -> dict[TaskId, Task]:
 
 
 def test_slot_index_splits_large_service_into_spans() -> None:
-    slots, tasks = Slots(), tasks_of(2 * SLOTS_PER_SPAN)
-    run_to_completion(slots.fill(tasks))
+    slots, tasks = TaskSlotIndex(), tasks_of(2 * SLOTS_PER_SPAN)
+    run_to_completion(slots.index_all_tasks(tasks))
     assert max(map(len, slots.of(WEB).values())) <= SLOTS_PER_SPAN
-    assert slots.ids(WEB, SLOTS_PER_SPAN + 1) == (f"{SLOTS_PER_SPAN + 1}",)
+    assert slots.get_task_ids(WEB, SLOTS_PER_SPAN + 1) == (f"{SLOTS_PER_SPAN + 1}",)
     for task in tasks.values():
-        slots.drop(task)
+        slots.remove_task(task)
     assert not slots.of(WEB)
 
 
@@ -51,7 +51,7 @@ def test_pending_tasks_of_large_service_are_ordered_by_slot() -> None:
 
 
 def test_newly_due_keys_precede_remaining_initial_keys() -> None:
-    due = DueKeys()
+    due = LoopWorkQueue()
     for first in reversed(range(0, 4 * BATCH_SIZE, BATCH_SIZE)):
         due.add_in_front([str(number) for number in range(first, first + BATCH_SIZE)])
     assert due.pop(BATCH_SIZE) == [str(number) for number in range(BATCH_SIZE)]
@@ -72,8 +72,8 @@ def test_reaper_loads_only_slots_with_history() -> None:
     assert len(run_to_completion(TaskReaper().load(swarm.planning.pending))) == 1
 
 
-@pytest.mark.parametrize("kind", [Allocator, Replicated, GlobalMode, Update])
-def test_loop_yields_before_each_service(kind: type[Loop]) -> None:
+@pytest.mark.parametrize("kind", [Allocator, Replicated, GlobalServiceLoop, RollingUpdateLoop])
+def test_loop_yields_before_each_service(kind: type[ControlLoop]) -> None:
     swarm = Swarm(2)
     for number in range(10):
         swarm.create_service(a_service_spec(f"web{number}"))

@@ -50,26 +50,26 @@ def test_pinned_volume_lists_its_slot_while_task_waits() -> None:
     drain(swarm, node)
     assert users_by_node(swarm) == {node: ("db.1",)}
     swarm.scale("db", 0)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert users_by_node(swarm) == {node: ("db.1",)}, "the volume must not appear unused"
 
 
 def test_unpinned_volume_lists_services_with_task_on_its_node() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", replicas=3))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert users_by_node(swarm) == {"n1": ("web",), "n2": ("web",), "n3": ("web",)}
     swarm.scale("web", 1)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert sorted(users_by_node(swarm).values()) == [(), (), ("web",)]
 
 
 def test_volume_of_scaled_down_slot_still_lists_slot() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume(source="pg-{{.Task.Slot}}.d", replicas=3))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     swarm.scale("db", 1)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [list(users_by_node(swarm, f"pg-{slot}.d").values()) for slot in (1, 2, 3)] == [
         [("db.1",)],
         [("db.2",)],
@@ -80,7 +80,7 @@ def test_volume_of_scaled_down_slot_still_lists_slot() -> None:
 def test_volume_with_node_template_name_counts_as_in_use() -> None:
     swarm = Swarm(1)
     swarm.create_service(with_volume("web", source="cache-{{.Node.Hostname}}"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     add_copies(swarm, "n1", key=VolumeKey(engine="", name="cache-n1"))
     assert users_by_node(swarm, "cache-n1") == {"n1": ("web",)}
     with pytest.raises(FailedPrecondition, match=r"volume cache-n1 on n1 is used by web\.1"):
@@ -93,7 +93,7 @@ def test_pinning_another_copy_moves_task_on_next_start() -> None:
     add_copies(swarm, other)
     reply = pin(swarm, other)
     assert [(each.service, each.slot, each.node, each.follows) for each in reply.others] == [("db", 1, node, True)]
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [str(task.node_id) for task in swarm.running("db")] == [node], "the running task was stopped"
     drain(swarm, node)
     assert [str(task.node_id) for task in swarm.running("db")] == [other]
@@ -106,7 +106,7 @@ def test_pinning_another_copy_unblocks_waiting_task() -> None:
     with pytest.raises(FailedPrecondition, match=f"node {other} has no volume 'data': it is on {node}"):
         pin(swarm, other)
     pin(swarm, other, force=True)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [str(task.node_id) for task in swarm.running("db")] == [other]
     assert pinned_volume(swarm).held.made_at > 0
 
@@ -115,8 +115,8 @@ def test_pin_resolves_volume_with_several_copies() -> None:
     swarm = Swarm(3)
     add_copies(swarm, "n1", "n2")
     swarm.create_service(with_volume())
-    swarm.pass_time(5)
-    assert swarm.state.pinned_volume(DATA) is None
+    swarm.advance_time(5)
+    assert swarm.state.find_pinned_volume(DATA) is None
     pin(swarm, "n2")
     swarm.update_service("db", with_volume(keep="yes"))
     drain(swarm, "n1")
@@ -127,7 +127,7 @@ def test_pin_resolves_volume_with_several_copies() -> None:
 def test_pin_reply_marks_services_that_disable_pinning() -> None:
     swarm = Swarm(2)
     swarm.create_service(with_volume("web", keep="no"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     [task] = swarm.running("web")
     other = "n1" if task.node_id == "n2" else "n2"
     assert [each.follows for each in pin(swarm, other, force=True).others] == [False]
@@ -143,7 +143,7 @@ def test_forced_pin_replaces_missing_volume_with_empty_one() -> None:
     with pytest.raises(FailedPrecondition, match=f"volume data is missing on node {node}"):
         pin(swarm, node)
     pin(swarm, node, force=True)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [str(task.node_id) for task in swarm.running("db")] == [node]
 
 
@@ -159,18 +159,18 @@ def test_volume_removal_is_rejected_when_in_use_but_not_when_task_waits() -> Non
 def test_volume_on_down_node_requires_force_and_tasks_are_rescheduled() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     with pytest.raises(FailedPrecondition, match="use --force"):
         volume_to_remove(swarm.state, RemoveLocalVolumeRequest(name="data", node=node))
     swarm.write(
         *abandon_volume(swarm.state, RemoveLocalVolumeRequest(name="data", node=node, force=True), swarm.now).ops
     )
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     [task] = [task for task in active_tasks(swarm) if task.node_id != node]
     assert task in swarm.running("db")
     swarm.set_node_state(node, NodeState.READY)
     swarm.responsive_nodes.add(NodeId(node))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert pinned_volume(swarm).node_id == task.node_id, "the pin moved to the returning copy"
     assert set(users_by_node(swarm)) == {node, str(task.node_id)}
 
@@ -215,20 +215,20 @@ def test_removing_node_with_last_copy_requires_force_and_reschedules_service() -
     ):
         drain_and_demote_node(swarm.state, NodeId(node), None)
     swarm.lose_node(node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     with pytest.raises(FailedPrecondition, match=rf"node {node} has the last copy of data \(db\.1\): use --force"):
         remove_node(swarm.state, RemoveNodeRequest(node_id=NodeId(node)), None, swarm.now)
     forced = RemoveNodeRequest(node_id=NodeId(node), force=True)
     swarm.write(*remove_node(swarm.state, forced, None, swarm.now).ops)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert len(swarm.running("db")) == 1
 
 
 def test_node_with_only_cache_volumes_is_removed_without_force() -> None:
     swarm = Swarm(2)
     swarm.create_service(with_volume("web", keep="no"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     node = NodeId(str(swarm.running("web")[0].node_id))
     swarm.lose_node(node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert remove_node(swarm.state, RemoveNodeRequest(node_id=node), None, swarm.now).ops

@@ -10,9 +10,9 @@ from swarmbus.kit.messages.logs import LogLine, LogOptions, LogRequest, LogSelec
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import LogStream, NodeState, TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import Action, remove
+from swarmbus.kit.state.transaction import Action, build_remove_op
 from tests.support.convergence import Swarm
 
 SUBSCRIPTION_ID = SubscriptionId("x")
@@ -89,15 +89,15 @@ def test_subscription_without_follow_finishes_when_all_nodes_are_done() -> None:
     assert not broker.is_finished(SUBSCRIPTION_ID)
     done(broker, "n3")
     assert broker.is_finished(SUBSCRIPTION_ID)
-    assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == ()
+    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ()
 
 
 def test_unavailable_node_is_reported_missing_without_blocking() -> None:
     swarm, broker = swarm_with(), LogBroker()
     swarm.set_node_state("n2", NodeState.DISCONNECTED)
     requests = broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
-    assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == ("n2",)
-    assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == (), "once"
+    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ("n2",)
+    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == (), "once"
     done(broker, "n1", "n3")
     assert broker.is_finished(SUBSCRIPTION_ID)
     assert len(requests) == 3, "the node may return while other nodes are still responding"
@@ -107,16 +107,16 @@ def test_unavailable_node_is_reported_missing_without_blocking() -> None:
 def test_node_that_leaves_or_fails_early_is_reported_missing(how: str) -> None:
     swarm, broker = swarm_with(), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
-    swarm.on_events.append(lambda events: [broker.notice(event) for event in events])
+    swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
     done(broker, "n1", "n3")
     if how == "stopped":
         swarm.set_node_state("n2", NodeState.DISCONNECTED)
     elif how == "removed":
-        swarm.write(remove(swarm.state.nodes[NodeId("n2")]))
+        swarm.write(build_remove_op(swarm.state.nodes[NodeId("n2")]))
     else:
         broker.publish(NodeId("n2"), PublishLogs(subscription_id=SUBSCRIPTION_ID, error="disk"))
     assert broker.is_finished(SUBSCRIPTION_ID)
-    assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == ("n2",)
+    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ("n2",)
 
 
 def test_unassigned_task_has_empty_log() -> None:
@@ -132,7 +132,7 @@ def test_follow_includes_new_tasks_and_stays_open() -> None:
     swarm, broker = swarm_with(1), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
     requests: list[tuple[NodeId, LogRequest]] = []
-    swarm.on_events.append(lambda events: requests.extend(a for e in events for a in broker.notice(e)))
+    swarm.on_events.append(lambda events: requests.extend(a for e in events for a in broker.on_store_event(e)))
     swarm.scale("web", 3)
     swarm.settle()
     new = {task.id for task in swarm.running() if task.slot > 1}
@@ -145,27 +145,27 @@ def test_follow_includes_new_tasks_and_stays_open() -> None:
 def test_reconnected_node_gets_no_request_for_deleted_tasks() -> None:
     swarm, broker = swarm_with(3), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
-    swarm.on_events.append(lambda events: [broker.notice(event) for event in events])
+    swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
     swarm.scale("web", 0)
     swarm.settle()
     assert not swarm.state.tasks
-    assert [broker.joined(node) for node in sorted(ALL)] == [[], [], []]
+    assert [broker.on_node_connected(node) for node in sorted(ALL)] == [[], [], []]
 
 
 def test_subscription_without_follow_ignores_new_tasks() -> None:
     swarm, broker = swarm_with(1), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
     task = swarm.running()[0]
-    event = Event(action=Action.CREATE, table=Table.TASK, old=None, new=task)
-    assert broker.notice(event) == []
+    event = ObjectChangeEvent(action=Action.CREATE, table=Table.TASK, old=None, new=task)
+    assert broker.on_store_event(event) == []
 
 
 def test_late_node_gets_request_only_for_its_own_tasks() -> None:
     swarm, broker = swarm_with(), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
-    (request,) = broker.joined(NodeId("n2"))
+    (request,) = broker.on_node_connected(NodeId("n2"))
     assert {swarm.state.tasks[task].node_id for task in request.task_ids} == {"n2"}
-    assert broker.joined(NodeId("stranger")) == []
+    assert broker.on_node_connected(NodeId("stranger")) == []
 
 
 def test_lines_are_accepted_only_from_queried_node_for_itself() -> None:
@@ -196,29 +196,29 @@ def test_unsubscribe_sends_close_requests_to_nodes() -> None:
 def test_logs_include_terminated_tasks() -> None:
     swarm, broker = swarm_with(1), LogBroker()
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     requests = broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
     assert sum(len(request.task_ids) for _, request in requests) == 2
 
 
 def test_follow_deduplicates_lines_and_ignores_node_restart() -> None:
     swarm, broker = swarm_with(), LogBroker()
-    swarm.on_events.append(lambda events: [broker.notice(event) for event in events])
+    swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True, tail=5))
     node = NodeId("n2")
     task = next(task for task in swarm.running() if task.node_id == node)
     lines = tuple(line(task, at=at) for at in (1.0, 2.0, 2.0, 3.0))
     assert broker.publish(node, PublishLogs(subscription_id=SUBSCRIPTION_ID, lines=lines[:2])) == lines[:2]
     swarm.set_node_state(node, NodeState.DISCONNECTED)
-    (request,) = broker.joined(node)
+    (request,) = broker.on_node_connected(node)
     assert (request.options.since, request.options.tail) == (2.0, -1)
     assert broker.publish(node, PublishLogs(subscription_id=SUBSCRIPTION_ID, lines=lines[1:])) == lines[2:]
-    assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == ()
+    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ()
 
 
 def test_follow_reports_down_node() -> None:
     swarm, broker = swarm_with(), LogBroker()
-    swarm.on_events.append(lambda events: [broker.notice(event) for event in events])
+    swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
     swarm.lose_node("n2")
-    assert broker.pop_missing(swarm.state, SUBSCRIPTION_ID) == ("n2",)
+    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ("n2",)

@@ -9,7 +9,7 @@ from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import UpdateState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 
@@ -19,10 +19,10 @@ def test_mixed_images_are_reported_unless_update_is_in_progress() -> None:
     service = swarm.create_service(a_service_spec(replicas=2, task=task))
     swarm.settle()
     for digit, each in zip("12", swarm.running(), strict=True):
-        swarm.write(update(replace(each, status=replace(each.status, message=f"started, image {digit * 12}"))))
+        swarm.write(build_update_op(replace(each, status=replace(each.status, message=f"started, image {digit * 12}"))))
     (finding,) = why(PendingState(swarm.state), "web", swarm.now).findings
     assert "shop:1 (111111111111) × 1" in finding.waits_for
     assert "--image" in finding.mend
     moving = replace(swarm.state.services[service.id], update_status=UpdateStatus(state=UpdateState.UPDATING))
-    swarm.write(update(moving))
+    swarm.write(build_update_op(moving))
     assert all("different" not in each.state for each in why(PendingState(swarm.state), "web", swarm.now).findings)

@@ -28,7 +28,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import EndpointMode, FailureAction, TaskState, UpdateState
-from swarmbus.kit.state.transaction import ConflictReason, remove, update
+from swarmbus.kit.state.transaction import ConflictReason, build_remove_op, build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -46,7 +46,7 @@ def set_pools(swarm: Swarm, *pools: str, size: int = 24) -> None:
     cluster = swarm.state.cluster
     assert cluster is not None
     networking = NetworkingConfig(default_address_pools=pools, subnet_size=size)
-    swarm.write(update(_replace(cluster, spec=_replace(cluster.spec, networking=networking))))
+    swarm.write(build_update_op(_replace(cluster, spec=_replace(cluster.spec, networking=networking))))
 
 
 def addresses(swarm: Swarm, name: str = "web") -> list[str]:
@@ -335,7 +335,7 @@ def test_released_addresses_are_not_reused_immediately() -> None:
     swarm.create_service(spec_on_networks("back"))
     swarm.settle()
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert [task.networks[0].addresses for task in swarm.running()] == [("10.0.0.4",)]
     assert not swarm.state.addresses.holders(NetworkId("id-back")) & {
         task.id for task in swarm.tasks() if task.status.state.terminal
@@ -392,7 +392,7 @@ def test_store_rejects_address_held_by_another_task() -> None:
     swarm.create_service(spec_on_networks("back", replicas=2))
     swarm.settle()
     one, other = swarm.running()
-    conflict = swarm.write(update(_replace(one, networks=other.networks))).conflict
+    conflict = swarm.write(build_update_op(_replace(one, networks=other.networks))).conflict
     assert conflict is not None
     assert conflict.reason is ConflictReason.ADDRESS
 
@@ -405,10 +405,10 @@ def test_address_is_released_when_its_write_is_rejected() -> None:
         for proposal in swarm.plan()[:]:
             if not any(task.networks for task in swarm.planning.pending.tasks.values()):
                 swarm.commit(proposal)
-    swarm.write(remove(swarm.tasks()[0]))
+    swarm.write(build_remove_op(swarm.tasks()[0]))
     swarm.settle()
     allocate = next(loop for loop in swarm.planning._loops if isinstance(loop, Allocator))
-    allocate.leases.check()
+    allocate.leases.check_invariants()
     assert allocate.leases.free(NetworkId("id-small")) == 4
     assert len(swarm.running()) == 1
 
@@ -421,7 +421,7 @@ def test_changing_networks_replaces_tasks() -> None:
     swarm.settle()
     original_ips = virtual_ips(swarm)
     swarm.update_service("web", spec_on_networks("id-front", "id-back", replicas=2))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert virtual_ips(swarm) == [*original_ips, "10.0.1.2"]
     assert all(len(task.networks) == 2 for task in swarm.running())
 
@@ -433,7 +433,7 @@ def test_network_in_use_cannot_be_removed() -> None:
     swarm.settle()
     with pytest.raises(FailedPrecondition, match="used by: web"):
         swarm.remove_network("back")
-    conflict = swarm.write(remove(swarm.state.networks[NetworkId("id-back")])).conflict
+    conflict = swarm.write(build_remove_op(swarm.state.networks[NetworkId("id-back")])).conflict
     assert conflict is not None
     assert conflict.reason is ConflictReason.REFERENCE
     swarm.remove_service("web")
@@ -450,14 +450,14 @@ def test_network_needed_for_rollback_cannot_be_removed_during_update() -> None:
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED
     swarm.update_service("web", _replace(a_service_spec("web", image="v2"), update=config))
-    conflict = swarm.write(remove(swarm.state.networks[NetworkId("id-back")])).conflict
+    conflict = swarm.write(build_remove_op(swarm.state.networks[NetworkId("id-back")])).conflict
     assert conflict is not None
     assert "service 'web' uses the network" in conflict.message
     swarm.settle()
     with pytest.raises(FailedPrecondition, match="used by: web"):
         swarm.remove_network("back")
     swarm.behavior = lambda task: None
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.ROLLBACK_COMPLETED

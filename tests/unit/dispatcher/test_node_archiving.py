@@ -15,7 +15,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import NodeCertificate
 from swarmbus.kit.model.specs import Annotations, Global, NodeSpec
 from swarmbus.kit.model.states import Availability, NodeState, Role, TaskState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_node
 
 _replace = msgspec.structs.replace
@@ -26,9 +26,9 @@ WEEK_S = 7 * 24 * 3600.0
 def apply_node_update(swarm: Swarm, name: str, node_update: NodeUpdate) -> None:
     """Write a node update as the leader does."""
     presence = NodeStatusLoop()
-    assert presence.apply_update(swarm.state, NodeId(name), node_update)
+    assert presence.queue_node_update(swarm.state, NodeId(name), node_update)
     for step in run_to_completion(presence.plan(swarm.planning.pending, [name], swarm.now)).steps:
-        swarm.write(*map(update, step.puts))
+        swarm.write(*map(build_update_op, step.puts))
 
 
 def archived(swarm: Swarm) -> list[str]:
@@ -41,10 +41,10 @@ def test_worker_is_archived_after_one_week_but_manager_is_not() -> None:
     swarm.change_node("n2", role=Role.MANAGER, spec=NodeSpec(desired_role=Role.MANAGER))
     swarm.lose_node("n1")
     swarm.lose_node("n2")
-    swarm.pass_time(WEEK_S - 1)
+    swarm.advance_time(WEEK_S - 1)
     assert archived(swarm) == []
     swarm.become_leader()
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert archived(swarm) == ["n1"]
 
 
@@ -55,7 +55,7 @@ def test_archived_node_is_restored_unchanged_when_it_returns() -> None:
     certificate = NodeCertificate(public_key=b"k" * 32, certificate=b"leaf", not_after=swarm.now + 1e9)
     swarm.change_node("n1", spec=spec, certificate=certificate)
     swarm.lose_node("n1")
-    swarm.pass_time(WEEK_S)
+    swarm.advance_time(WEEK_S)
     assert archived(swarm) == ["n1"]
     apply_node_update(swarm, "n1", NodeUpdate(state=NodeState.READY))
     node = swarm.state.nodes[N1]
@@ -73,7 +73,7 @@ def test_archived_node_is_restored_unchanged_when_it_returns() -> None:
 def test_repeated_down_status_leaves_node_archived() -> None:
     swarm = Swarm(1)
     swarm.lose_node("n1")
-    swarm.pass_time(WEEK_S)
+    swarm.advance_time(WEEK_S)
     apply_node_update(swarm, "n1", NodeUpdate(state=NodeState.DOWN, message="said again"))
     assert archived(swarm) == ["n1"]
 
@@ -84,7 +84,7 @@ def test_early_archiving_orphans_tasks() -> None:
     swarm.create_service(replicas=4)
     swarm.settle()
     swarm.lose_node("n1")
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     states = {task.status.state for task in swarm.tasks() if task.node_id == "n1"}
     assert states == {TaskState.ORPHANED}
     assert len(swarm.running()) == 4
@@ -94,7 +94,7 @@ def test_scheduler_does_not_count_archived_node() -> None:
     """This holds both for the leader that archived the node and for a new leader."""
     swarm = Swarm(1)
     swarm.lose_node("n1")
-    swarm.pass_time(WEEK_S)
+    swarm.advance_time(WEEK_S)
     swarm.add_node("n2", spec=NodeSpec(availability=Availability.PAUSE))
     swarm.create_service()
     for _ in range(2):
@@ -110,10 +110,10 @@ def test_scheduler_does_not_count_archived_node() -> None:
 def test_archived_nodes_are_listed_on_request_and_yield_hostname() -> None:
     swarm = Swarm(1)
     swarm.lose_node("n1")
-    swarm.pass_time(WEEK_S)
+    swarm.advance_time(WEEK_S)
     assert find_node(swarm.state, "n1").id == "n1"
     description = a_node("n1").description
-    swarm.write(update(_replace(swarm.state.nodes[N1], description=_replace(description, hostname="host"))))
+    swarm.write(build_update_op(_replace(swarm.state.nodes[N1], description=_replace(description, hostname="host"))))
     swarm.add_node("n2", description=_replace(description, hostname="host"))
     assert find_node(swarm.state, "host").id == "n2"
     assert [node.id for node in list_nodes(swarm.state, Filters())] == ["n2"]
@@ -123,7 +123,7 @@ def test_archived_nodes_are_listed_on_request_and_yield_hostname() -> None:
 def test_why_reports_archived_node() -> None:
     swarm = Swarm(1)
     swarm.lose_node("n1")
-    swarm.pass_time(WEEK_S)
+    swarm.advance_time(WEEK_S)
     assert why(swarm.planning.pending, "n1", swarm.now).findings[0].state == "archived, active"
 
 
@@ -131,13 +131,13 @@ def test_node_is_unarchived_after_promotion_or_longer_period() -> None:
     swarm = Swarm(2)
     swarm.lose_node("n1")
     swarm.lose_node("n2")
-    swarm.pass_time(WEEK_S)
+    swarm.advance_time(WEEK_S)
     assert archived(swarm) == ["n1", "n2"]
     swarm.change_node("n1", spec=NodeSpec(desired_role=Role.MANAGER))
     swarm.settle()
     assert archived(swarm) == ["n2"]
     swarm.set_orchestration(archive_nodes_after_s=0)
-    swarm.pass_time(10 * WEEK_S)
+    swarm.advance_time(10 * WEEK_S)
     assert archived(swarm) == []
 
 
@@ -150,10 +150,10 @@ def test_long_down_worker_is_removed_and_revoked_when_configured() -> None:
     swarm.change_node("n2", role=Role.MANAGER, spec=NodeSpec(desired_role=Role.MANAGER))
     swarm.lose_node("n1")
     swarm.lose_node("n2")
-    swarm.pass_time(2 * WEEK_S - 1)
+    swarm.advance_time(2 * WEEK_S - 1)
     assert archived(swarm) == ["n1"]
     swarm.become_leader()
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert sorted(swarm.state.nodes) == ["n2", "n3"], "a manager must not be removed"
     assert swarm.state.cluster is not None
     assert [each.public_key for each in swarm.state.cluster.revoked] == [b"k" * 32]
@@ -168,7 +168,7 @@ def test_bulk_node_removal_revokes_every_node() -> None:
         swarm.add_node(f"m{number}", certificate=NodeCertificate(public_key=key, not_after=swarm.now + 1e9))
         swarm.lose_node(f"m{number}")
     swarm.set_orchestration(ghost_nodes_after_s=60)
-    swarm.pass_time(61)
+    swarm.advance_time(61)
     assert not swarm.state.nodes
     assert swarm.state.cluster is not None
     assert len({each.public_key for each in swarm.state.cluster.revoked}) == count
@@ -178,7 +178,7 @@ def test_node_returning_in_time_is_neither_archived_nor_removed() -> None:
     swarm = Swarm(2)
     swarm.set_orchestration(archive_nodes_after_s=3600, ghost_nodes_after_s=7200)
     swarm.lose_node("n1")
-    swarm.pass_time(3000)
+    swarm.advance_time(3000)
     swarm.set_node_state("n1", NodeState.READY)
-    swarm.pass_time(10_000)
+    swarm.advance_time(10_000)
     assert (archived(swarm), len(swarm.state.nodes)) == ([], 2)

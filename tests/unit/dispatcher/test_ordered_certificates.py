@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.diagnosis.why import why
-from swarmbus.dispatcher.core.control.secrets_configs import create_payload
+from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.secret_rotation import SECRETS
@@ -14,9 +14,9 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, ServiceId
-from swarmbus.kit.model.networking.ingress import ordered_certificates
+from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.objects import AcmeAccount, CertificateOrder, Cluster
-from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, order_bytes
+from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, max_acme_order_bytes
 from swarmbus.kit.model.specs import (
     Annotations,
     EndpointSpec,
@@ -28,7 +28,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.state.redaction import redact_cluster
 from swarmbus.kit.state.tables import encode_object
-from swarmbus.kit.state.transaction import create, update
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.pki import web_certificate
 
@@ -48,7 +48,9 @@ def swarm_with(acme: AcmeConfig) -> Swarm:
     cluster = swarm.state.cluster
     spec = ClusterSpec(acme=acme)
     swarm.write(
-        create(Cluster(id=ClusterId("c"), spec=spec)) if cluster is None else update(replace(cluster, spec=spec))
+        create(Cluster(id=ClusterId("c"), spec=spec))
+        if cluster is None
+        else build_update_op(replace(cluster, spec=spec))
     )
     return swarm
 
@@ -56,7 +58,7 @@ def swarm_with(acme: AcmeConfig) -> Swarm:
 def store_order(swarm: Swarm, order: CertificateOrder | None, acme: AcmeConfig = ACME) -> None:
     assert swarm.state.cluster is not None
     orders = () if order is None else (order,)
-    swarm.write(update(replace(swarm.state.cluster, certificate_orders=orders, spec=ClusterSpec(acme=acme))))
+    swarm.write(build_update_op(replace(swarm.state.cluster, certificate_orders=orders, spec=ClusterSpec(acme=acme))))
 
 
 def certificates(swarm: Swarm) -> list[tuple[str, str, str]]:
@@ -102,11 +104,13 @@ def test_pending_orders_cannot_fill_cluster_object() -> None:
             errors.append(str(error))
     assert 0 < len(errors) < 40
     assert all("would leave certificate orders pending for" in error for error in errors)
-    assert 100_000 < sum(map(order_bytes, wanted_names(swarm))) <= ORDERS_BYTES_MAX // 2
+    assert 100_000 < sum(map(max_acme_order_bytes, wanted_names(swarm))) <= ORDERS_BYTES_MAX // 2
 
 
 def wanted_names(swarm: Swarm) -> list[frozenset[str]]:
-    return [names for service in swarm.state.services.values() for names in ordered_certificates(service.spec).values()]
+    return [
+        names for service in swarm.state.services.values() for names in get_acme_hosts_by_secret(service.spec).values()
+    ]
 
 
 def test_existing_service_can_be_updated_after_acme_server_is_unset() -> None:
@@ -130,7 +134,7 @@ def test_why_shows_acme_error_until_certificate_is_issued() -> None:
     assert "no A record" in waits_for
     assert "the next attempt is at" in remedy
     spec = SecretSpec(annotations=Annotations(name=HOST), data=web_certificate(HOST))
-    swarm.write(*create_payload(swarm.state, SECRETS, spec, "", "secret").ops)
+    swarm.write(*create_secret_or_config(swarm.state, SECRETS, spec, "", "secret").ops)
     assert [state for state, _, _ in certificates(swarm)] == ["has an old certificate"]
     store_order(swarm, None)
     assert certificates(swarm) == []

@@ -10,22 +10,22 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.secrets_configs import (
-    create_payload,
-    list_payloads,
-    remove_payload,
-    rotate_payload,
-    update_payload,
-    versions_of,
+    create_secret_or_config,
+    list_secrets_or_configs,
+    list_versions,
+    remove_secret_or_config,
+    rotate_secret_or_config,
+    update_secret_or_config,
 )
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.control.volumes import create_volume
 from swarmbus.dispatcher.core.secret_rotation import CONFIGS, SECRETS
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import CreateServiceRequest, Filters
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.objects import Config, Secret
-from swarmbus.kit.model.security.secret_fingerprints import is_rejected
+from swarmbus.kit.model.security.secret_fingerprints import is_content_rejected
 from swarmbus.kit.model.specs import (
     Annotations,
     ConfigReference,
@@ -50,7 +50,7 @@ from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.storage.volumes import VolumeSecret, VolumeSpec
 from swarmbus.kit.state.redaction import without_payload
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import remove
+from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.pki import Authority
 
@@ -74,7 +74,7 @@ def secret_spec(name: str = "password", data: bytes = b"one", **labels: str) -> 
 
 def add_secret(swarm: Swarm, name: str = "password", **labels: str) -> Secret:
     spec = secret_spec(name, b"one", **labels)
-    created = write(swarm, create_payload(swarm.state, SECRETS, spec, "", f"id-{name}"))
+    created = write(swarm, create_secret_or_config(swarm.state, SECRETS, spec, "", f"id-{name}"))
     assert isinstance(created, Secret)
     return created
 
@@ -89,7 +89,7 @@ def task_spec_using(secret: Secret) -> TaskSpec:
 def rotate(
     swarm: Swarm, data: bytes = b"two", new_id: str = "new", request: str = ""
 ) -> tuple[Secret, tuple[str, ...]]:
-    outcome, users = rotate_payload(swarm.state, SECRETS, "password", data, request, new_id, swarm.now)
+    outcome, users = rotate_secret_or_config(swarm.state, SECRETS, "password", data, request, new_id, swarm.now)
     created = write(swarm, outcome)
     assert isinstance(created, Secret)
     return created, users
@@ -109,19 +109,19 @@ def test_port_tls_secret_must_exist_and_cannot_be_removed_while_used() -> None:
     swarm = Swarm(0)
     with pytest.raises(InvalidArgument, match="there is no such secret"):
         create_service(swarm.state, CreateServiceRequest(spec=spec), ServiceId("web"), 1.0)
-    write(swarm, create_payload(swarm.state, SECRETS, secret_spec("site", b"password"), "", "wrong"))
+    write(swarm, create_secret_or_config(swarm.state, SECRETS, secret_spec("site", b"password"), "", "wrong"))
     with pytest.raises(InvalidArgument, match="not a certificate with its key"):
         create_service(swarm.state, CreateServiceRequest(spec=spec), ServiceId("web"), 1.0)
-    swarm.write(*remove_payload(swarm.state, SECRETS, "site").ops)
+    swarm.write(*remove_secret_or_config(swarm.state, SECRETS, "site").ops)
     authority = Authority()
     pem = authority.pem + authority.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    write(swarm, create_payload(swarm.state, SECRETS, secret_spec("site", pem), "", "right"))
+    write(swarm, create_secret_or_config(swarm.state, SECRETS, secret_spec("site", pem), "", "right"))
     swarm.write(*create_service(swarm.state, CreateServiceRequest(spec=spec), ServiceId("web"), 1.0).ops)
     with pytest.raises(InvalidArgument, match="used by service web"):
-        remove_payload(swarm.state, SECRETS, "site")
+        remove_secret_or_config(swarm.state, SECRETS, "site")
     with pytest.raises(InvalidArgument, match="private key"):
-        rotate_payload(swarm.state, SECRETS, "site", authority.pem, "", "newer", 2.0)
-    outcome, users = rotate_payload(swarm.state, SECRETS, "site", pem + b"\n", "", "newer", 2.0)
+        rotate_secret_or_config(swarm.state, SECRETS, "site", authority.pem, "", "newer", 2.0)
+    outcome, users = rotate_secret_or_config(swarm.state, SECRETS, "site", pem + b"\n", "", "newer", 2.0)
     assert users == (), "gateways must load the certificate without a new task"
     swarm.write(*outcome.ops)
 
@@ -140,31 +140,31 @@ def test_port_tls_secret_must_exist_and_cannot_be_removed_while_used() -> None:
 )
 def test_create_rejects_invalid_secret(spec: SecretSpec) -> None:
     with pytest.raises(InvalidArgument):
-        create_payload(Swarm(0).state, SECRETS, spec, "", "x")
+        create_secret_or_config(Swarm(0).state, SECRETS, spec, "", "x")
 
 
 def test_create_accepts_maximum_size_and_all_allowed_name_characters() -> None:
     view = Swarm(0).state
-    assert create_payload(view, SECRETS, secret_spec("a.b_c-D9", bytes(511_999)), "", "x").ops
-    assert create_payload(view, SECRETS, secret_spec("a", bytes(1)), "", "x").ops
+    assert create_secret_or_config(view, SECRETS, secret_spec("a.b_c-D9", bytes(511_999)), "", "x").ops
+    assert create_secret_or_config(view, SECRETS, secret_spec("a", bytes(1)), "", "x").ops
     config = ConfigSpec(annotations=Annotations(name="a" * 64), data=bytes(1_023_999))
-    assert create_payload(view, CONFIGS, config, "", "x").ops
+    assert create_secret_or_config(view, CONFIGS, config, "", "x").ops
     with pytest.raises(InvalidArgument):
-        create_payload(view, CONFIGS, _replace(config, data=bytes(1_024_000)), "", "x")
+        create_secret_or_config(view, CONFIGS, _replace(config, data=bytes(1_024_000)), "", "x")
 
 
 def test_driver_secret_cannot_contain_data() -> None:
     view = Swarm(0).state
     driver_spec = _replace(secret_spec(data=b""), driver=DriverConfig(name="vault"))
-    assert create_payload(view, SECRETS, driver_spec, "", "x").ops
+    assert create_secret_or_config(view, SECRETS, driver_spec, "", "x").ops
     with pytest.raises(InvalidArgument, match="must be empty: the driver provides the data"):
-        create_payload(view, SECRETS, _replace(driver_spec, data=b"hush"), "", "x")
+        create_secret_or_config(view, SECRETS, _replace(driver_spec, data=b"hush"), "", "x")
 
 
 def test_create_is_idempotent_per_request_id() -> None:
     swarm = Swarm(0)
-    first = write(swarm, create_payload(swarm.state, SECRETS, secret_spec(), "request", "x"))
-    again = create_payload(swarm.state, SECRETS, secret_spec(), "request", "y")
+    first = write(swarm, create_secret_or_config(swarm.state, SECRETS, secret_spec(), "request", "x"))
+    again = create_secret_or_config(swarm.state, SECRETS, secret_spec(), "request", "y")
     assert again.ops == ()
     assert again.obj == first
 
@@ -172,7 +172,7 @@ def test_create_is_idempotent_per_request_id() -> None:
 def test_create_rejects_duplicate_name() -> None:
     swarm = Swarm(0)
     add_secret(swarm)
-    outcome = create_payload(swarm.state, SECRETS, secret_spec("PASSWORD"), "", "other")
+    outcome = create_secret_or_config(swarm.state, SECRETS, secret_spec("PASSWORD"), "", "other")
     conflict = swarm.write(*outcome.ops).conflict
     assert conflict is not None
     assert conflict.reason == "name"
@@ -186,16 +186,16 @@ def test_update_changes_only_labels_and_requires_current_version() -> None:
     swarm = Swarm(0)
     secret = add_secret(swarm)
     labeled = secret_spec(data=b"", colour="red")
-    created = write(swarm, update_payload(swarm.state, SECRETS, secret.id, secret.meta.version, labeled))
+    created = write(swarm, update_secret_or_config(swarm.state, SECRETS, secret.id, secret.meta.version, labeled))
     assert (created.spec.annotations.labels, created.spec.data) == ({"colour": "red"}, b"one")
     for spec in (secret_spec(data=b"other"), secret_spec("other", data=b"")):
         with pytest.raises(InvalidArgument, match="rotate"):
-            update_payload(swarm.state, SECRETS, secret.id, created.meta.version, spec)
+            update_secret_or_config(swarm.state, SECRETS, secret.id, created.meta.version, spec)
     nameless = _replace(labeled, annotations=_replace(labeled.annotations, labels={" ": "red"}))
     with pytest.raises(InvalidArgument, match="a label needs a key"):
-        update_payload(swarm.state, SECRETS, secret.id, created.meta.version, nameless)
+        update_secret_or_config(swarm.state, SECRETS, secret.id, created.meta.version, nameless)
     with pytest.raises(Conflict):
-        update_payload(swarm.state, SECRETS, secret.id, secret.meta.version, labeled)
+        update_secret_or_config(swarm.state, SECRETS, secret.id, secret.meta.version, labeled)
 
 
 def test_secret_cannot_be_removed_while_service_uses_it() -> None:
@@ -203,18 +203,18 @@ def test_secret_cannot_be_removed_while_service_uses_it() -> None:
     secret = add_secret(swarm)
     swarm.create_service(a_service_spec(task=task_spec_using(secret)))
     with pytest.raises(InvalidArgument, match="used by service web"):
-        remove_payload(swarm.state, SECRETS, "password")
+        remove_secret_or_config(swarm.state, SECRETS, "password")
     swarm.remove_service("web")
-    swarm.write(*remove_payload(swarm.state, SECRETS, "password").ops)
+    swarm.write(*remove_secret_or_config(swarm.state, SECRETS, "password").ops)
     assert not swarm.state.secrets
     with pytest.raises(NotFound):
-        remove_payload(swarm.state, SECRETS, "password")
+        remove_secret_or_config(swarm.state, SECRETS, "password")
 
 
 def is_in_use(swarm: Swarm) -> bool:
     """Return True if the secret cannot be removed."""
     try:
-        remove_payload(swarm.state, SECRETS, "password")
+        remove_secret_or_config(swarm.state, SECRETS, "password")
     except InvalidArgument:
         return True
     return False
@@ -227,12 +227,12 @@ def test_secret_of_rollback_target_is_retained_throughout_update(mode: ServiceMo
     swarm.settle()
     swarm.update_service("web", a_service_spec(mode=mode, image="v2"))
     with pytest.raises(InvalidArgument, match="wait for their update to finish"):
-        remove_payload(swarm.state, SECRETS, "password")
+        remove_secret_or_config(swarm.state, SECRETS, "password")
     swarm.update_service("web", a_service_spec(mode=mode, image="v2", update=UpdateConfig(monitor_s=9)))
     assert is_in_use(swarm)
     swarm.settle()
     assert is_in_use(swarm) is bool(swarm.running())
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert not is_in_use(swarm)
     swarm.update_service("web", a_service_spec(mode=mode, image="v2"))
     assert not is_in_use(swarm), "this update must not change any task"
@@ -248,13 +248,13 @@ def test_secret_is_retained_for_paused_rollback_target_but_not_failed_spec() -> 
         "web", a_service_spec(task=task_spec_using(secret), update=UpdateConfig(failure_action=FailureAction.ROLLBACK))
     )
     assert is_in_use(swarm)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert not is_in_use(swarm), "the secret must be released after the rollback"
     swarm.update_service("web", a_service_spec(task=task_spec_using(secret)))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     swarm.update_service("web", a_service_spec())
     swarm.update_service("web", pause=True)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert is_in_use(swarm)
 
 
@@ -272,7 +272,7 @@ def test_secret_is_retained_while_tasks_of_older_spec_need_it() -> None:
     swarm = Swarm(1)
     hourly = ReplicatedJob(schedule=CronSchedule(cron="@hourly"))
     swarm.create_service(a_service_spec(mode=hourly, task=task_spec_using(add_secret(swarm))))
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     (task,) = swarm.tasks()
     swarm.update_service("web", a_service_spec(mode=hourly))
     swarm.settle()
@@ -290,7 +290,7 @@ def test_secret_is_retained_until_task_is_replaced_after_two_updates() -> None:
     swarm.update_service("web", a_service_spec(replicas=2, image="v3", update=UpdateConfig(delay_s=50)))
     swarm.settle()
     assert is_in_use(swarm)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert not is_in_use(swarm)
 
 
@@ -305,7 +305,7 @@ def test_volume_secret_is_retained_and_driver_receives_newest_version() -> None:
     swarm.write(*create_volume(swarm.state, spec, "", "v").ops)
     swarm.settle()
     with pytest.raises(InvalidArgument, match="used by volume data"):
-        remove_payload(swarm.state, SECRETS, "password")
+        remove_secret_or_config(swarm.state, SECRETS, "password")
     created, users = rotate(swarm)
     swarm.settle()
     (volume,) = swarm.state.volumes.values()
@@ -324,13 +324,13 @@ def test_superseded_version_is_retained_while_volume_uses_it() -> None:
     swarm.become_leader()
     swarm.settle()
     assert secret.id in swarm.state.secrets
-    swarm.write(remove(*swarm.state.volumes.values()))
+    swarm.write(build_remove_op(*swarm.state.volumes.values()))
     swarm.settle()
     assert secret.id not in swarm.state.secrets
 
 
 def listed_names(swarm: Swarm, filters: Filters) -> list[str]:
-    return [secret.spec.annotations.name for secret in list_payloads(swarm.state, SECRETS, filters)]
+    return [secret.spec.annotations.name for secret in list_secrets_or_configs(swarm.state, SECRETS, filters)]
 
 
 @pytest.mark.parametrize(
@@ -364,18 +364,18 @@ def test_rotation_updates_services_and_eventually_deletes_old_version() -> None:
     swarm.settle()
     created, users = rotate(swarm)
     assert (created.number, users) == (2, ("web",))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert secrets_of(swarm) == {"two"}
     assert len(swarm.running()) == 3
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.COMPLETED
-    assert [each.number for each in versions_of(swarm.state, SECRETS, created)] == [2, 1], (
+    assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2, 1], (
         "the version needed for a rollback must be retained"
     )
     swarm.set_image("web", "v2")
-    swarm.pass_time(100)
-    assert [each.number for each in versions_of(swarm.state, SECRETS, created)] == [2]
+    swarm.advance_time(100)
+    assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2]
 
 
 def test_failed_rotation_rolls_back_regardless_of_update_policy() -> None:
@@ -385,7 +385,7 @@ def test_failed_rotation_rolls_back_regardless_of_update_policy() -> None:
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED if task.spec_version == 2 else None
     rotate(swarm)
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     status = swarm.service().update_status
     assert status is not None
     assert status.state is UpdateState.ROLLBACK_COMPLETED
@@ -401,20 +401,20 @@ def test_failed_rotation_rolls_back_all_services() -> None:
         swarm.create_service(
             a_service_spec(name, replicas=2, task=task_spec_using(secret) if name != "other" else None)
         )
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     swarm.update_service("worker", a_service_spec("worker", replicas=3, task=task_spec_using(secret)))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     others = swarm.running("other")
     api = swarm.service("api").id
     swarm.behavior = lambda task: TaskState.FAILED if (task.service_id, task.spec_version) == (api, 2) else None
     created, _ = rotate(swarm)
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     assert secrets_of(swarm, "api", "worker") == {"one"}
     assert (len(swarm.running("api")), len(swarm.running("worker"))) == (2, 3)
     assert swarm.running("other") == others
-    current, rolled_back = list_payloads(swarm.state, SECRETS, Filters())
+    current, rolled_back = list_secrets_or_configs(swarm.state, SECRETS, Filters())
     assert (current.id, rolled_back.id) == (secret.id, created.id)
-    assert is_rejected(current.spec.annotations.labels, b"two")
+    assert is_content_rejected(current.spec.annotations.labels, b"two")
     for name in ("api", "worker"):
         status = swarm.service(name).update_status
         assert status is not None
@@ -424,10 +424,10 @@ def test_failed_rotation_rolls_back_all_services() -> None:
     swarm.behavior = lambda task: None
     again, users = rotate(swarm, b"two", "again")
     assert (again.number, users) == (3, ("api", "worker"))
-    assert not is_rejected(again.spec.annotations.labels, b"two"), (
+    assert not is_content_rejected(again.spec.annotations.labels, b"two"), (
         "an explicit retry of the same value must be accepted"
     )
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     assert secrets_of(swarm, "api", "worker") == {"two"}
 
 
@@ -436,12 +436,12 @@ def test_later_failed_update_does_not_roll_back_rotation_of_other_services() -> 
     secret = add_secret(swarm)
     for name in ("api", "worker"):
         swarm.create_service(a_service_spec(name, task=task_spec_using(secret)))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     created, _ = rotate(swarm)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     swarm.behavior = lambda task: TaskState.FAILED if task.spec_version == 3 else None
     swarm.set_image("api", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.state.secrets[created.id].superseded_by is None
     assert secrets_of(swarm, "api", "worker") == {"two"}
 
@@ -458,15 +458,15 @@ def test_rotation_during_failing_update_preserves_rollback_target(
 ) -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(replicas=2, task=task_spec_using(add_secret(swarm))))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.behavior = lambda task: TaskState.FAILED if swarm.images([task]) == ["v2"] else None
     swarm.set_image("web", "v2", UpdateConfig(failure_action=action))
     rotate(swarm)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     status = swarm.service().update_status
     assert status is not None
     assert status.state is final_state
-    assert set(swarm.images(swarm.tasks(where=is_wanted))) == images
+    assert set(swarm.images(swarm.tasks(where=is_task_active))) == images
 
 
 def test_reference_to_just_superseded_version_resolves_to_newest() -> None:
@@ -489,9 +489,9 @@ def test_next_rotation_includes_rolled_back_service() -> None:
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED if task.spec_version == 2 else None
     rotate(swarm)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     rotate(swarm, b"three", "third")
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert secrets_of(swarm) == {"three"}
 
 
@@ -499,7 +499,7 @@ def test_rotation_is_idempotent_per_request_id() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(task=task_spec_using(add_secret(swarm))))
     created, users = rotate(swarm, request="r")
-    again, same = rotate_payload(swarm.state, SECRETS, "password", b"two", "r", "x", swarm.now)
+    again, same = rotate_secret_or_config(swarm.state, SECRETS, "password", b"two", "r", "x", swarm.now)
     assert (again.ops, again.obj, same) == ((), created, users)
 
 
@@ -508,9 +508,9 @@ def test_name_resolves_to_newest_version_and_removal_deletes_all_versions() -> N
     secret = add_secret(swarm)
     swarm.create_service(a_service_spec(task=task_spec_using(secret)))
     created, _ = rotate(swarm)
-    assert swarm.state.holder_of_name(Table.SECRET, "password") == created.id
+    assert swarm.state.find_id_by_name(Table.SECRET, "password") == created.id
     swarm.remove_service("web")
-    swarm.write(*remove_payload(swarm.state, SECRETS, "password").ops)
+    swarm.write(*remove_secret_or_config(swarm.state, SECRETS, "password").ops)
     assert not swarm.state.secrets
 
 
@@ -530,10 +530,10 @@ def test_job_uses_rotated_secret_on_next_run() -> None:
     swarm.create_service(a_service_spec(mode=ReplicatedJob(), task=task))
     swarm.settle()
     rotate(swarm)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.tasks()) == 1
     swarm.set_image("web", "v2")
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     live: Iterable[str] = {
         reference.secret_id
         for task_ in swarm.tasks(where=lambda t: t.status.state is TaskState.RUNNING)
@@ -546,15 +546,15 @@ def test_job_uses_rotated_secret_on_next_run() -> None:
 def test_config_rotation_works_like_secret_rotation() -> None:
     swarm = Swarm(1)
     spec = ConfigSpec(annotations=Annotations(name="password"), data=b"one")
-    config = write(swarm, create_payload(swarm.state, CONFIGS, spec, "", "c1"))
+    config = write(swarm, create_secret_or_config(swarm.state, CONFIGS, spec, "", "c1"))
     assert isinstance(config, Config)
     reference = ConfigReference(config_id=config.id, config_name="password", target=FileTarget(name="file"))
     task = TaskSpec(driver="fake", container=ContainerSpec(image="v1", configs=(reference,)))
     swarm.create_service(a_service_spec(task=task))
     swarm.settle()
-    outcome, users = rotate_payload(swarm.state, CONFIGS, "password", b"two", "", "c2", swarm.now)
+    outcome, users = rotate_secret_or_config(swarm.state, CONFIGS, "password", b"two", "", "c2", swarm.now)
     write(swarm, outcome)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert users == ("web",)
     assert [r.config_id for r in swarm.service().spec.task.container.configs] == ["c2"]
     assert len(swarm.running()) == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.dispatcher.core.sessions.addresses import address_of_node, is_reachable
+from swarmbus.dispatcher.core.sessions.addresses import address_of_node, is_routable_address
 
 UNROUTABLE = (
     "",
@@ -23,13 +23,13 @@ ZONE = "2001:db8::1%eth0\nflush ruleset"
 
 @pytest.mark.parametrize("address", [*UNROUTABLE, ZONE])
 def test_unroutable_or_host_local_address_is_not_advertised(address: str) -> None:
-    assert not is_reachable(address)
+    assert not is_routable_address(address)
     assert address_of_node(address, "10.0.0.5") == "10.0.0.5"
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1", "192.168.1.9", "2001:db8::1", "fd00::7"])
 def test_routable_address_is_advertised(address: str) -> None:
-    assert is_reachable(address)
+    assert is_routable_address(address)
     assert address_of_node(address, "10.0.0.5") == address
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView
-from swarmbus.dispatcher.core.planning.passes import KEYS_MAX, load_planning
-from swarmbus.dispatcher.core.planning.pending_state import Proposal
+from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.passes import KEYS_MAX, load_control_loop_runner
+from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import TxResult
 from tests.support.convergence import Swarm
@@ -29,36 +29,36 @@ class RecordingLoop:
     def load(self, view: PlannerView) -> list[Key]:
         return [str(number) for number in range(self._keys)]
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         return ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         yield from (None for _ in keys)
         self._calls.append((self.name, len(keys)))
         self.latest = keys
-        return Plan()
+        return ReconcilePlan()
 
 
 def test_loop_with_many_keys_spans_several_runs_before_later_loops() -> None:
     calls: list[tuple[str, int]] = []
-    planning = load_planning(
-        State(),
+    planning = load_control_loop_runner(
+        StoreState(),
         (
             RecordingLoop("first", 1, calls),
             RecordingLoop("many", 2 * KEYS_MAX + 1, calls),
             RecordingLoop("last", 1, calls),
         ),
     )
-    while planning.due() is not None:
+    while planning.next_pass_time() is not None:
         run_to_completion(planning.run(0.0))
     assert calls == [("first", 1), ("many", KEYS_MAX), ("many", KEYS_MAX), ("many", 1), ("last", 1)]
 
 
 def test_reported_keys_take_priority_over_new_leader_initial_scan() -> None:
     loop = RecordingLoop("loop", 2 * KEYS_MAX, [])
-    planning = load_planning(State(), (loop,))
+    planning = load_control_loop_runner(StoreState(), (loop,))
     reported = [f"reported-{number}" for number in range(KEYS_MAX + 1)]
-    planning.mark_due(loop, reported)
+    planning.enqueue_keys(loop, reported)
     run_to_completion(planning.run(0.0))
     assert loop.latest == reported[:KEYS_MAX]
 
@@ -66,10 +66,10 @@ def test_reported_keys_take_priority_over_new_leader_initial_scan() -> None:
 def test_key_due_during_paused_run_is_planned_in_next_run() -> None:
     calls: list[tuple[str, int]] = []
     loop = RecordingLoop("loop", 3, calls)
-    planning = load_planning(State(), (loop,))
+    planning = load_control_loop_runner(StoreState(), (loop,))
     run = planning.run(0.0)
     next(run)
-    planning.mark_due(loop, ("late",))
+    planning.enqueue_keys(loop, ("late",))
     run_to_completion(run)
     run_to_completion(planning.run(0.0))
     assert calls == [("loop", 3), ("loop", 1)]
@@ -79,13 +79,13 @@ def test_planning_pauses_while_many_transactions_are_in_flight() -> None:
     swarm = Swarm(2)
     swarm.settle()
     swarm.create_service(replicas=20_000)
-    proposals: list[Proposal] = []
-    while swarm.planning.due() is not None:
+    proposals: list[TransactionProposal] = []
+    while swarm.planning.next_pass_time() is not None:
         proposals += swarm.plan()
     assert len(swarm.planning.pending.tasks) < 10_000, "planning must pause until the store responds"
     for proposal in proposals:
         swarm.commit(proposal)
-    assert swarm.planning.due() is not None
+    assert swarm.planning.next_pass_time() is not None
 
 
 def test_planning_waits_until_state_reflects_committed_writes() -> None:
@@ -94,8 +94,8 @@ def test_planning_waits_until_state_reflects_committed_writes() -> None:
     swarm.create_service(replicas=2)
     (proposal,) = swarm.plan()
     ahead = TxResult(version=swarm.state.version + 1)
-    swarm.planning.handle_result(proposal.number, ahead, swarm.now)
-    swarm.planning.mark_due(swarm.planning.loop(TaskReaper), ("any",))
-    assert swarm.planning.due() is None
+    swarm.planning.handle_proposal_result(proposal.number, ahead, swarm.now)
+    swarm.planning.enqueue_keys(swarm.planning.loop(TaskReaper), ("any",))
+    assert swarm.planning.next_pass_time() is None
     swarm.commit(proposal)
-    assert swarm.planning.due() is not None
+    assert swarm.planning.next_pass_time() is not None

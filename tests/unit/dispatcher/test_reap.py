@@ -7,14 +7,14 @@ import pytest
 from swarmbus.dispatcher.core.planning.passes import KEYS_MAX
 from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob, RestartPolicy, ServiceMode
 from swarmbus.kit.model.states import NodeState, RestartCondition, TaskState
-from swarmbus.kit.state.transaction import remove
+from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
 
 
 def fail_repeatedly(swarm: Swarm, times: int) -> None:
     for _ in range(times):
         swarm.end_task(swarm.running()[0], TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
 
 
 def test_history_limit_per_slot_includes_running_task() -> None:
@@ -65,7 +65,7 @@ def test_short_history_does_not_restart_permanently_ended_tasks(mode: ServiceMod
         swarm.end_task(task, TaskState.FAILED)
     swarm.settle()
     swarm.become_leader()
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     assert [task.status.state for task in swarm.tasks()] == [TaskState.FAILED] * 2
 
 
@@ -109,10 +109,10 @@ def test_tasks_are_orphaned_only_after_node_is_down_one_day() -> None:
     swarm.create_service(replicas=2)
     swarm.settle()
     swarm.lose_node("n1")
-    swarm.pass_time(24 * 3600 - 10)
+    swarm.advance_time(24 * 3600 - 10)
     assert TaskState.ORPHANED not in {task.status.state for task in swarm.tasks()}
     swarm.become_leader()
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     assert [task.status.state for task in swarm.tasks() if task.node_id == "n1"] == [TaskState.ORPHANED]
     assert len(swarm.running()) == 2
 
@@ -122,9 +122,9 @@ def test_tasks_are_not_orphaned_when_node_returns_within_one_day() -> None:
     swarm.create_service(replicas=2)
     swarm.settle()
     swarm.set_node_state("n1", NodeState.DISCONNECTED)
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     swarm.set_node_state("n1", NodeState.READY)
-    swarm.pass_time(48 * 3600)
+    swarm.advance_time(48 * 3600)
     assert TaskState.ORPHANED not in {task.status.state for task in swarm.tasks()}
 
 
@@ -133,7 +133,7 @@ def test_tasks_on_removed_node_are_orphaned_and_replaced() -> None:
     swarm.create_service(replicas=2)
     swarm.settle()
     swarm.responsive_nodes.discard("n1")
-    swarm.write(remove(swarm.state.nodes["n1"]))  # type: ignore[index]
+    swarm.write(build_remove_op(swarm.state.nodes["n1"]))  # type: ignore[index]
     swarm.settle()
     assert [task.node_id for task in swarm.running()] == ["n2", "n2"]
     assert [task.status.state for task in swarm.tasks() if task.node_id == "n1"] == [TaskState.ORPHANED]
@@ -145,11 +145,11 @@ def test_new_leader_finishes_cleanup_of_previous_leader() -> None:
     swarm.settle()
     service = swarm.service()
     swarm.depose()
-    swarm.write(remove(service))
+    swarm.write(build_remove_op(service))
     swarm.become_leader()
     swarm.settle()
     assert swarm.tasks() == []
-    assert not swarm.state.specs_of(service.id)
+    assert not swarm.state.get_spec_versions(service.id)
 
 
 def test_large_service_removal_deletes_stopped_tasks_before_stopping_rest() -> None:

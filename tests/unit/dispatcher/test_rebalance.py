@@ -25,7 +25,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, TaskState, UpdateOrder
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -37,7 +37,7 @@ def make_cluster(nodes: int, *, moves_max: int = 2) -> Swarm:
     cluster = swarm.state.cluster
     assert cluster is not None
     spec = _replace(cluster.spec, scheduling=SchedulingConfig(moves_max=moves_max, moves_interval_s=10))
-    swarm.write(update(_replace(cluster, spec=spec)))
+    swarm.write(build_update_op(_replace(cluster, spec=spec)))
     return swarm
 
 
@@ -54,10 +54,10 @@ def test_rebalance_moves_tasks_to_new_node_gradually_without_downtime() -> None:
         swarm.settle()
         assert {task.slot for task in swarm.running()} == set(range(1, 13))
         assert len(swarm.running()) <= 14
-        swarm.pass_time(2)
+        swarm.advance_time(2)
     assert tasks_per_node(swarm) == {"n1": 4, "n2": 4, "n3": 4}
     seen = {task.id for task in swarm.tasks()}
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert {task.id for task in swarm.tasks()} == seen
 
 
@@ -78,7 +78,7 @@ def test_rebalance_requires_service_and_cluster_opt_in() -> None:
         swarm.create_service(a_service_spec(replicas=4, rebalance=opted_in))
         swarm.settle()
         swarm.add_node("n2")
-        swarm.pass_time(120)
+        swarm.advance_time(120)
         assert tasks_per_node(swarm) == {"n1": 4}
 
 
@@ -87,10 +87,10 @@ def test_rebalance_refills_reactivated_drained_node() -> None:
     swarm.create_service(a_service_spec(replicas=4, rebalance=True))
     swarm.settle()
     swarm.change_node("n2", spec=NodeSpec(availability=Availability.DRAIN))
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     assert tasks_per_node(swarm) == {"n1": 4}
     swarm.change_node("n2", spec=NodeSpec())
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert tasks_per_node(swarm) == {"n1": 2, "n2": 2}
 
 
@@ -103,7 +103,7 @@ def test_rebalance_uses_node_that_gains_matching_label() -> None:
     swarm.settle()
     assert tasks_per_node(swarm) == {"n1": 4}
     swarm.change_node("n2", spec=ssd)
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert tasks_per_node(swarm) == {"n1": 2, "n2": 2}
 
 
@@ -112,11 +112,11 @@ def test_rebalance_pauses_between_rounds() -> None:
     swarm.create_service(a_service_spec(replicas=6, rebalance=True))
     swarm.settle()
     swarm.add_node("n2")
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert tasks_per_node(swarm) == {"n1": 5, "n2": 1}
-    swarm.pass_time(7)
+    swarm.advance_time(7)
     assert tasks_per_node(swarm) == {"n1": 5, "n2": 1}
-    swarm.pass_time(3)
+    swarm.advance_time(3)
     assert tasks_per_node(swarm) == {"n1": 4, "n2": 2}
 
 
@@ -127,7 +127,7 @@ def test_old_task_keeps_running_when_moved_task_fails() -> None:
     first = {task.id for task in swarm.running()}
     swarm.behavior = lambda task: TaskState.FAILED if task.node_id == "n2" else None
     swarm.add_node("n2")
-    swarm.pass_time(25)
+    swarm.advance_time(25)
     assert {task.id for task in swarm.running()} == first
 
 
@@ -138,7 +138,7 @@ def test_task_is_not_moved_without_capacity_for_replacement() -> None:
     swarm.create_service(a_service_spec(replicas=2, task=task, rebalance=True))
     swarm.settle()
     swarm.add_node("n2", memory_bytes=GIB)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert tasks_per_node(swarm) == {"n1": 2}
     assert len(swarm.tasks()) == 2
 
@@ -149,7 +149,7 @@ def test_two_tasks_from_one_node_move_concurrently_in_own_slots() -> None:
     swarm.settle()
     swarm.responsive_nodes.clear()
     swarm.add_node("n2")
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     counts = Counter(task.slot for task in swarm.tasks())
     assert sorted(counts.values()) == [1, 1, 2, 2]
 
@@ -161,7 +161,7 @@ def test_unschedulable_update_is_not_treated_as_move() -> None:
     swarm.create_service(a_service_spec(task=task, rebalance=True))
     swarm.settle()
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST))
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     assert [task.desired_state for task in swarm.tasks()] == [TaskState.RUNNING] * 2
 
 
@@ -182,7 +182,7 @@ def test_manual_rebalance_previews_moves_then_applies_them_gradually() -> None:
     swarm.create_service(a_service_spec(replicas=6))
     swarm.settle()
     swarm.add_node("n2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     plan = request_rebalance(swarm)
     assert [(move.source, move.target, move.successor) for move in plan.moves] == [("n1", "n2", None)] * 3
     assert len({move.slot for move in plan.moves}) == 3
@@ -213,9 +213,9 @@ def test_new_leader_finishes_move_in_progress() -> None:
     swarm.settle()
     swarm.add_node("n2")
     swarm.responsive_nodes.clear()
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert len(swarm.tasks()) == 3
     swarm.become_leader()
     swarm.responsive_nodes.update(swarm.state.nodes)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert tasks_per_node(swarm) == {"n1": 1, "n2": 1}

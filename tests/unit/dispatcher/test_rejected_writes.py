@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 
 from swarmbus.dispatcher.core.control.diagnosis.why import why
-from swarmbus.dispatcher.core.orchestrator.roles import Roles
-from swarmbus.dispatcher.core.planning.loop import Step
-from swarmbus.dispatcher.core.planning.passes import PERSISTENT_REJECTION_RETRY_S, RETRY_S, load_planning
+from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep
+from swarmbus.dispatcher.core.planning.passes import PERSISTENT_REJECTION_RETRY_S, RETRY_S, load_control_loop_runner
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.node_status import NodeStatusLoop, NodeUpdate
@@ -25,7 +25,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, Role, TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import ConflictReason, Transaction, TxConflict, TxResult, create
 from tests.support.convergence import Swarm, a_service_spec
@@ -37,16 +37,16 @@ class Harness:
     def __init__(self, reason: ConflictReason) -> None:
         self.reason: ConflictReason | None = reason
         self.rejected = 0
-        self._store, self.state = State(), State()
+        self._store, self.state = StoreState(), StoreState()
         self._sequence, self._now = 0, 0.0
         workers = [create(Node(id=NodeId(name), spec=NodeSpec(desired_role=Role.MANAGER))) for name in ("w1", "w2")]
         for state in (self._store, self.state):
             state.apply(Transaction(client="test", sequence=0, at=0.0, ops=tuple(workers)))
-        self.planning = load_planning(self.state, (Roles(),))
+        self.planning = load_control_loop_runner(self.state, (NodeRoleLoop(),))
 
     def run(self, until: float) -> None:
         """Run each step at its due time until ``until``."""
-        while (due := self.planning.due()) is not None and due <= until:
+        while (due := self.planning.next_pass_time()) is not None and due <= until:
             now = self._now = max(self._now, due)
             for proposal in run_to_completion(self.planning.run(now)):
                 if self.reason is not None and "w1" in {op.id for op in proposal.ops}:
@@ -59,8 +59,10 @@ class Harness:
                     result, changes = self._store.apply(
                         Transaction(client="test", sequence=self._sequence, at=now, ops=proposal.ops)
                     )
-                    self.planning.absorb(self.state.absorb(self._store.version, changes, now), now)
-                self.planning.handle_result(proposal.number, result, now)
+                    self.planning.on_events_applied(
+                        self.state.apply_committed_changes(self._store.version, changes, now), now
+                    )
+                self.planning.handle_proposal_result(proposal.number, result, now)
 
     @property
     def managers(self) -> list[str]:
@@ -94,22 +96,24 @@ def test_write_rejected_twice_for_same_reason_does_not_block_others(reason: Conf
 
 def test_node_return_is_recorded_when_down_status_was_not_yet_written() -> None:
     ready = Node(id=NodeId("n1"), status=NodeStatus(state=NodeState.READY))
-    store, state = State(), State()
+    store, state = StoreState(), StoreState()
     for each in (store, state):
         each.apply(Transaction(client="test", sequence=0, at=0.0, ops=(create(ready),)))
     presence = NodeStatusLoop()
-    planning = load_planning(state, (presence,))
-    assert presence.apply_update(state, ready.id, NodeUpdate(state=NodeState.UNKNOWN))
-    planning.mark_due(presence, (ready.id,))
+    planning = load_control_loop_runner(state, (presence,))
+    assert presence.queue_node_update(state, ready.id, NodeUpdate(state=NodeState.UNKNOWN))
+    planning.enqueue_keys(presence, (ready.id,))
     (rejected,) = run_to_completion(planning.run(0.0))
     conflict = TxConflict(reason=ConflictReason.TOO_NEW, table=Table.SERVICE, id="written with it", message="refused")
-    planning.handle_result(rejected.number, TxResult(version=store.version, conflict=conflict), 0.0)
-    assert presence.apply_update(state, ready.id, NodeUpdate(state=NodeState.READY)), (
+    planning.handle_proposal_result(rejected.number, TxResult(version=store.version, conflict=conflict), 0.0)
+    assert presence.queue_node_update(state, ready.id, NodeUpdate(state=NodeState.READY)), (
         "the earlier status may still be in flight"
     )
     (proposal,) = run_to_completion(planning.run(RETRY_S))
     _, changes = store.apply(Transaction(client="test", sequence=1, at=1.0, ops=proposal.ops))
-    assert [presence.stored(event) for event in state.absorb(store.version, changes, 1.0)] == [ready.id]
+    assert [presence.on_node_stored(event) for event in state.apply_committed_changes(store.version, changes, 1.0)] == [
+        ready.id
+    ]
 
 
 def test_write_awaiting_upgrade_is_excluded_from_other_transactions() -> None:
@@ -126,7 +130,7 @@ def test_write_awaiting_upgrade_is_excluded_from_other_transactions() -> None:
                 continue
             rejected += 1
             conflict = TxConflict(reason=ConflictReason.TOO_NEW, table=Table.TASK, id=task, message="refused")
-            swarm.planning.handle_result(
+            swarm.planning.handle_proposal_result(
                 proposal.number, TxResult(version=swarm.state.version, conflict=conflict), swarm.now
             )
     assert rejected == 1
@@ -140,18 +144,18 @@ def test_placement_unsupported_by_older_manager_is_retried_with_backoff() -> Non
     swarm.settle()
     swarm.add_node("n1")
     rejected = 0
-    while (due := swarm.planning.due()) is not None and due <= swarm.now:
+    while (due := swarm.planning.next_pass_time()) is not None and due <= swarm.now:
         for proposal in swarm.plan():
             rejected += 1
             assert rejected < 10, "the write is retried without backoff"
             conflict = TxConflict(
                 reason=ConflictReason.TOO_NEW, table=Table.TASK, id=proposal.ops[0].id, message="refused"
             )
-            swarm.planning.handle_result(
+            swarm.planning.handle_proposal_result(
                 proposal.number, TxResult(version=swarm.state.version, conflict=conflict), swarm.now
             )
     assert rejected == 1
-    assert swarm.planning.due() is not None
+    assert swarm.planning.next_pass_time() is not None
 
 
 def test_placement_written_before_retry_keeps_its_reservation() -> None:
@@ -172,15 +176,15 @@ def test_placement_written_before_retry_keeps_its_reservation() -> None:
                 continue
             rejected = TxConflict(reason=ConflictReason.TOO_NEW, table=Table.TASK, id=waiting.id, message="refused")
             result = TxResult(version=swarm.state.version, conflict=rejected)
-            swarm.planning.handle_result(proposal.number, result, swarm.now)
+            swarm.planning.handle_proposal_result(proposal.number, result, swarm.now)
             swarm._in_flight.remove(proposal)
         swarm.run_agents()
     swarm.now += RETRY_S
     swarm.settle()
     assert [task.status.state for task in swarm.tasks("first")] == [TaskState.RUNNING]
-    swarm.pass_time(2 * PERSISTENT_REJECTION_RETRY_S)
+    swarm.advance_time(2 * PERSISTENT_REJECTION_RETRY_S)
     swarm.create_service(a_service_spec("second", task=large_task))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert [task.status.state for task in swarm.tasks("second")] == [TaskState.PENDING]
 
 
@@ -198,10 +202,10 @@ def test_rejected_task_creation_is_retried_after_delay() -> None:
             conflict = TxConflict(
                 reason=ConflictReason.REFERENCE, table=Table.TASK, id=proposal.ops[0].id, message="refused"
             )
-            swarm.planning.handle_result(
+            swarm.planning.handle_proposal_result(
                 proposal.number, TxResult(version=swarm.state.version, conflict=conflict), swarm.now
             )
-        due = swarm.planning.due()
+        due = swarm.planning.next_pass_time()
         assert due is not None
         swarm.now = max(swarm.now, due)
     assert [after - before for before, after in pairwise(rejected)] == pytest.approx([RETRY_S] * 2)
@@ -219,7 +223,7 @@ def test_why_reports_full_store_until_write_succeeds() -> None:
 
     (proposal,) = swarm.plan()
     assert explanations() == []
-    swarm.planning.record_delay(proposal, "too many transactions wait", swarm.now)
+    swarm.planning.record_proposal_delay(proposal, "too many transactions wait", swarm.now)
     assert explanations() == ["the store to accept the change: too many transactions wait"]
     swarm.commit(proposal)
     assert explanations() == []
@@ -230,15 +234,15 @@ def test_task_keeps_slot_order_when_deletion_is_rejected() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=1)
     swarm.settle()
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     (old,) = swarm.running()
     swarm.end_task(old, TaskState.FAILED)
     swarm.settle()
     pending = PendingState(swarm.state)
-    (young,) = (task for task in pending.slot(old.service_id, 1) if task.id != old.id)
-    pending.add(Step(key="k", removes=(old,)), "tag")
-    (proposal,) = run_to_completion(pending.pack())
-    assert [task.id for task in pending.slot(old.service_id, 1)] == [young.id]
+    (young,) = (task for task in pending.get_slot_tasks(old.service_id, 1) if task.id != old.id)
+    pending.add(AtomicWriteStep(key="k", removes=(old,)), "tag")
+    (proposal,) = run_to_completion(pending.pack_into_transactions())
+    assert [task.id for task in pending.get_slot_tasks(old.service_id, 1)] == [young.id]
     conflict = TxConflict(reason=ConflictReason.TOO_NEW, table=Table.TASK, id=old.id, message="refused")
-    pending.handle_result(proposal.number, TxResult(version=swarm.state.version, conflict=conflict))
-    assert [task.id for task in pending.slot(old.service_id, 1)] == [old.id, young.id]
+    pending.handle_proposal_result(proposal.number, TxResult(version=swarm.state.version, conflict=conflict))
+    assert [task.id for task in pending.get_slot_tasks(old.service_id, 1)] == [old.id, young.id]

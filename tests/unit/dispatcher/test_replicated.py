@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 
 from swarmbus.dispatcher.core.orchestrator.replicated import CREATED_MAX, REMOVED_SLOTS_MAX
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.specs import Placement, RestartPolicy, TaskSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState
-from swarmbus.kit.state.packed import decode_packed
-from swarmbus.kit.state.transaction import Action, remove
+from swarmbus.kit.state.packed import decode_packed_tasks
+from swarmbus.kit.state.transaction import Action, build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
 
 
@@ -78,10 +78,10 @@ def test_scale_down_removes_unassigned_before_starting_task_regardless_of_slot()
     assert first.node_id is not None
     swarm.lose_node(first.node_id)
     swarm.settle()
-    assert [(task.slot, task.node_id) for task in swarm.tasks(where=is_wanted)] == [(1, None), (2, second.node_id)]
+    assert [(task.slot, task.node_id) for task in swarm.tasks(where=is_task_active)] == [(1, None), (2, second.node_id)]
     swarm.scale("web", 1)
     swarm.settle(agents=False)
-    assert [task.id for task in swarm.tasks(where=is_wanted)] == [second.id]
+    assert [task.id for task in swarm.tasks(where=is_task_active)] == [second.id]
 
 
 def test_scale_down_retains_running_task() -> None:
@@ -125,7 +125,7 @@ def test_deleted_task_is_recreated_in_same_slot() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=2)
     swarm.settle()
-    swarm.write(remove(swarm.running()[1]))
+    swarm.write(build_remove_op(swarm.running()[1]))
     swarm.settle()
     assert [task.slot for task in swarm.running()] == [1, 2]
 
@@ -135,7 +135,7 @@ def test_permanently_ended_slot_counts_as_replica_and_is_not_refilled() -> None:
     swarm.create_service(replicas=1, restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.settle()
     swarm.end_task(swarm.running()[0], TaskState.COMPLETE)
-    swarm.pass_time(3600)
+    swarm.advance_time(3600)
     assert [task.status.state for task in swarm.tasks()] == [TaskState.COMPLETE]
     swarm.scale("web", 2)
     swarm.settle()
@@ -152,10 +152,10 @@ def test_service_removal_deletes_tasks_and_spec_versions() -> None:
     swarm.remove_service("web")
     swarm.settle(agents=False)
     assert {task.desired_state for task in swarm.tasks()} == {TaskState.REMOVE}
-    assert swarm.state.specs_of(service.id), "a template must be retained while a task refers to it"
+    assert swarm.state.get_spec_versions(service.id), "a template must be retained while a task refers to it"
     swarm.settle()
     assert swarm.tasks() == []
-    assert not swarm.state.specs_of(service.id)
+    assert not swarm.state.get_spec_versions(service.id)
 
 
 def test_large_service_is_created_in_batches_without_blocking_others() -> None:
@@ -163,7 +163,10 @@ def test_large_service_is_created_in_batches_without_blocking_others() -> None:
     swarm.create_service(replicas=4500)
     proposals = swarm.plan()
     sizes = [
-        len(decode_packed(op.object)) for proposal in proposals for op in proposal.ops if op.action is Action.TASKS
+        len(decode_packed_tasks(op.object))
+        for proposal in proposals
+        for op in proposal.ops
+        if op.action is Action.TASKS
     ]
     assert sum(sizes) == CREATED_MAX
     assert max(sizes) < CREATED_MAX, "transactions must be small, because managers apply each in one step"
@@ -180,14 +183,14 @@ def test_large_service_scales_down_in_batches_to_exact_count() -> None:
     swarm.settle()
     swarm.scale("web", 10)
     proposals = swarm.plan()
-    removed = [task for task in swarm.planning.pending.tasks.values() if not is_wanted(task)]
+    removed = [task for task in swarm.planning.pending.tasks.values() if not is_task_active(task)]
     assert len(removed) == REMOVED_SLOTS_MAX
     for proposal in proposals:
         swarm.commit(proposal)
     for task in swarm.running()[:20]:
         swarm.end_task(task, TaskState.FAILED)  # some were selected for removal and have now already ended
     swarm.settle()
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert len(swarm.running()) == len({task.slot for task in swarm.tasks()}) == 10
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from swarmbus.kit.model.specs import Global, GlobalJob, NodeSpec, Replicated, ReplicatedJob, RestartPolicy, ServiceMode
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm
 
 _replace = msgspec.structs.replace
@@ -28,9 +28,9 @@ def test_condition_any_replaces_ended_task_after_delay(state: TaskState) -> None
     old, new = swarm.tasks()
     assert (old.desired_state, new.desired_state) == (TaskState.SHUTDOWN, TaskState.READY)
     assert new.status.state is TaskState.READY, "the node must prepare the replacement during the delay"
-    swarm.pass_time(4.9)
+    swarm.advance_time(4.9)
     assert swarm.running() == []
-    swarm.pass_time(0.2)
+    swarm.advance_time(0.2)
     assert [task.id for task in swarm.running()] == [new.id]
 
 
@@ -41,10 +41,10 @@ def test_short_history_does_not_shorten_restart_delay(history: int) -> None:
     swarm.settle()
     for _ in range(3):
         swarm.end_task(swarm.running()[0], TaskState.FAILED)
-        swarm.pass_time(4.9)
+        swarm.advance_time(4.9)
         assert swarm.running() == []
         swarm.become_leader()
-        swarm.pass_time(0.2)
+        swarm.advance_time(0.2)
         assert len(swarm.running()) == len(swarm.tasks()) == 1, "terminated tasks must eventually be deleted"
 
 
@@ -54,20 +54,20 @@ def test_on_failure_does_not_restart_completed_task_until_spec_changes() -> None
     swarm.settle()
     assert len(swarm.running()) == 1
     swarm.end_task(swarm.running()[0], TaskState.COMPLETE)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.running() == []
     swarm.update_service("web", swarm.service().spec)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.running() == [], "an update without changes must not start a task"
     swarm.set_image("web", "v2")
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.images(swarm.running()) == ["v2"]
 
 
 def test_condition_none_does_not_restart_failed_task() -> None:
     swarm = make_cluster(RestartPolicy(condition=RestartCondition.NONE))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(1000)
+    swarm.advance_time(1000)
     assert len(swarm.tasks()) == 1
 
 
@@ -75,19 +75,19 @@ def test_attempts_are_counted_per_slot_and_spec_across_leader_change() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=2, delay_s=0))
     for _ in range(2):
         swarm.end_task(swarm.running()[0], TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
         swarm.become_leader()
         swarm.settle()
         assert len(swarm.running()) == 1
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(1000)
+    swarm.advance_time(1000)
     assert swarm.running() == []
     swarm.become_leader()
-    swarm.pass_time(1000)
+    swarm.advance_time(1000)
     assert swarm.running() == []
     assert len(swarm.tasks()) == 3
     swarm.set_image("web", "v2")
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert len(swarm.running()) == 1
 
 
@@ -95,10 +95,10 @@ def test_exhausted_slot_does_not_consume_attempts_of_other_slots() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=1, delay_s=0), replicas=2)
     for _ in range(2):
         swarm.end_task(next(task for task in swarm.running() if task.slot == 1), TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert [task.slot for task in swarm.running()] == [2]
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert [task.slot for task in swarm.running()] == [2]
 
 
@@ -112,17 +112,17 @@ def test_drained_or_lost_node_does_not_consume_attempt(is_down: bool) -> None:
             swarm.lose_node(task.node_id)
         else:
             swarm.change_node(task.node_id, spec=NodeSpec(availability=Availability.DRAIN))
-        swarm.pass_time(60)
+        swarm.advance_time(60)
         swarm.change_node(task.node_id, spec=NodeSpec())
         swarm.set_node_state(task.node_id, NodeState.READY)
         swarm.responsive_nodes.add(task.node_id)
-        swarm.pass_time(60)
+        swarm.advance_time(60)
         if repair in {1, 4}:
             swarm.end_task(swarm.running()[0], TaskState.FAILED)
-            swarm.pass_time(60)
+            swarm.advance_time(60)
     assert len(swarm.tasks()) == 3
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.running() == [], "earlier failures must still count as attempts"
 
 
@@ -132,13 +132,13 @@ def test_node_power_loss_does_not_consume_attempt() -> None:
         (task,) = swarm.running()
         assert task.node_id is not None
         swarm.lose_node(task.node_id)
-        swarm.pass_time(60)
+        swarm.advance_time(60)
         swarm.set_node_state(task.node_id, NodeState.READY)
         swarm.end_task(task, TaskState.FAILED)
         swarm.responsive_nodes.add(task.node_id)
-        swarm.pass_time(60)
+        swarm.advance_time(60)
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert len(swarm.running()) == 1
 
 
@@ -146,12 +146,12 @@ def test_attempts_outside_window_are_not_counted() -> None:
     swarm = make_cluster(RestartPolicy(max_attempts=1, window_s=60, delay_s=0))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
-    swarm.pass_time(61)
+    swarm.advance_time(61)
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert len(swarm.running()) == 1, "the first restart is out of the window"
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert swarm.running() == []
 
 
@@ -160,9 +160,9 @@ def test_task_failing_during_preparation_waits_for_own_delay_first() -> None:
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
     swarm.end_task(swarm.tasks()[-1], TaskState.REJECTED)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert len(swarm.tasks()) == 2, "the task restarts in a tight loop"
-    swarm.pass_time(5.1)
+    swarm.advance_time(5.1)
     assert len(swarm.tasks()) == 3
 
 
@@ -196,9 +196,9 @@ def test_replacement_waits_at_most_one_minute_for_old_task() -> None:
     assert node is not None
     swarm.responsive_nodes.discard(node)
     swarm.change_node(node, spec=type(swarm.state.nodes[node].spec)(availability=Availability.DRAIN))
-    swarm.pass_time(59.9)
+    swarm.advance_time(59.9)
     assert all(task.node_id == node for task in swarm.running())
-    swarm.pass_time(0.2)
+    swarm.advance_time(0.2)
     assert [task.node_id for task in swarm.running() if task.node_id != node]
 
 
@@ -212,7 +212,7 @@ def test_second_replacement_waits_for_same_predecessor_after_node_loss() -> None
     ready = swarm.tasks()[-1]
     assert ready.node_id is not None
     swarm.lose_node(ready.node_id)
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     assert swarm.tasks()[-1].desired_state is TaskState.READY, "the first task still runs"
     swarm.responsive_nodes.add(old.node_id)
     swarm.settle()
@@ -224,7 +224,7 @@ def test_unknown_or_disconnected_node_retains_tasks(state: NodeState) -> None:
     swarm = make_cluster(RestartPolicy(), replicas=2)
     before = {task.id for task in swarm.running()}
     swarm.set_node_state("n1", state)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert {task.id for task in swarm.tasks()} == before
 
 
@@ -234,15 +234,15 @@ def test_new_leader_restarts_task_after_failure_during_election() -> None:
     (proposal,) = swarm.plan()
     swarm.commit(proposal)
     swarm.become_leader()
-    swarm.pass_time(5.1)
+    swarm.advance_time(5.1)
     assert [task.slot for task in swarm.running()] == [1, 2]
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
-    swarm.pass_time(3)
+    swarm.advance_time(3)
     swarm.become_leader()
-    swarm.pass_time(1.9)
+    swarm.advance_time(1.9)
     assert len(swarm.running()) == 1
-    swarm.pass_time(0.2)
+    swarm.advance_time(0.2)
     assert len(swarm.running()) == 2, "the restart delay must continue across the leader change"
 
 
@@ -252,7 +252,7 @@ def fail_and_measure(swarm: Swarm) -> float:
     swarm.settle()
     before = swarm.now
     while not swarm.running():
-        due = swarm.planning.due()
+        due = swarm.planning.next_pass_time()
         assert due is not None
         swarm.now = max(swarm.now, due)
         swarm.settle()
@@ -270,7 +270,7 @@ def test_backoff_survives_leader_change_and_resets_after_long_run() -> None:
     assert [fail_and_measure(swarm) for _ in range(2)] == pytest.approx([1, 2], abs=0.01)
     swarm.become_leader()
     assert fail_and_measure(swarm) == pytest.approx(4, abs=0.01)
-    swarm.pass_time(61)
+    swarm.advance_time(61)
     assert fail_and_measure(swarm) == pytest.approx(8, abs=0.01), "this task was the fourth attempt"
     assert fail_and_measure(swarm) == pytest.approx(1, abs=0.01)
 
@@ -281,7 +281,7 @@ def test_spec_change_resets_attempt_count() -> None:
         fail_and_measure(swarm)
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.set_image("web", "v2")
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert [(task.attempt, task.spec_version) for task in swarm.running()] == [(0, swarm.service().spec_version)]
 
 
@@ -297,18 +297,18 @@ def test_condition_none_replaces_task_when_spec_changes() -> None:
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
     swarm.set_image("web", "v2")
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert swarm.images(swarm.running()) == ["v2"]
 
 
 def test_new_leader_waits_only_for_remaining_delay() -> None:
     swarm = make_cluster(RestartPolicy(delay_s=30))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     swarm.become_leader()
-    swarm.pass_time(9)
+    swarm.advance_time(9)
     assert swarm.running() == []
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert len(swarm.running()) == 1
 
 
@@ -316,7 +316,7 @@ def test_new_leader_waits_only_for_remaining_delay() -> None:
 def test_new_leader_replaces_task_in_any_terminal_state(state: TaskState) -> None:
     swarm = make_cluster(RestartPolicy(delay_s=0))
     (task,) = swarm.running()
-    swarm.write(update(_replace(task, status=_replace(task.status, state=state))))
+    swarm.write(build_update_op(_replace(task, status=_replace(task.status, state=state))))
     swarm.become_leader()
     swarm.settle()
     assert len(swarm.running()) == 1
@@ -330,7 +330,7 @@ def test_task_is_rescheduled_when_node_is_drained_during_assignment() -> None:
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.DRAIN))
     swarm.add_node("n2")
     swarm.commit(proposal)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert [task.node_id for task in swarm.running()] == ["n2"]
 
 
@@ -352,7 +352,7 @@ def test_reused_slot_starts_after_previous_task_stops(mode: ServiceMode) -> None
         swarm.settle()
         if len(swarm.state.nodes) == 1:
             swarm.change_node(old.node_id, spec=NodeSpec())
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     (new,) = swarm.tasks(where=lambda task: task.id != old.id)
     assert new.desired_state is TaskState.READY, "the old task may still be running"
     swarm.responsive_nodes.add(old.node_id)

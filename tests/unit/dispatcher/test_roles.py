@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
-from swarmbus.dispatcher.core.orchestrator.roles import Roles
-from swarmbus.dispatcher.core.planning.passes import load_planning
+from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
+from swarmbus.dispatcher.core.planning.passes import load_control_loop_runner
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Op, Transaction, TxResult, create, remove, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Op, Transaction, TxResult, build_remove_op, build_update_op, create
 
 _replace = msgspec.structs.replace
 LOCAL_NODE_ID = NodeId("m1")
@@ -22,8 +22,8 @@ class Harness:
     """Nodes, Raft membership, and the role loop that reconciles them."""
 
     def __init__(self, **roles: Role) -> None:
-        self._store = State()
-        self.state = State()
+        self._store = StoreState()
+        self.state = StoreState()
         self.members = {NodeId(name) for name, role in roles.items() if role is Role.MANAGER}
         self._sequence = 0
         for name, role in roles.items():
@@ -31,34 +31,34 @@ class Harness:
         self.become_leader()
 
     def become_leader(self) -> None:
-        self.roles = Roles()
-        self.planning = load_planning(self.state, (self.roles,))
-        self.roles.apply_members(self.members)
+        self.roles = NodeRoleLoop()
+        self.planning = load_control_loop_runner(self.state, (self.roles,))
+        self.roles.set_raft_members(self.members)
 
     def write(self, *ops: Op) -> TxResult:
         self._sequence += 1
         transaction = Transaction(client="test", sequence=self._sequence, at=0.0, ops=ops)
         result, changes = self._store.apply(transaction)
-        events = self.state.absorb(self._store.version, changes, 0.0)
+        events = self.state.apply_committed_changes(self._store.version, changes, 0.0)
         if hasattr(self, "planning"):
-            self.planning.absorb(events, 0.0)
+            self.planning.on_events_applied(events, 0.0)
         return result
 
     def set_desired_role(self, name: str, role: Role) -> None:
         node = self.state.nodes[NodeId(name)]
-        self.write(update(_replace(node, spec=_replace(node.spec, desired_role=role))))
+        self.write(build_update_op(_replace(node, spec=_replace(node.spec, desired_role=role))))
 
     def settle(self) -> None:
-        while self.planning.due() is not None:
+        while self.planning.next_pass_time() is not None:
             for proposal in run_to_completion(self.planning.run(0.0)):
-                self.planning.handle_result(proposal.number, self.write(*proposal.ops), 0.0)
+                self.planning.handle_proposal_result(proposal.number, self.write(*proposal.ops), 0.0)
 
     def leave(self, name: str) -> None:
         """Remove a departing node from Raft, if it is a member."""
         number = self.roles.members_to_remove(self.state, LOCAL_NODE_ID)[NodeId(name)]
         self.members.discard(NodeId(name))
-        self.roles.apply_members(self.members)
-        self.planning.mark_due(self.roles, self.roles.confirm_removed(NodeId(name), number))
+        self.roles.set_raft_members(self.members)
+        self.planning.enqueue_keys(self.roles, self.roles.confirm_raft_removal(NodeId(name), number))
         self.settle()
 
     def role(self, name: str) -> Role:
@@ -122,7 +122,7 @@ def test_one_of_two_managers_can_leave() -> None:
 
 def test_member_with_deleted_node_is_removed_even_after_leader_change() -> None:
     harness = three_managers()
-    harness.write(remove(harness.state.nodes[NodeId("m3")]))
+    harness.write(build_remove_op(harness.state.nodes[NodeId("m3")]))
     assert harness.leaving == ("m3",)
     harness.become_leader()
     assert harness.leaving == ("m3",)
@@ -158,7 +158,7 @@ def test_stale_raft_removal_result_is_ignored_after_repromotion() -> None:
     number = harness.roles.members_to_remove(harness.state, LOCAL_NODE_ID)[NodeId("m2")]
     harness.set_desired_role("m2", Role.MANAGER)
     harness.set_desired_role("m2", Role.WORKER)
-    assert harness.roles.confirm_removed(NodeId("m2"), number) == ()
+    assert harness.roles.confirm_raft_removal(NodeId("m2"), number) == ()
     harness.settle()
     assert harness.role("m2") is Role.MANAGER
 
@@ -176,7 +176,7 @@ def test_manager_repromoted_before_leaving_remains_member() -> None:
 def test_no_node_is_demoted_until_raft_membership_is_known() -> None:
     harness = three_managers()
     harness.set_desired_role("m2", Role.WORKER)
-    roles = Roles()
-    plan = roles.plan(load_planning(harness.state, (roles,)).pending, [NodeId("m2")], 0.0)
+    roles = NodeRoleLoop()
+    plan = roles.plan(load_control_loop_runner(harness.state, (roles,)).pending, [NodeId("m2")], 0.0)
     assert not plan.steps
     assert not roles.members_to_remove(harness.state, LOCAL_NODE_ID)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, for_node
-from swarmbus.dispatcher.core.specs import needs_new_version, stored_spec
+from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node
+from swarmbus.dispatcher.core.specs import get_unstored_spec_version, needs_new_version
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, NodeId, SecretId, ServiceId, TaskId
@@ -22,8 +22,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Op, Transaction, create, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Op, Transaction, build_update_op, create
 from tests.support.convergence import a_node, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -33,15 +33,15 @@ class Harness:
     """A store with a service on two nodes, and its route table builder."""
 
     def __init__(self, ingress: IngressConfig, task: TaskSpec | None = None) -> None:
-        self._store = State()
-        self.state = State()
+        self._store = StoreState()
+        self.state = StoreState()
         self._writes = 0
         ports = (PortConfig(target_port=80, published_port=8080, ingress=ingress),)
         spec = a_service_spec("web", task=task, endpoint=EndpointSpec(ports=ports))
         service = Service(
             id=ServiceId("s"), spec=spec, spec_version=1, endpoint=Endpoint(spec=spec.endpoint, ports=ports)
         )
-        template = stored_spec(self.state, service)
+        template = get_unstored_spec_version(self.state, service)
         assert template is not None
         nodes = [with_labels(a_node("n1"), power="3", edge="yes"), with_labels(a_node("n2"), power="much")]
         self.write(
@@ -54,15 +54,15 @@ class Harness:
         transaction = Transaction(client="test", sequence=self._writes, at=1.0, ops=ops)
         result, changes = self._store.apply(transaction)
         assert result.conflict is None, result
-        for event in self.state.absorb(result.version, changes, 1.0):
+        for event in self.state.apply_committed_changes(result.version, changes, 1.0):
             if self._writes > 1:
-                self.builder.notice(self.state, event)
+                self.builder.on_store_event(self.state, event)
 
     def label(self, name: str, **labels: str) -> None:
-        self.write(update(with_labels(self.state.nodes[NodeId(name)], **labels)))
+        self.write(build_update_op(with_labels(self.state.nodes[NodeId(name)], **labels)))
 
     def route(self) -> Route:
-        (route,) = self.builder.full().routes
+        (route,) = self.builder.build_full_table().routes
         return route
 
 
@@ -109,7 +109,7 @@ def test_route_lists_nodes_matching_port_constraints() -> None:
     assert harness.builder.refresh(harness.state) is not None
     assert harness.route().nodes == (NodeId("n1"), NodeId("n2"))
     node = harness.state.nodes[NodeId("n1")]
-    harness.write(update(_replace(node, status=_replace(node.status, archived=True))))
+    harness.write(build_update_op(_replace(node, status=_replace(node.status, archived=True))))
     assert harness.builder.refresh(harness.state) is not None
     assert harness.route().nodes == (NodeId("n2"),)
 
@@ -120,8 +120,8 @@ def test_port_without_constraints_is_served_on_all_nodes() -> None:
 
 def test_service_drain_time_is_longest_among_its_ports() -> None:
     builder = Harness(IngressConfig(drain_s=7.0)).builder
-    assert builder.drain_s(ServiceId("s")) == 7.0
-    assert builder.drain_s(ServiceId("other")) == 0.0
+    assert builder.get_drain_timeout_s(ServiceId("s")) == 7.0
+    assert builder.get_drain_timeout_s(ServiceId("other")) == 0.0
 
 
 def test_only_running_tasks_of_published_services_are_routed() -> None:
@@ -153,10 +153,10 @@ def test_cluster_transparent_setting_applies_to_all_routes() -> None:
 
 def test_new_gateway_is_added_to_routes_of_local_tasks() -> None:
     harness = Harness(IngressConfig())
-    harness.builder.mesh_opened(harness.state, NodeId("n1"), 4711)
+    harness.builder.record_gateway_mesh_port(harness.state, NodeId("n1"), 4711)
     assert harness.builder.refresh(harness.state) is not None
     assert {backend.task_id: backend.via for backend in harness.route().backends} == {"t1": "127.0.0.1:4711", "t2": ""}
-    harness.builder.mesh_opened(harness.state, NodeId("n1"), 4711)
+    harness.builder.record_gateway_mesh_port(harness.state, NodeId("n1"), 4711)
     assert harness.builder.refresh(harness.state) is None, "a refresh without changes must produce no table"
 
 
@@ -172,7 +172,9 @@ def test_gateways_receive_newest_certificate_version() -> None:
     assert harness.builder.refresh(harness.state) is not None
     assert harness.route().certificate == b"one"
     newer = make_secret(2, b"two")
-    harness.write(update(_replace(harness.state.secrets[SecretId("site1")], superseded_by=newer.id)), create(newer))
+    harness.write(
+        build_update_op(_replace(harness.state.secrets[SecretId("site1")], superseded_by=newer.id)), create(newer)
+    )
     assert harness.builder.refresh(harness.state) is not None
     assert harness.route().certificate == b"two"
     harness.write(create(make_secret(1, b"x", name="other")))
@@ -183,9 +185,9 @@ def test_certificate_is_sent_only_to_nodes_serving_port() -> None:
     harness = Harness(IngressConfig(tls_secret="site", nodes=("node.labels.edge==yes",)))
     harness.write(create(make_secret(1, b"one")))
     harness.builder.refresh(harness.state)
-    table = harness.builder.full()
-    assert [route.certificate for route in for_node(table, NodeId("n1")).routes] == [b"one"]
-    assert [route.certificate for route in for_node(table, NodeId("n2")).routes] == [b""]
+    table = harness.builder.build_full_table()
+    assert [route.certificate for route in filter_table_for_node(table, NodeId("n1")).routes] == [b"one"]
+    assert [route.certificate for route in filter_table_for_node(table, NodeId("n2")).routes] == [b""]
 
 
 def test_ingress_labels_configure_port_without_restarting_tasks() -> None:
@@ -194,13 +196,13 @@ def test_ingress_labels_configure_port_without_restarting_tasks() -> None:
     labels = {"swarmbus.ingress.80.host": "shop.example", "swarmbus.ingress.80.drain": "7s"}
     spec = _replace(service.spec, annotations=_replace(service.spec.annotations, labels=labels))
     assert not needs_new_version(service.spec, spec)
-    harness.write(update(_replace(service, spec=spec)))
+    harness.write(build_update_op(_replace(service, spec=spec)))
     change = harness.builder.refresh(harness.state)
     assert change is not None
     assert change.removed == ("8080/tcp",)
     assert [route.key for route in change.routes] == ["8080/tcp/s"]
     assert harness.route().ingress.drain_s == 7
-    assert harness.builder.drain_s(ServiceId("s")) == 7
+    assert harness.builder.get_drain_timeout_s(ServiceId("s")) == 7
     assert harness.route().ingress.http is not None
 
 
@@ -219,7 +221,7 @@ def test_ingress_settings_change_reaches_gateways() -> None:
     service = harness.state.services[ServiceId("s")]
     assert service.endpoint is not None
     ports = tuple(_replace(port, ingress=IngressConfig(drain_s=5.0)) for port in service.endpoint.ports)
-    harness.write(update(_replace(service, endpoint=_replace(service.endpoint, ports=ports))))
+    harness.write(build_update_op(_replace(service, endpoint=_replace(service.endpoint, ports=ports))))
     assert harness.builder.refresh(harness.state) is not None
     assert harness.route().ingress.drain_s == 5.0
 
@@ -229,7 +231,7 @@ def test_task_with_invalid_reported_port_is_not_routed(port: int) -> None:
     harness = Harness(IngressConfig())
     task = harness.state.tasks[TaskId("t1")]
     status = _replace(task.status, ports=(PortStatus(target_port=80, port=port),))
-    harness.write(update(_replace(task, status=status)))
+    harness.write(build_update_op(_replace(task, status=status)))
     harness.builder.refresh(harness.state)
     assert [backend.task_id for backend in harness.route().backends] == ["t2"]
 
@@ -239,7 +241,7 @@ def test_loopback_task_address_is_not_advertised_to_gateways() -> None:
     for name, address in (("t1", "127.0.0.1"), ("t2", "10.7.7.7")):
         task = harness.state.tasks[TaskId(name)]
         ports = (PortStatus(target_port=80, port=20_001, address=address),)
-        harness.write(update(_replace(task, status=_replace(task.status, ports=ports))))
+        harness.write(build_update_op(_replace(task, status=_replace(task.status, ports=ports))))
     harness.builder.refresh(harness.state)
     assert [backend.addr for backend in harness.route().backends] == [
         harness.state.nodes[NodeId("n1")].status.addr,
@@ -249,7 +251,7 @@ def test_loopback_task_address_is_not_advertised_to_gateways() -> None:
 
 def report(harness: Harness, task: str, **status: object) -> None:
     before = harness.state.tasks[TaskId(task)]
-    harness.write(update(_replace(before, status=_replace(before.status, **status))))
+    harness.write(build_update_op(_replace(before, status=_replace(before.status, **status))))
     harness.builder = RouteTableBuilder(harness.state)
 
 

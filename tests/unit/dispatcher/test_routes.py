@@ -6,9 +6,9 @@ from swarmbus.dispatcher.core.sessions.routes import CONFIG_BYTES_MAX, RouteTabl
 from swarmbus.kit.model.ids import ClusterId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Cluster, Endpoint, RevokedCertificate, Secret, Service
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, PortConfig, SecretSpec, ServiceSpec
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import ANY_VERSION, Action, Transaction, create, remove
+from swarmbus.kit.state.transaction import ANY_VERSION, Action, Transaction, build_remove_op, create
 
 
 def cluster_with(*keys: bytes) -> Cluster:
@@ -16,14 +16,14 @@ def cluster_with(*keys: bytes) -> Cluster:
     return Cluster(id=ClusterId("c"), revoked=revoked)
 
 
-def state_with(cluster: Cluster) -> State:
-    state = State()
+def state_with(cluster: Cluster) -> StoreState:
+    state = StoreState()
     state.apply(Transaction(client="t", sequence=1, at=1.0, ops=(create(cluster),)))
     return state
 
 
 def test_full_table_lists_all_revoked_keys() -> None:
-    assert RouteTableBuilder(state_with(cluster_with(b"a", b"b"))).full().revoked == (b"a", b"b")
+    assert RouteTableBuilder(state_with(cluster_with(b"a", b"b"))).build_full_table().revoked == (b"a", b"b")
 
 
 def website(number: int) -> Service:
@@ -37,27 +37,29 @@ def test_port_settings_size_is_limited_and_oldest_routes_are_retained() -> None:
     secret = Secret(id=SecretId("long"), spec=SecretSpec(annotations=Annotations(name="long"), data=b"x" * 500_000))
     most = CONFIG_BYTES_MAX // 500_000
     services = [website(number) for number in range(1, most + 3)]
-    state = State()
+    state = StoreState()
     state.apply(Transaction(client="t", sequence=1, at=1.0, ops=(create(secret), *map(create, services))))
     builder = RouteTableBuilder(state)
-    assert [route.published_port for route in builder.full().routes] == [*range(1, most + 1)]
-    assert [problem.port for problem in builder.problems()] == [f"{most + 1}/tcp", f"{most + 2}/tcp"]
-    state.apply(Transaction(client="t", sequence=2, at=1.0, ops=(remove(services[0], base=ANY_VERSION),)))
-    builder.notice(state, Event(action=Action.REMOVE, table=Table.SERVICE, old=services[0], new=None))
+    assert [route.published_port for route in builder.build_full_table().routes] == [*range(1, most + 1)]
+    assert [problem.port for problem in builder.get_port_problems()] == [f"{most + 1}/tcp", f"{most + 2}/tcp"]
+    state.apply(Transaction(client="t", sequence=2, at=1.0, ops=(build_remove_op(services[0], base=ANY_VERSION),)))
+    builder.on_store_event(
+        state, ObjectChangeEvent(action=Action.REMOVE, table=Table.SERVICE, old=services[0], new=None)
+    )
     while builder.is_stale:
         builder.refresh(state)
-    assert [route.published_port for route in builder.full().routes] == [*range(2, most + 2)]
-    assert [problem.port for problem in builder.problems()] == [f"{most + 2}/tcp"]
+    assert [route.published_port for route in builder.build_full_table().routes] == [*range(2, most + 2)]
+    assert [problem.port for problem in builder.get_port_problems()] == [f"{most + 2}/tcp"]
 
 
 def test_only_newly_revoked_key_triggers_update_listing_all_keys() -> None:
     old, new = cluster_with(b"a"), cluster_with(b"a", b"b")
     builder = RouteTableBuilder(state_with(old))
-    event = Event(action=Action.UPDATE, table=Table.CLUSTER, old=old, new=new)
+    event = ObjectChangeEvent(action=Action.UPDATE, table=Table.CLUSTER, old=old, new=new)
     state = state_with(new)
-    builder.notice(state, event)
+    builder.on_store_event(state, event)
     table = builder.refresh(state)
     assert table is not None
     assert (table.full, table.revoked, table.epoch) == (False, (b"a", b"b"), builder.epoch)
-    builder.notice(state, event)
+    builder.on_store_event(state, event)
     assert builder.refresh(state) is None

@@ -10,25 +10,25 @@ from swarmbus.dispatcher.core.safe_mode import (
     EXPIRY_S,
     PAUSE_FIRST_S,
     PAUSE_MAX_S,
-    Cause,
-    Failure,
-    find_suspects,
-    leftover_removals,
+    DispatcherFailure,
+    DispatcherFailureCause,
+    filter_recent_failures,
+    find_crash_suspect_objects,
     may_be_repaired,
-    recent,
+    plan_removed_service_cleanup,
     remaining_pause_s,
 )
 from swarmbus.dispatcher.shell.failure_monitor import FailureMonitor
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.state.transaction import remove
-from swarmbus.kit.store.replica import Replica
+from swarmbus.kit.state.transaction import build_remove_op
+from swarmbus.kit.store.replica import StoreReplica
 from tests.support.convergence import Swarm, a_service_spec
 
 NOW = 1_000_000.0
 
 
-def failures(cause: Cause, count: int) -> list[Failure]:
-    return [Failure(cause=cause, at=NOW)] * count
+def failures(cause: DispatcherFailureCause, count: int) -> list[DispatcherFailure]:
+    return [DispatcherFailure(cause=cause, at=NOW)] * count
 
 
 def two_services() -> Swarm:
@@ -39,51 +39,56 @@ def two_services() -> Swarm:
     return swarm
 
 
-@pytest.mark.parametrize(("cause", "count"), [(Cause.STALL, 2), (Cause.CRASH, 3), (Cause.KILL, 5)])
-def test_safe_mode_starts_after_repeated_failures_and_backs_off(cause: Cause, count: int) -> None:
+@pytest.mark.parametrize(
+    ("cause", "count"),
+    [(DispatcherFailureCause.STALL, 2), (DispatcherFailureCause.CRASH, 3), (DispatcherFailureCause.KILL, 5)],
+)
+def test_safe_mode_starts_after_repeated_failures_and_backs_off(cause: DispatcherFailureCause, count: int) -> None:
     pauses = [remaining_pause_s(failures(cause, each), NOW) for each in (0, count - 1, count, count + 1, 20)]
     assert pauses == [0, 0, PAUSE_FIRST_S, 2 * PAUSE_FIRST_S, PAUSE_MAX_S]
 
 
 def test_safe_mode_ends_even_when_clock_moves_backward() -> None:
-    stalls = failures(Cause.STALL, 2)
+    stalls = failures(DispatcherFailureCause.STALL, 2)
     assert remaining_pause_s(stalls, NOW + PAUSE_FIRST_S) == 0
     assert remaining_pause_s(stalls, NOW - 86400) == PAUSE_FIRST_S
-    assert recent(stalls, NOW + EXPIRY_S) == ()
+    assert filter_recent_failures(stalls, NOW + EXPIRY_S) == ()
 
 
 def test_suspects_come_from_innermost_frame_with_removable_object() -> None:
     swarm = two_services()
     (node,) = swarm.state.nodes.values()
     frames = [["text", 1], [node], [node, swarm.tasks("db")[0]], [swarm.service("web")]]
-    assert list(map(str, find_suspects(swarm.state, frames))) == ["service db"]
-    assert [each.id for each in find_suspects(swarm.state, frames[:2])] == [node.id]
+    assert list(map(str, find_crash_suspect_objects(swarm.state, frames))) == ["service db"]
+    assert [each.id for each in find_crash_suspect_objects(swarm.state, frames[:2])] == [node.id]
 
 
 def test_safe_mode_deletes_only_leftovers_of_removed_services() -> None:
     swarm = two_services()
     state, db, web_tasks = swarm.state, swarm.service("db"), swarm.tasks("web")
     services = list(state.services)
-    failure = Failure(cause=Cause.CRASH, at=NOW, suspects=find_suspects(state, [[db]]))
-    assert leftover_removals(state, services) == ()
+    failure = DispatcherFailure(
+        cause=DispatcherFailureCause.CRASH, at=NOW, suspects=find_crash_suspect_objects(state, [[db]])
+    )
+    assert plan_removed_service_cleanup(state, services) == ()
     assert not may_be_repaired(state, failure, ())
-    assert swarm.write(remove(db)).conflict is None
+    assert swarm.write(build_remove_op(db)).conflict is None
     assert may_be_repaired(state, failure, ())
-    assert swarm.write(*leftover_removals(state, services)).conflict is None
+    assert swarm.write(*plan_removed_service_cleanup(state, services)).conflict is None
     assert list(state.tasks.values()) == web_tasks
-    assert not state.specs_of(db.id)
+    assert not state.get_spec_versions(db.id)
 
 
 def monitor(path: Path) -> FailureMonitor:
-    return FailureMonitor(path, Replica(dial=None), SystemClock())  # type: ignore[arg-type]
+    return FailureMonitor(path, StoreReplica(dial=None), SystemClock())  # type: ignore[arg-type]
 
 
 def test_monitor_counts_death_in_new_term_but_not_orderly_end(tmp_path: Path) -> None:
     path = tmp_path / "failures.json"
     first = monitor(path)
-    first.term_opened()
-    assert [each.cause for each in monitor(path).failures] == [Cause.KILL]
-    first.term_closed()
+    first.on_leader_term_started()
+    assert [each.cause for each in monitor(path).failures] == [DispatcherFailureCause.KILL]
+    first.on_leader_term_closed()
     assert monitor(path).failures == ()
 
 
@@ -92,5 +97,5 @@ def test_monitor_tolerates_damaged_or_unwritable_file(tmp_path: Path) -> None:
     path.write_text("[{")
     assert monitor(path).failures == ()
     unwritable = monitor(tmp_path / "missing" / "failures.json")
-    unwritable.crashed(ValueError())
-    assert [each.cause for each in unwritable.failures] == [Cause.CRASH]
+    unwritable.record_crash(ValueError())
+    assert [each.cause for each in unwritable.failures] == [DispatcherFailureCause.CRASH]

@@ -252,7 +252,7 @@ def test_named_resources_are_assigned_recorded_and_restored() -> None:
     swarm.settle()
     assert only_error(swarm) == "no suitable node (insufficient resources on 1 node)"
     swarm.end_task(held, TaskState.FAILED)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert sorted(task.generic[0].names for task in swarm.running()) == [("a",), ("b",), ("c",)]
 
 
@@ -310,7 +310,7 @@ def test_node_with_five_failures_is_deprioritized_until_spec_changes() -> None:
     swarm.behavior = lambda task: TaskState.FAILED if task.node_id == "n1" else None
     swarm.create_service(a_service_spec("ballast", task=spec_with_placement(constraints=("node.hostname==n2",))))
     swarm.create_service(replicas=1, restart=RestartPolicy(delay_s=0))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
 
     def failed(version: int) -> list[str | None]:
         tasks = swarm.tasks(where=lambda task: task.status.state is TaskState.FAILED and task.spec_version == version)
@@ -320,7 +320,7 @@ def test_node_with_five_failures_is_deprioritized_until_spec_changes() -> None:
     assert tasks_per_node(swarm) == {"n2": 1}
     assert failed(1) == ["n1"] * 5
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.CONTINUE))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert tasks_per_node(swarm) == {"n2": 1}
     assert failed(2) == ["n1"] * 5
 
@@ -331,7 +331,7 @@ def test_node_without_disk_space_is_avoided_after_first_attempt() -> None:
     swarm.behavior = lambda task: TaskState.REJECTED if task.node_id == "n1" else None
     swarm.create_service(a_service_spec("ballast", task=spec_with_placement(constraints=("node.hostname==n2",))))
     swarm.create_service(replicas=1, restart=RestartPolicy(delay_s=0))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert tasks_per_node(swarm) == {"n2": 1}
     assert [task.node_id for task in swarm.tasks() if task.status.lacked_room] == ["n1"]
 

@@ -11,8 +11,8 @@ import pytest
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.passes import ALL, PLACEMENT_BATCH_SIZE, TASKS_PER_TURN, WORK_MAX
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.specs import template_of
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.specs import build_spec_version
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
@@ -27,8 +27,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, PlacementStrategy, PublishMode, TaskState
-from swarmbus.kit.state.packed import decode_packed
-from swarmbus.kit.state.transaction import create, update
+from swarmbus.kit.state.packed import decode_packed_tasks
+from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support import fleets
 from tests.support.convergence import Swarm, a_node, a_service_spec
 
@@ -148,7 +148,7 @@ def test_pending_reason_is_written_immediately_then_with_backoff() -> None:
     swarm.add_node("n2")
     swarm.settle()
     assert errors(swarm, "web") == first
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert errors(swarm, "web") == {"no suitable node (insufficient resources on 2 nodes)"}
 
 
@@ -168,7 +168,7 @@ def allow_evictions(swarm: Swarm, limit: int) -> None:
     cluster = swarm.state.cluster
     assert cluster is not None
     spec = _replace(cluster.spec, scheduling=SchedulingConfig(evictions_max=limit))
-    swarm.write(update(_replace(cluster, spec=spec)))
+    swarm.write(build_update_op(_replace(cluster, spec=spec)))
 
 
 def test_pending_task_is_retried_only_after_relevant_change() -> None:
@@ -178,12 +178,12 @@ def test_pending_task_is_retried_only_after_relevant_change() -> None:
     swarm.create_service(a_service_spec("misplaced", task=template(constraints=("node.labels.disk==ssd",))))
     swarm.settle()
     queue = swarm.planning.loop(Scheduler).state.queue
-    blocked = {group.name for groups in queue.blocked() for group in groups}
+    blocked = {group.name for groups in queue.iter_blocked_groups() for group in groups}
     assert blocked == {"large", "misplaced"}
 
     def woken_by(node: str) -> set[str]:
         row = swarm.planning.loop(Scheduler).state.fleet.row_of[NodeId(node)]
-        run_to_completion(queue.wake(1 << row))
+        run_to_completion(queue.unblock_fitting_groups(1 << row))
         return {name for name, key in keys.items() if queue.is_ready(key)}
 
     keys = {
@@ -201,7 +201,7 @@ def test_lower_priority_tasks_are_evicted_and_requeued_when_enabled() -> None:
     swarm.create_service(a_service_spec("low", replicas=4, task=template(memory_bytes=8 * GIB)))
     swarm.settle()
     swarm.create_service(a_service_spec("high", replicas=1, task=template(memory_bytes=12 * GIB, priority=1)))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running("high")) == 1
     assert len(swarm.running("low")) == 2
     waiting = swarm.tasks("low", where=lambda task: task.status.state is TaskState.PENDING)
@@ -209,7 +209,7 @@ def test_lower_priority_tasks_are_evicted_and_requeued_when_enabled() -> None:
     evicted = swarm.tasks("low", where=lambda task: task.desired_state is TaskState.SHUTDOWN)
     assert {task.reason for task in evicted} == {"made room for service high"}
     swarm.remove_service("high")
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running("low")) == 4
 
 
@@ -221,7 +221,7 @@ def test_host_port_goes_to_higher_priority_service() -> None:
     swarm.settle()
     assert len(swarm.running("low")) == 1
     swarm.create_service(a_service_spec("high", task=template(priority=1), endpoint=endpoint))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running("high")) == 1
     assert errors(swarm, "low") == {"no suitable node (host-mode port already in use on 1 node)"}
 
@@ -256,7 +256,7 @@ def test_new_leader_counts_evictions_in_progress_against_budget() -> None:
     }
     assert len(evicted) == 3
     swarm.responsive_nodes.update(swarm.state.nodes)
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     assert len(swarm.running("high")) == 8
 
 
@@ -267,13 +267,13 @@ def test_evicted_tasks_cannot_reclaim_freed_capacity() -> None:
     swarm.settle()
     swarm.responsive_nodes.clear()
     swarm.create_service(a_service_spec("high", task=template(memory_bytes=16 * GIB, priority=1)))
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     for task in swarm.tasks("low", where=lambda task: task.node_id is not None)[:3]:
         swarm.end_task(task, TaskState.SHUTDOWN)
-        swarm.pass_time(10)
-        assert not swarm.tasks("low", where=lambda task: task.node_id is not None and is_wanted(task))
+        swarm.advance_time(10)
+        assert not swarm.tasks("low", where=lambda task: task.node_id is not None and is_task_active(task))
     swarm.responsive_nodes.update(swarm.state.nodes)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert len(swarm.running("high")) == 1
 
 
@@ -285,7 +285,7 @@ def test_cluster_can_overcommit_node_resources() -> None:
     cluster = swarm.state.cluster
     assert cluster is not None
     spec = _replace(cluster.spec, scheduling=SchedulingConfig(memory_overcommit=1.5))
-    swarm.write(update(_replace(cluster, spec=spec)))
+    swarm.write(build_update_op(_replace(cluster, spec=spec)))
     swarm.settle()
     assert len(swarm.running()) == 3
     swarm.become_leader()
@@ -309,10 +309,10 @@ def test_incremental_index_matches_rebuilt_index() -> None:
     swarm.settle()
     swarm.lose_node("n2")
     swarm.scale("s1", 2)
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     swarm.add_node("n6")
     swarm.set_image("s2", "v2")
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     current = scheduler_of(swarm).state.reservations
     fleets.check(current.fleet)
     rebuilt = Scheduler()
@@ -324,7 +324,7 @@ def test_incremental_index_matches_rebuilt_index() -> None:
 def test_scheduling_pass_is_bounded_and_next_pass_continues() -> None:
     swarm = Swarm(1)
     service = Service(id=ServiceId("id-web"), spec=a_service_spec())
-    swarm.write(create(service), create(template_of(service)))
+    swarm.write(create(service), create(build_spec_version(service)))
     scheduler, pending = Scheduler(), swarm.planning.pending
     run_to_completion(scheduler.load(pending))
     total = 2 * WORK_MAX
@@ -336,7 +336,7 @@ def test_scheduling_pass_is_bounded_and_next_pass_continues() -> None:
         swarm.write(*(create(task) for task in tasks[start : start + 1000]))
     for task in tasks:
         stored = swarm.state.tasks[task.id]
-        assert ALL in scheduler.notice_task(pending, stored, None, stored)
+        assert ALL in scheduler.on_task_change(pending, stored, None, stored)
     placed = 0
     for _ in range(4):
         plan = run_to_completion(scheduler.plan(pending, (ALL,), swarm.now))
@@ -365,5 +365,5 @@ def test_tasks_scheduled_together_are_written_as_one_group() -> None:
     swarm.add_node("n1")
     (proposal,) = swarm.plan()
     (op,) = proposal.ops
-    (group,) = decode_packed(op.object).groups()
+    (group,) = decode_packed_tasks(op.object).all_write_groups()
     assert len(group.ids) == 6

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.volume_warnings import TOO_LARGE, volume_notices
+from swarmbus.dispatcher.core.control.volume_warnings import TOO_LARGE, collect_volume_warnings
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.specs import (
@@ -136,6 +136,6 @@ def test_port_label_with_many_values_is_read_in_linear_time() -> None:
 )
 def test_volume_notices_limit_work_per_request(mounts: int, services: int, is_checked: bool) -> None:
     specs = [replace(a_service_spec("db", replicas=1), task=with_mounts(mounts))] * services
-    notices = volume_notices(Swarm().state, specs)
+    notices = collect_volume_warnings(Swarm().state, specs)
     assert notices
     assert (TOO_LARGE not in notices) is is_checked

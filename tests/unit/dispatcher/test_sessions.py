@@ -10,20 +10,20 @@ from swarmbus.dispatcher.core.sessions.sessions import (
     DUPLICATE_WINDOW_S,
     REGISTRATION_GAP_S,
     REGISTRATIONS_MAX,
-    Sessions,
+    AgentSessions,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import Node, NodeStatus
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX, restarting
+from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX, format_restarting_message
 
 N = NodeId("n")
 NO_SESSION = SessionId("")
 
 
-def make_sessions(period_s: float = 5.0) -> Sessions:
-    return Sessions(random.Random(7), period_s)
+def make_sessions(period_s: float = 5.0) -> AgentSessions:
+    return AgentSessions(random.Random(7), period_s)
 
 
 def test_register_replaces_session_or_resumes_valid_one() -> None:
@@ -32,7 +32,7 @@ def test_register_replaces_session_or_resumes_valid_one() -> None:
     assert registry.register(N, SessionId("a"), SessionId("b"), 1) == "a"
     assert registry.register(N, SessionId("old"), SessionId("b"), 2) == "b"
     with pytest.raises(InvalidArgument, match="session invalid"):
-        registry.heartbeat(N, SessionId("a"), 3)
+        registry.record_heartbeat(N, SessionId("a"), 3)
 
 
 def test_rapid_registrations_are_rejected_until_gap_elapses() -> None:
@@ -63,10 +63,10 @@ def test_duplicate_node_identity_is_distinguished_from_process_restart() -> None
         assert not registry.has_duplicate_host(N, second), "a single call may come from a process that was since killed"
         with pytest.raises(FailedPrecondition, match="two machines have the identity"):
             registry.register(N, SessionId("a"), SessionId("c"), second, "original")
-    registry.heartbeat(N, SessionId("b"), 4)
+    registry.record_heartbeat(N, SessionId("b"), 4)
     assert registry.has_duplicate_host(N, 4)
     assert not registry.has_duplicate_host(N, 3 + DUPLICATE_WINDOW_S)
-    assert registry.expired(100) == [N]
+    assert registry.close_expired_sessions(100) == [N]
     assert registry.register(N, NO_SESSION, SessionId("d"), 101, "original") == "d", (
         "registration must succeed once the duplicate is gone"
     )
@@ -75,19 +75,19 @@ def test_duplicate_node_identity_is_distinguished_from_process_restart() -> None
 def test_heartbeat_requires_registration_and_matching_session() -> None:
     registry = make_sessions()
     with pytest.raises(NotFound):
-        registry.heartbeat(N, SessionId("a"), 0)
+        registry.record_heartbeat(N, SessionId("a"), 0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     for wrong in ("b", ""):
         with pytest.raises(InvalidArgument):
-            registry.heartbeat(N, SessionId(wrong), 0)
-    assert registry.heartbeat(N, SessionId("a"), 0) > 0
+            registry.record_heartbeat(N, SessionId(wrong), 0)
+    assert registry.record_heartbeat(N, SessionId("a"), 0) > 0
 
 
 @pytest.mark.parametrize("period_s", [5.0, 0.5])
 def test_heartbeat_period_has_ten_percent_jitter(period_s: float) -> None:
     registry = make_sessions(period_s)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
-    periods = [registry.heartbeat(N, SessionId("a"), number) for number in range(200)]
+    periods = [registry.record_heartbeat(N, SessionId("a"), number) for number in range(200)]
     assert all(period_s * 0.9 <= period <= period_s * 1.1 for period in periods)
     assert (min(periods) < period_s * 0.92, max(periods) > period_s * 1.08) == (True, True)
     assert len({round(period, 4) for period in periods}) > 100
@@ -97,13 +97,13 @@ def test_heartbeat_period_has_ten_percent_jitter(period_s: float) -> None:
 def test_session_expires_after_three_missed_periods(period_s: float) -> None:
     registry = make_sessions(period_s)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
-    period = registry.heartbeat(N, SessionId("a"), 10)
-    assert registry.expired(10 + 3 * period - 0.01) == []
-    assert registry.deadline() == pytest.approx(10 + 3 * period)
-    assert registry.expired(10 + 3 * period) == [N]
-    assert registry.expired(1e9) == []
+    period = registry.record_heartbeat(N, SessionId("a"), 10)
+    assert registry.close_expired_sessions(10 + 3 * period - 0.01) == []
+    assert registry.next_heartbeat_deadline() == pytest.approx(10 + 3 * period)
+    assert registry.close_expired_sessions(10 + 3 * period) == [N]
+    assert registry.close_expired_sessions(1e9) == []
     with pytest.raises(InvalidArgument):
-        registry.heartbeat(N, SessionId("a"), 1e9)
+        registry.record_heartbeat(N, SessionId("a"), 1e9)
     assert registry.register(N, SessionId("a"), SessionId("b"), 1e9) == "b"
 
 
@@ -111,25 +111,25 @@ def test_shorter_period_applies_from_next_heartbeat() -> None:
     registry = make_sessions(5.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     registry.period_s = 0.5
-    assert registry.expired(10) == [], "the node must keep its earlier five-second period"
-    assert registry.heartbeat(N, SessionId("a"), 10) < 1
-    assert registry.expired(12) == [N]
+    assert registry.close_expired_sessions(10) == [], "the node must keep its earlier five-second period"
+    assert registry.record_heartbeat(N, SessionId("a"), 10) < 1
+    assert registry.close_expired_sessions(12) == [N]
 
 
 def test_new_leader_doubles_timeout_and_skips_down_nodes() -> None:
     registry = make_sessions(5.0)
     down = Node(id=NodeId("down"), status=NodeStatus(state=NodeState.DOWN))
     ready = Node(id=N, status=NodeStatus(state=NodeState.READY))
-    assert registry.await_nodes([down, ready], 0) == [N]
-    assert registry.expired(6 * 5 - 0.1) == []
-    assert registry.expired(6 * 5) == [N]
+    assert registry.start_heartbeat_deadlines([down, ready], 0) == [N]
+    assert registry.close_expired_sessions(6 * 5 - 0.1) == []
+    assert registry.close_expired_sessions(6 * 5) == [N]
 
 
 def test_maximum_idle_sleep_does_not_extend_deadlines() -> None:
     registry = make_sessions(5.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
-    assert not any(registry.record_awake(turn * registry.sleep_max_s) for turn in range(7))
-    assert registry.expired(15) == [N]
+    assert not any(registry.detect_leader_pause(turn * registry.sleep_max_s) for turn in range(7))
+    assert registry.close_expired_sessions(15) == [N]
 
 
 def test_leader_stall_extends_deadline_once_per_missed_heartbeat() -> None:
@@ -138,13 +138,13 @@ def test_leader_stall_extends_deadline_once_per_missed_heartbeat() -> None:
     for node in (N, alive, restarts):
         registry.register(node, NO_SESSION, SessionId(node), 0)
     registry.end(restarts, SessionId(restarts), 300, 0)
-    assert not registry.record_awake(0)
-    assert registry.record_awake(20)
-    assert registry.expired(20) == []
-    registry.heartbeat(alive, SessionId(alive), 21)
-    assert registry.record_awake(50)
-    assert registry.expired(50) == [N]
-    assert (registry.expired(299), registry.expired(300)) == ([alive], [restarts])
+    assert not registry.detect_leader_pause(0)
+    assert registry.detect_leader_pause(20)
+    assert registry.close_expired_sessions(20) == []
+    registry.record_heartbeat(alive, SessionId(alive), 21)
+    assert registry.detect_leader_pause(50)
+    assert registry.close_expired_sessions(50) == [N]
+    assert (registry.close_expired_sessions(299), registry.close_expired_sessions(300)) == ([alive], [restarts])
 
 
 def test_sessions_expire_in_order_and_heartbeats_postpone_expiry() -> None:
@@ -152,20 +152,20 @@ def test_sessions_expire_in_order_and_heartbeats_postpone_expiry() -> None:
     for number in range(50):
         registry.register(NodeId(f"n{number}"), NO_SESSION, SessionId(f"s{number}"), number * 0.01)
     for number in range(0, 50, 2):
-        registry.heartbeat(NodeId(f"n{number}"), SessionId(f"s{number}"), 2.0)
-    assert registry.expired(3.6) == [NodeId(f"n{number}") for number in range(1, 50, 2)]
+        registry.record_heartbeat(NodeId(f"n{number}"), SessionId(f"s{number}"), 2.0)
+    assert registry.close_expired_sessions(3.6) == [NodeId(f"n{number}") for number in range(1, 50, 2)]
     registry.remove(NodeId("n0"))
-    assert len(registry.expired(100)) == 24
+    assert len(registry.close_expired_sessions(100)) == 24
 
 
 def test_announced_restart_extends_deadline_by_requested_time() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     assert registry.end(N, SessionId("a"), 300, 1) == 301
-    assert registry.connected() == set()
+    assert registry.get_connected_nodes() == set()
     with pytest.raises(InvalidArgument, match="session invalid"):
-        registry.heartbeat(N, SessionId("a"), 2)
-    assert (registry.expired(300.9), registry.expired(301)) == ([], [N])
+        registry.record_heartbeat(N, SessionId("a"), 2)
+    assert (registry.close_expired_sessions(300.9), registry.close_expired_sessions(301)) == ([], [N])
 
 
 def test_returned_node_gets_normal_heartbeat_timeout() -> None:
@@ -173,8 +173,8 @@ def test_returned_node_gets_normal_heartbeat_timeout() -> None:
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     registry.end(N, SessionId("a"), 300, 0)
     registry.register(N, NO_SESSION, SessionId("b"), 10)
-    assert (registry.expired(12.9), registry.expired(13)) == ([], [N])
-    assert registry.deadline() is None
+    assert (registry.close_expired_sessions(12.9), registry.close_expired_sessions(13)) == ([], [N])
+    assert registry.next_heartbeat_deadline() is None
 
 
 def test_ending_session_requires_matching_id_and_works_after_expiry() -> None:
@@ -182,7 +182,7 @@ def test_ending_session_requires_matching_id_and_works_after_expiry() -> None:
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     with pytest.raises(InvalidArgument, match="session invalid"):
         registry.end(N, SessionId("older"), 300, 0)
-    registry.expired(100)
+    registry.close_expired_sessions(100)
     assert registry.end(N, SessionId("a"), 300, 100) == 400
 
 
@@ -194,16 +194,16 @@ def test_restart_grace_period_is_clamped_between_heartbeat_timeout_and_maximum()
 
 def test_new_leader_honors_restart_deadline_of_previous_leader() -> None:
     registry = make_sessions(1.0)
-    away = Node(id=N, status=NodeStatus(state=NodeState.DISCONNECTED, message=restarting(1000.0)))
-    assert registry.await_nodes([away], 800) == [N]
-    assert registry.deadline() == 1000
+    away = Node(id=N, status=NodeStatus(state=NodeState.DISCONNECTED, message=format_restarting_message(1000.0)))
+    assert registry.start_heartbeat_deadlines([away], 800) == [N]
+    assert registry.next_heartbeat_deadline() == 1000
 
 
 def test_restart_deadline_is_not_extended_by_previous_leader_clock_skew() -> None:
     registry = make_sessions(1.0)
-    status = NodeStatus(state=NodeState.DISCONNECTED, message=restarting(90_300.0), since=90_000.0)
-    registry.await_nodes([Node(id=N, status=status)], 3600)
-    assert registry.deadline() == 3900
+    status = NodeStatus(state=NodeState.DISCONNECTED, message=format_restarting_message(90_300.0), since=90_000.0)
+    registry.start_heartbeat_deadlines([Node(id=N, status=status)], 3600)
+    assert registry.next_heartbeat_deadline() == 3900
 
 
 def test_repeated_reconnects_leave_one_queue_entry() -> None:
@@ -211,5 +211,5 @@ def test_repeated_reconnects_leave_one_queue_entry() -> None:
     for day in range(1000):
         registry.register(N, NO_SESSION, SessionId(str(day)), day * 100)
         registry.end(N, SessionId(str(day)), 3600, day * 100 + 10)
-    assert registry.expired(1e9) == [N]
-    assert registry.deadline() is None
+    assert registry.close_expired_sessions(1e9) == [N]
+    assert registry.next_heartbeat_deadline() is None

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.kit.messages.overlay import OverlayTask
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Network,
     NetworkAddresses,
@@ -31,9 +31,9 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF
-from swarmbus.kit.state.transaction import Action, Op, Transaction, create, remove, update
+from swarmbus.kit.state.transaction import Action, Op, Transaction, build_remove_op, build_update_op, create
 
 NETWORK, SERVICE = NetworkId("back"), ServiceId("db")
 ASSIGNED, READY, STARTING, RUNNING = TaskState.ASSIGNED, TaskState.READY, TaskState.STARTING, TaskState.RUNNING
@@ -46,7 +46,7 @@ def _action(old: Object | None, new: Object | None) -> Action:
 
 class Swarm:
     def __init__(self, hostname: str = "") -> None:
-        self.state = State()
+        self.state = StoreState()
         self._number = 0
         task_spec = TaskSpec(
             networks=(NetworkAttachmentConfig(target=NETWORK),), container=ContainerSpec(hostname=hostname)
@@ -59,30 +59,34 @@ class Swarm:
             create(Service(id=SERVICE, spec=ServiceSpec(annotations=named, task=task_spec))),
             create(
                 SpecVersion(
-                    id=spec_version_id(SERVICE, 1), service_id=SERVICE, version=1, annotations=named, task=task_spec
+                    id=build_spec_version_id(SERVICE, 1),
+                    service_id=SERVICE,
+                    version=1,
+                    annotations=named,
+                    task=task_spec,
                 )
             ),
         )
         self.table = OverlayTableBuilder(self.state)
 
-    def _write(self, *ops: Op) -> list[Event]:
+    def _write(self, *ops: Op) -> list[ObjectChangeEvent]:
         self._number += 1
         result, _ = self.state.apply(Transaction(client="t", sequence=self._number, at=float(self._number), ops=ops))
         assert result.conflict is None
         return [
-            Event(action=_action(old, new), table=TABLE_OF[type(old or new)], old=old, new=new)
+            ObjectChangeEvent(action=_action(old, new), table=TABLE_OF[type(old or new)], old=old, new=new)
             for old, new in self.state.touched
         ]
 
     def write(self, *ops: Op) -> None:
         for event in self._write(*ops):
-            self.table.notice(event)
+            self.table.on_store_event(event)
         self.table.refresh(self.state)
 
     def put(self, name: str, state: TaskState, desired_state: TaskState = RUNNING, node: str = "n1") -> None:
         existing = self.state.tasks.get(TaskId(name))
         if existing is not None:
-            self.write(update(replace(existing, desired_state=desired_state, status=TaskStatus(state=state))))
+            self.write(build_update_op(replace(existing, desired_state=desired_state, status=TaskStatus(state=state))))
             return
         addresses = NetworkAddresses(network_id=NETWORK, addresses=(f"10.0.0.{self._number + 10}",))
         task = Task(
@@ -98,7 +102,7 @@ class Swarm:
         self.write(create(task))
 
     def rows(self) -> tuple[OverlayTask, ...]:
-        return self.table.full(frozenset({NETWORK})).tasks
+        return self.table.build_full_table(frozenset({NETWORK})).tasks
 
     @property
     def named(self) -> list[str]:
@@ -142,11 +146,11 @@ def test_slot_name_moves_off_down_node_and_removed_task() -> None:
     swarm.put("one", RUNNING)
     swarm.put("two", ASSIGNED, node="n2")
     node = swarm.state.nodes[NodeId("n1")]
-    swarm.write(update(replace(node, status=NodeStatus(state=NodeState.DOWN))))
+    swarm.write(build_update_op(replace(node, status=NodeStatus(state=NodeState.DOWN))))
     assert swarm.named == ["two"]
-    swarm.write(update(replace(swarm.state.nodes[node.id], status=NodeStatus(state=NodeState.READY))))
+    swarm.write(build_update_op(replace(swarm.state.nodes[node.id], status=NodeStatus(state=NodeState.READY))))
     assert swarm.named == ["one"]
-    swarm.write(remove(swarm.state.tasks[TaskId("one")]))
+    swarm.write(build_remove_op(swarm.state.tasks[TaskId("one")]))
     assert swarm.named == ["two"]
 
 

@@ -27,7 +27,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, NodeState, TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
     StackEnd,
@@ -35,7 +35,7 @@ from swarmbus.kit.model.workloads.stack_expiry import (
     expiry_record_name,
     parse_expiry_record,
 )
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.convergence import Swarm
 
 DAY_S = 86_400.0
@@ -52,7 +52,7 @@ class Harness:
     def __init__(self) -> None:
         self.swarm = Swarm(2)
         self.deploy("site", ends=False)
-        self.swarm.pass_time(DAY_S)
+        self.swarm.advance_time(DAY_S)
         self.deploy(PREVIEW)
         self.end(self.swarm.now + 3 * DAY_S)
         self.elect_leader()
@@ -61,7 +61,7 @@ class Harness:
         """Elect a new leader and report each node's clock offset to it."""
         self.swarm.become_leader()
         for node in ("n1", "n2"):
-            self.loop.apply_clock(NodeId(node), clock_offsets.get(node, 0.0))
+            self.loop.record_node_clock_offset(NodeId(node), clock_offsets.get(node, 0.0))
 
     @property
     def loop(self) -> StackExpiryLoop:
@@ -117,16 +117,18 @@ class Harness:
         spec = ConfigSpec(annotations=Annotations(name=expiry_record_name(PREVIEW), labels=end.labels))
         existing = self.swarm.state.configs.get(ConfigId("note"))
         self.swarm.write(
-            create(Config(id=ConfigId("note"), spec=spec)) if existing is None else update(replace(existing, spec=spec))
+            create(Config(id=ConfigId("note"), spec=spec))
+            if existing is None
+            else build_update_op(replace(existing, spec=spec))
         )
 
     def pass_time(self, seconds: float) -> None:
         """Advance time and simulate nodes removing the requested volumes."""
-        self.swarm.pass_time(seconds)
+        self.swarm.advance_time(seconds)
         for volume in self.loop.take_volumes_to_remove():
             if volume.node_id not in self.swarm.responsive_nodes:
                 continue  # the node is unreachable
-            held = self.swarm.held[volume.node_id].pop(key_of(volume.held))
+            held = self.swarm.held[volume.node_id].pop(get_volume_key(volume.held))
             self.swarm.report_volumes(volume.node_id, held)
         self.swarm.settle()
 
@@ -177,7 +179,7 @@ def test_stack_redeployed_without_ttl_retains_all_resources() -> None:
     harness = Harness()
     (web,) = (each for each in harness.swarm.state.services.values() if each.name == f"{PREVIEW}_web")
     spec = replace(web.spec, annotations=replace(web.spec.annotations, labels=labels(PREVIEW, ends=False)))
-    harness.swarm.write(update(replace(web, spec=spec)))
+    harness.swarm.write(build_update_op(replace(web, spec=spec)))
     before = harness.existing_names
     harness.pass_time(9 * DAY_S)
     assert harness.existing_names == before - {expiry_record_name(PREVIEW)}
@@ -187,11 +189,11 @@ def test_stack_made_permanent_retains_volumes_after_service_removal() -> None:
     harness = Harness()
     (web,) = (each for each in harness.swarm.state.services.values() if each.name == f"{PREVIEW}_web")
     spec = replace(web.spec, annotations=replace(web.spec.annotations, labels=labels(PREVIEW, ends=False)))
-    harness.swarm.write(update(replace(web, spec=spec)))
+    harness.swarm.write(build_update_op(replace(web, spec=spec)))
     harness.pass_time(60)
     assert expiry_record_name(PREVIEW) not in harness.existing_names
     harness.swarm.write(
-        *(remove(each) for each in harness.swarm.state.services.values() if each.name.startswith(PREVIEW))
+        *(build_remove_op(each) for each in harness.swarm.state.services.values() if each.name.startswith(PREVIEW))
     )
     harness.pass_time(9 * DAY_S)
     assert f"{PREVIEW}_data" in harness.existing_names
@@ -308,11 +310,11 @@ def test_volume_reported_late_is_still_removed() -> None:
     harness = Harness()
     harness.end(harness.swarm.now)
     (volume,) = (each for each in harness.swarm.state.local_volumes.values() if each.name == f"{PREVIEW}_data")
-    held = harness.swarm.held[volume.node_id].pop(key_of(volume.held))
-    harness.swarm.write(update(replace(volume, held=replace(held, made_at=0.0))))
+    held = harness.swarm.held[volume.node_id].pop(get_volume_key(volume.held))
+    harness.swarm.write(build_update_op(replace(volume, held=replace(held, made_at=0.0))))
     harness.pass_time(20)
     assert f"{PREVIEW}_db" not in harness.existing_names
-    harness.swarm.held[volume.node_id][key_of(held)] = held
+    harness.swarm.held[volume.node_id][get_volume_key(held)] = held
     harness.swarm.report_volumes(volume.node_id)
     harness.pass_time(1)
     harness.pass_time(600)
@@ -323,8 +325,8 @@ def test_record_of_never_created_volume_is_deleted() -> None:
     harness = Harness()
     harness.end(harness.swarm.now)
     (volume,) = (each for each in harness.swarm.state.local_volumes.values() if each.name == f"{PREVIEW}_data")
-    held = harness.swarm.held[volume.node_id].pop(key_of(volume.held))
-    harness.swarm.write(update(replace(volume, held=replace(held, made_at=0.0))))
+    held = harness.swarm.held[volume.node_id].pop(get_volume_key(volume.held))
+    harness.swarm.write(build_update_op(replace(volume, held=replace(held, made_at=0.0))))
     harness.pass_time(900)
     assert harness.preview_names == set()
 
@@ -369,4 +371,4 @@ def test_expiry_record_cannot_claim_volume_of_other_stack() -> None:
     """Otherwise, a user allowed to create a stack's configs could make the cluster remove other users' volumes."""
     end = StackEnd(stack=PREVIEW, at=1e9, volumes=("node/prod_data", f"node/{PREVIEW}1_data", f"node/{PREVIEW}_data"))
     names = ("prod_data", f"{PREVIEW}1_data", f"{PREVIEW}_data", f"{PREVIEW}-data")
-    assert [name for name in names if end.takes(VolumeKey(engine="", name=name))] == [f"{PREVIEW}_data"]
+    assert [name for name in names if end.includes_volume(VolumeKey(engine="", name=name))] == [f"{PREVIEW}_data"]

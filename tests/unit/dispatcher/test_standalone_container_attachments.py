@@ -10,10 +10,10 @@ from swarmbus.dispatcher.core.control.networks import remove_network
 from swarmbus.dispatcher.core.control.nodes import count_live_tasks
 from swarmbus.dispatcher.core.control.standalone_containers import (
     attach_container,
-    attachment_reply,
+    build_attachment_reply,
     find_attachment_service,
-    is_settled,
-    warnings,
+    find_name_conflict_warnings,
+    is_attachment_ready_or_failed,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.networks import RemoveNetworkRequest
@@ -23,7 +23,7 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, Service
 from swarmbus.kit.model.specs import DriverConfig, NetworkAttachmentConfig
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.state.transaction import remove
+from swarmbus.kit.state.transaction import build_remove_op
 from tests.support.convergence import Swarm, a_node, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -56,8 +56,8 @@ def attach(swarm: Swarm, request: AttachContainer, node: str = "n1") -> AttachCo
     if result.ops:
         assert swarm.write(*result.ops).conflict is None
     swarm.settle()
-    assert is_settled(swarm.state, result.obj.id)
-    return attachment_reply(swarm.state, result.obj.id)
+    assert is_attachment_ready_or_failed(swarm.state, result.obj.id)
+    return build_attachment_reply(swarm.state, result.obj.id)
 
 
 def test_container_keeps_unique_address_until_detached(swarm: Swarm) -> None:
@@ -116,10 +116,10 @@ def test_attachment_is_released_when_node_is_permanently_lost(swarm: Swarm) -> N
     for node in ("n1", "n2"):
         attach(swarm, attach_request("shop"), node)
     swarm.lose_node("n1")
-    swarm.write(remove(swarm.state.nodes[NodeId("n2")]))
+    swarm.write(build_remove_op(swarm.state.nodes[NodeId("n2")]))
     swarm.settle()
     assert len(swarm.state.services) == 1
-    swarm.pass_time(DAY_S + 1)
+    swarm.advance_time(DAY_S + 1)
     swarm.settle()
     assert not swarm.state.services
     assert swarm.state.nodes[NodeId("n1")].status.state is NodeState.DOWN
@@ -131,7 +131,7 @@ def test_service_name_is_not_used_as_container_alias(swarm: Swarm) -> None:
     swarm.create_service(_replace(spec, task=_replace(spec.task, networks=(config,))))
     request = attach_request("shop", name="DB")
     request = _replace(request, networks=(_replace(request.networks[0], aliases=("store", "mine")),))
-    assert [each.split()[0] for each in warnings(swarm.state, request)] == ["DB", "store"]
+    assert [each.split()[0] for each in find_name_conflict_warnings(swarm.state, request)] == ["DB", "store"]
     attachment = attach(swarm, request)
     template = swarm.state.services[swarm.state.tasks[attachment.task_id].service_id].spec.task
     assert template.networks[0].aliases == ("mine",)
@@ -140,7 +140,7 @@ def test_service_name_is_not_used_as_container_alias(swarm: Swarm) -> None:
 def test_backup_excludes_standalone_containers(swarm: Swarm) -> None:
     attach(swarm, attach_request("shop"))
     saved_types = {
-        type(obj).__name__ for group in objects_to_back_up(swarm.state, swarm.state.freeze()) for obj in group
+        type(obj).__name__ for group in objects_to_back_up(swarm.state, swarm.state.take_snapshot()) for obj in group
     }
     assert "Network" in saved_types
     assert "Service" not in saved_types
@@ -160,6 +160,6 @@ def test_node_can_detach_only_its_own_containers(swarm: Swarm) -> None:
     (task,) = swarm.tasks("web")
     with pytest.raises(PermissionDenied):
         find_attachment_service(swarm.state, DetachContainer(task_id=task.id), NodeId("n3"))
-    swarm.write(remove(swarm.state.services[ServiceId(swarm.state.tasks[attachment.task_id].service_id)]))
+    swarm.write(build_remove_op(swarm.state.services[ServiceId(swarm.state.tasks[attachment.task_id].service_id)]))
     swarm.settle()
     assert find_attachment_service(swarm.state, request, NodeId("n1")) is None

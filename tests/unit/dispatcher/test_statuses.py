@@ -31,14 +31,14 @@ def test_node_can_report_only_its_own_tasks() -> None:
     swarm, task, node = make_assigned_task()
     other = next(each for each in swarm.state.nodes if each != node)
     with pytest.raises(PermissionDenied, match="not assigned to node"):
-        swarm.report(other, [report(task, TaskState.FAILED)])
-    assert swarm.report(node, [report(task, TaskState.RUNNING)]) == [task.id]
+        swarm.report_task_statuses(other, [report(task, TaskState.FAILED)])
+    assert swarm.report_task_statuses(node, [report(task, TaskState.RUNNING)]) == [task.id]
 
 
 def test_older_report_does_not_replace_newer_pending_report() -> None:
     swarm, task, node = make_assigned_task()
-    swarm.report(node, [report(task, TaskState.RUNNING)])
-    swarm.report(node, [report(task, TaskState.PREPARING)])
+    swarm.report_task_statuses(node, [report(task, TaskState.RUNNING)])
+    swarm.report_task_statuses(node, [report(task, TaskState.PREPARING)])
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.RUNNING
 
@@ -46,22 +46,22 @@ def test_older_report_does_not_replace_newer_pending_report() -> None:
 def test_completed_task_stays_complete_when_restored_node_reports_failure() -> None:
     swarm, task, node = make_assigned_task()
     for state in (TaskState.COMPLETE, TaskState.FAILED):
-        swarm.report(node, [report(task, state)])
+        swarm.report_task_statuses(node, [report(task, state)])
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.COMPLETE
-    assert swarm.report(node, [report(task, TaskState.FAILED)]) == []
+    assert swarm.report_task_statuses(node, [report(task, TaskState.FAILED)]) == []
 
 
 @pytest.mark.parametrize("end", [TaskState.COMPLETE, TaskState.SHUTDOWN, TaskState.FAILED, TaskState.REJECTED])
 def test_repeated_terminal_status_with_different_message_is_ignored(end: TaskState) -> None:
     """A node restored to an earlier state detects the task's exit again, long after the task was retired."""
     swarm, task, node = make_assigned_task()
-    swarm.report(node, [report(task, end)])
+    swarm.report_task_statuses(node, [report(task, end)])
     swarm.settle(agents=False)
     stored = swarm.state.tasks[task.id]
     assert stored.desired_state is TaskState.SHUTDOWN
     again = TaskStatus(state=end, timestamp=2.0, error="how it ended is not known")
-    assert swarm.report(node, [StatusUpdate(task_id=task.id, status=again)]) == []
+    assert swarm.report_task_statuses(node, [StatusUpdate(task_id=task.id, status=again)]) == []
     swarm.settle(agents=False)
     assert swarm.state.tasks[task.id] == stored
 
@@ -70,7 +70,7 @@ def test_superseded_status_is_never_stored() -> None:
     swarm, task, node = make_assigned_task()
     before = swarm.state.version
     for state in (TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING, TaskState.RUNNING):
-        swarm.report(node, [report(task, state)])
+        swarm.report_task_statuses(node, [report(task, state)])
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.RUNNING
     assert swarm.state.version == before + 1
@@ -79,10 +79,12 @@ def test_superseded_status_is_never_stored() -> None:
 def test_status_lost_with_leader_is_reported_to_next_leader() -> None:
     swarm, task, node = make_assigned_task()
     running = report(task, TaskState.RUNNING)
-    swarm.report(node, [running])
+    swarm.report_task_statuses(node, [running])
     swarm.become_leader()
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.ASSIGNED, "the status must not have been stored"
-    assert swarm.report(node, [running]) == [task.id], "an agent must report all statuses again when it registers"
+    assert swarm.report_task_statuses(node, [running]) == [task.id], (
+        "an agent must report all statuses again when it registers"
+    )
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.RUNNING

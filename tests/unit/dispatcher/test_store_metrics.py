@@ -8,15 +8,15 @@ from swarmbus.dispatcher.shell.metrics import StoreMetrics
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.runtime.telemetry import metrics
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
-from swarmbus.kit.store.replica import Batch
+from swarmbus.kit.store.replica import ChangeBatch
 from tests.support.convergence import a_node
 
 
 def counts() -> dict[str, float]:
-    found = {sample.labels: sample.value for sample in metrics.MANAGER_NODES.family().samples}
+    found = {sample.labels: sample.value for sample in metrics.MANAGER_NODES.to_metric_family().samples}
     return {"".join(labels): value for labels, value in found.items() if value}
 
 
@@ -29,8 +29,8 @@ def test_archived_node_is_counted_separately_until_it_returns() -> None:
     known: Node | None = None
     for node in (ready, down, archived, ready):
         action = Action.CREATE if known is None else Action.UPDATE
-        event = Event(action=action, table=Table.NODE, old=known, new=node)
-        store_metrics.absorb(Batch(version=1, events=(event,)), is_leader=True)
+        event = ObjectChangeEvent(action=action, table=Table.NODE, old=known, new=node)
+        store_metrics.on_store_changes(ChangeBatch(version=1, events=(event,)), is_leader=True)
         known = node
-        observed.append((counts(), [sample.value for sample in metrics.NODES_ARCHIVED.family().samples]))
+        observed.append((counts(), [sample.value for sample in metrics.NODES_ARCHIVED.to_metric_family().samples]))
     assert observed == [({"ready": 1}, [0]), ({"down": 1}, [0]), ({}, [1]), ({"ready": 1}, [0])]

@@ -9,7 +9,7 @@ from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.dispatcher.core.orchestrator.update import STARTED_SLOTS_MAX, STOP_FIRST_FALLBACK_MESSAGE
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.model.objects import Task
@@ -39,7 +39,7 @@ from swarmbus.kit.model.states import (
     UpdateOrder,
     UpdateState,
 )
-from swarmbus.kit.state.transaction import Action, update
+from swarmbus.kit.state.transaction import Action, build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -75,7 +75,7 @@ def test_update_respects_parallelism(parallelism: int) -> None:
     swarm.settle()
     assert swarm.images(swarm.running()) == ["v2"] * 4
     assert state_of(swarm) is UpdateState.UPDATING, "the update must still be in its monitoring period"
-    swarm.pass_time(5.1)
+    swarm.advance_time(5.1)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert min(running_counts) == 4 - (parallelism or 4)
     assert [task.slot for task in swarm.running()] == [1, 2, 3, 4]
@@ -86,9 +86,9 @@ def test_update_waits_for_delay_between_slots() -> None:
     swarm.set_image("web", "v2", UpdateConfig(delay_s=10))
     swarm.settle()
     assert swarm.images(swarm.running()).count("v2") == 1
-    swarm.pass_time(9)
+    swarm.advance_time(9)
     assert swarm.images(swarm.running()).count("v2") == 1
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     assert swarm.images(swarm.running()).count("v2") == 2
 
 
@@ -114,12 +114,12 @@ def test_stop_first_waits_for_old_task_when_second_update_supersedes_unassigned_
     swarm.responsive_nodes.clear()
     swarm.set_image("web", "v2")
     swarm.settle()
-    assert [task.node_id for task in swarm.tasks(where=is_wanted)] == [None]
+    assert [task.node_id for task in swarm.tasks(where=is_task_active)] == [None]
     swarm.set_image("web", "v3")
     swarm.settle()
     swarm.change_node(other, spec=NodeSpec(annotations=Annotations(labels={"a": "b"})))
     swarm.settle()
-    (new,) = swarm.tasks(where=is_wanted)
+    (new,) = swarm.tasks(where=is_task_active)
     assert (new.node_id, new.desired_state) == (other, TaskState.READY), "the first task still runs"
 
 
@@ -128,7 +128,7 @@ def test_start_first_stops_old_task_after_new_task_runs() -> None:
     running_counts: list[int] = []
     swarm.on_events.append(lambda events: running_counts.append(len({task.slot for task in swarm.running()})))
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST, parallelism=2))
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     assert min(running_counts) == 3, "a slot was temporarily empty"
     assert swarm.images(swarm.running()) == ["v2"] * 3
     assert state_of(swarm) is UpdateState.COMPLETED
@@ -140,7 +140,7 @@ def test_scale_or_label_change_restarts_no_tasks() -> None:
     spec = swarm.service().spec
     swarm.update_service("web", _replace(spec, annotations=_replace(spec.annotations, labels={"a": "b"})))
     swarm.scale("web", 3)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is None
     assert before < {task.id for task in swarm.running()}
 
@@ -151,7 +151,7 @@ def test_placement_change_restarts_only_tasks_on_unsuitable_nodes() -> None:
     spec = swarm.service().spec
     placement = Placement(constraints=("node.hostname==n1",))
     swarm.update_service("web", _replace(spec, task=_replace(spec.task, placement=placement)))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert {task.node_id for task in swarm.running()} == {"n1"}
     assert unaffected.id in {task.id for task in swarm.running()}
     assert len(swarm.running()) == 2
@@ -162,7 +162,7 @@ def test_published_port_change_replaces_tasks() -> None:
     before = {task.id for task in swarm.running()}
     spec = swarm.service().spec
     swarm.update_service("web", _replace(spec, endpoint=EndpointSpec(ports=(PortConfig(target_port=80),))))
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert not before & {task.id for task in swarm.running()}
     assert len(swarm.running()) == 2
@@ -174,7 +174,7 @@ def test_credential_change_does_not_restart_running_tasks() -> None:
     spec = swarm.service().spec
     container = _replace(spec.task.container, registry_auth="secret")
     swarm.update_service("web", _replace(spec, task=_replace(spec.task, container=container)))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert {task.id for task in swarm.running()} == before
 
 
@@ -193,7 +193,7 @@ def test_credential_change_replaces_preparing_task() -> None:
     swarm.update_service("web", _replace(spec, task=_replace(spec.task, container=container)))
     swarm.settle()
     swarm.responsive_nodes.update(nodes)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     (running,) = swarm.running()
     assert (running.id != stuck.id, running.spec_version) == (True, 3)
 
@@ -202,10 +202,10 @@ def test_stuck_old_task_blocks_slot_at_most_one_minute() -> None:
     swarm = make_cluster(1)
     swarm.responsive_nodes.clear()
     swarm.set_image("web", "v2")
-    swarm.pass_time(59.9)
+    swarm.advance_time(59.9)
     old, new = swarm.tasks()
     assert (old.desired_state, new.desired_state) == (TaskState.SHUTDOWN, TaskState.READY)
-    swarm.pass_time(0.2)
+    swarm.advance_time(0.2)
     assert swarm.tasks()[-1].desired_state is TaskState.RUNNING
 
 
@@ -213,14 +213,14 @@ def test_update_pauses_after_first_failure_and_stays_paused() -> None:
     swarm = make_cluster(4)
     swarm.behavior = failing("v2", swarm)
     swarm.set_image("web", "v2")
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     assert state_of(swarm) is UpdateState.PAUSED
     assert swarm.images(swarm.running()) == ["v1"] * 3
     status = swarm.service().update_status
     assert status is not None
     assert status.message.startswith("update paused due to failure or early termination of task ")
     swarm.become_leader()
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     assert state_of(swarm) is UpdateState.PAUSED
     assert swarm.images(swarm.running()) == ["v1"] * 3
 
@@ -229,15 +229,15 @@ def test_task_ending_during_paused_update_restarts_with_same_spec() -> None:
     swarm = make_cluster(4)
     swarm.behavior = failing("bad", swarm)
     swarm.set_image("web", "bad")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert (state_of(swarm), len(swarm.running())) == (UpdateState.PAUSED, 3)
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     swarm.lose_node("n1")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v1"] * 3
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
 
@@ -253,7 +253,7 @@ def test_continue_action_updates_all_slots_despite_failures() -> None:
 
     swarm.behavior = behave
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.CONTINUE))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"] * 3
     assert state_of(swarm) is UpdateState.COMPLETED
 
@@ -263,7 +263,7 @@ def test_failed_update_rolls_back_only_updated_slots() -> None:
     before = {task.slot: task.id for task in swarm.running()}
     swarm.behavior = failing("v2", swarm)
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 4
     unchanged_slots = [slot for slot, task_id in before.items() if task_id in {task.id for task in swarm.running()}]
@@ -280,13 +280,13 @@ def test_full_disk_fails_update_only_when_no_other_node_remains(order: UpdateOrd
     swarm.behavior = lambda task: TaskState.REJECTED if task.node_id in swarm.full else None
     swarm.full = frozenset({"n1", "n3"})
     swarm.set_image("web", "v2", config)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert {(task.node_id, *swarm.images([task])) for task in swarm.running()} == {("n2", "v2")}
 
     swarm.full = frozenset({"n1", "n2", "n3"})
     swarm.set_image("web", "v3", config)
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     status = swarm.service().update_status
     assert status is not None
     assert "due to failure" in status.message
@@ -295,25 +295,25 @@ def test_full_disk_fails_update_only_when_no_other_node_remains(order: UpdateOrd
 def test_full_disk_fails_update_when_task_cannot_be_restarted() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=1, restart=RestartPolicy(condition=RestartCondition.NONE))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.full = frozenset({"n1", "n2"})
     swarm.behavior = lambda task: TaskState.REJECTED if swarm.images([task]) == ["v2"] else None
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v1"]
 
 
 @pytest.mark.parametrize("order", UpdateOrder)
 def test_scaling_during_failing_update_preserves_rollback_target(order: UpdateOrder) -> None:
     swarm = make_cluster(3)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.behavior = failing("v2", swarm)
     swarm.responsive_nodes.clear()
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK, order=order))
     swarm.settle()
     swarm.scale("web", 5)
     swarm.responsive_nodes.update(swarm.state.nodes)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 5
 
@@ -324,14 +324,14 @@ def test_scaling_before_failing_update_starts_preserves_rollback_target() -> Non
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
     swarm.scale("web", 4)
     swarm.scale("web", 5)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 5
 
 
 def test_scaling_during_rollback_is_retained_despite_failures() -> None:
     swarm = make_cluster(3)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.behavior = lambda task: TaskState.FAILED if task.slot == 1 else None
     config = UpdateConfig(parallelism=0, failure_action=FailureAction.ROLLBACK)
     swarm.set_image("web", "v2", config)
@@ -341,22 +341,22 @@ def test_scaling_during_rollback_is_retained_despite_failures() -> None:
         swarm.run_agents()
     swarm.behavior = failing("v1", swarm)
     swarm.update_service("web", _replace(swarm.service().spec, mode=Replicated(replicas=5), update=config))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.service().spec.mode == Replicated(replicas=5)
 
 
 def test_scaling_during_manual_rollback_never_restores_abandoned_spec() -> None:
     swarm = make_cluster(3)
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     swarm.update_service("web", _replace(swarm.service().spec, update=UpdateConfig()))
     swarm.set_image("web", "v3", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     spec = swarm.service().spec
     swarm.update_service("web", rollback=True)
     swarm.update_service("web", _replace(swarm.service().spec, update=spec.update, mode=Replicated(replicas=4)))
     swarm.behavior = failing("v2", swarm)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.PAUSED
     assert swarm.service().spec.task.container.image == "v2"
 
@@ -365,7 +365,7 @@ def test_failed_rollback_pauses_and_stays_paused() -> None:
     swarm = make_cluster(2)
     swarm.behavior = lambda task: TaskState.FAILED
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(600)
+    swarm.advance_time(600)
     assert state_of(swarm) is UpdateState.ROLLBACK_PAUSED
 
 
@@ -382,18 +382,18 @@ def test_failures_are_tolerated_up_to_max_failure_ratio(failing_slots: set[int],
 
     swarm.behavior = behave
     swarm.set_image("web", "v2", UpdateConfig(max_failure_ratio=0.25))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is final_state
 
 
 def test_manual_rollback_swaps_specs_and_replaces_tasks() -> None:
     swarm = make_cluster(2)
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     service = swarm.service()
     request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, rollback=True)
     swarm.write(*update_service(swarm.state, request, swarm.now).ops)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 2
     previous = swarm.service().previous_spec
@@ -404,9 +404,9 @@ def test_manual_rollback_swaps_specs_and_replaces_tasks() -> None:
 def test_second_update_supersedes_first() -> None:
     swarm = make_cluster(4)
     swarm.set_image("web", "v2", UpdateConfig(delay_s=100))
-    swarm.pass_time(50)
+    swarm.advance_time(50)
     swarm.set_image("web", "v3", UpdateConfig())
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v3"] * 4
 
 
@@ -414,9 +414,9 @@ def test_update_continues_after_leader_change() -> None:
     swarm = make_cluster(4)
     swarm.set_image("web", "v2", UpdateConfig(delay_s=10))
     for _ in range(6):
-        swarm.pass_time(9)
+        swarm.advance_time(9)
         swarm.become_leader()
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"] * 4
     assert state_of(swarm) is UpdateState.COMPLETED
 
@@ -445,7 +445,7 @@ def test_update_continues_after_leader_with_clock_one_day_ahead(order: UpdateOrd
     assert sorted(swarm.images(swarm.running())) == ["v1", "v1", "v2"]
     swarm.now -= 24 * 3600
     swarm.become_leader()
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"] * 3
     assert state_of(swarm) is UpdateState.COMPLETED
 
@@ -464,7 +464,7 @@ def test_node_power_loss_during_task_start_does_not_fail_update(order: UpdateOrd
     swarm.set_node_state(new[0].node_id, NodeState.READY)
     swarm.end_task(new[0], TaskState.FAILED)
     swarm.responsive_nodes.add(new[0].node_id)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"] * 2
     assert state_of(swarm) is UpdateState.COMPLETED
 
@@ -475,8 +475,10 @@ def test_unused_spec_versions_are_deleted_with_task_history() -> None:
     swarm.settle()
     for image in ("v2", "v3"):
         swarm.set_image("web", image)
-        swarm.pass_time(30)
-    assert set(swarm.state.specs_of(swarm.service().id)) == {2, 3}, "the current and previous versions must be retained"
+        swarm.advance_time(30)
+    assert set(swarm.state.get_spec_versions(swarm.service().id)) == {2, 3}, (
+        "the current and previous versions must be retained"
+    )
 
 
 def test_rollback_succeeds_while_old_tasks_are_being_deleted() -> None:
@@ -489,7 +491,7 @@ def test_rollback_succeeds_while_old_tasks_are_being_deleted() -> None:
             swarm.commit(proposal)
         swarm.run_agents()
     swarm.update_service("web", rollback=True)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v1"]
 
 
@@ -499,14 +501,14 @@ def test_rollback_succeeds_while_old_tasks_are_being_deleted() -> None:
 def test_manually_paused_update_resumes_from_same_point() -> None:
     swarm = make_cluster()
     swarm.set_image("web", "v2", UpdateConfig(delay_s=10))
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     assert swarm.images(swarm.running()).count("v2") == 1
     swarm.update_service("web", pause=True)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert (state_of(swarm), swarm.images(swarm.running()).count("v2")) == (UpdateState.PAUSED, 1)
     swarm.become_leader()
     swarm.update_service("web", resume=True)
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
@@ -526,11 +528,11 @@ def test_resuming_failed_update_resets_failure_count() -> None:
     swarm = make_cluster()
     swarm.behavior = failing("v2", swarm)
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is UpdateState.PAUSED
     swarm.behavior = lambda task: None
     swarm.update_service("web", resume=True)
-    swarm.pass_time(200)
+    swarm.advance_time(200)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
@@ -538,13 +540,13 @@ def test_resuming_failed_update_resets_failure_count() -> None:
 def test_paused_rollback_resumes_as_rollback() -> None:
     swarm = make_cluster()
     swarm.set_image("web", "v2", UpdateConfig(delay_s=10))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     swarm.update_service("web", rollback=True)
     swarm.settle()
     swarm.update_service("web", pause=True)
     assert state_of(swarm) is UpdateState.ROLLBACK_PAUSED
     swarm.update_service("web", resume=True)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 4
 
@@ -568,7 +570,7 @@ def test_start_first_falls_back_to_stop_first_at_max_replicas(parallelism: int) 
     swarm.settle()
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST, parallelism=parallelism))
     swarm.settle()
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
@@ -594,7 +596,7 @@ def test_start_first_keeps_order_when_node_has_capacity() -> None:
     running_counts = [2]
     swarm.on_events.append(lambda events: running_counts.append(len(swarm.running())))
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert min(running_counts) == 2
     assert swarm.images(swarm.running()) == ["v2"] * 2
 
@@ -606,7 +608,7 @@ def test_start_first_falls_back_to_stop_first_with_host_port(mode: ServiceMode) 
     swarm.create_service(a_service_spec(mode=mode, endpoint=endpoint))
     swarm.settle()
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST))
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert swarm.images(swarm.running()) == ["v2"]
 
 
@@ -614,7 +616,7 @@ def test_only_failures_within_monitor_period_count() -> None:
     for after_s, expected in ((3, UpdateState.PAUSED), (20, UpdateState.UPDATING)):
         swarm = make_cluster()
         swarm.set_image("web", "v2", UpdateConfig(monitor_s=10, delay_s=30))
-        swarm.pass_time(after_s)
+        swarm.advance_time(after_s)
         (new,) = [task for task in swarm.running() if swarm.images([task]) == ["v2"]]
         swarm.end_task(new, TaskState.FAILED)
         swarm.settle()
@@ -629,9 +631,9 @@ def test_update_completes_after_monitor_period_of_last_task(
 ) -> None:
     swarm = make_cluster(2)
     swarm.set_image("web", "v2", UpdateConfig(monitor_s=monitor_s, delay_s=delay_s, parallelism=0))
-    swarm.pass_time(complete_after_s - 0.1)
+    swarm.advance_time(complete_after_s - 0.1)
     assert state_of(swarm) is UpdateState.UPDATING
-    swarm.pass_time(0.2)
+    swarm.advance_time(0.2)
     assert state_of(swarm) is UpdateState.COMPLETED
 
 
@@ -642,7 +644,7 @@ def test_failing_rollback_stays_paused_with_pause_or_rollback_action(action: Fai
     swarm.update_service("web", spec)
     swarm.behavior = lambda task: TaskState.FAILED
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert state_of(swarm) is UpdateState.ROLLBACK_PAUSED
 
 
@@ -662,7 +664,7 @@ def test_failing_rollback_completes_with_continue_action() -> None:
 
     swarm.behavior = behave
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert failures["v1"] == 0, "the rollback failed as well"
     assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 4
@@ -672,9 +674,9 @@ def test_failing_update_pauses_when_no_previous_spec_exists() -> None:
     swarm = make_cluster()
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
     service = swarm.service()
-    swarm.write(update(_replace(service, previous_spec=None, previous_spec_version=0)))
+    swarm.write(build_update_op(_replace(service, previous_spec=None, previous_spec_version=0)))
     swarm.behavior = failing("v2", swarm)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is UpdateState.PAUSED
 
 
@@ -683,7 +685,7 @@ def test_failing_update_pauses_when_no_previous_spec_exists() -> None:
 def test_update_replaces_every_task_for_all_settings(parallelism: int, delay_s: float, order: UpdateOrder) -> None:
     swarm = make_cluster(5)
     swarm.set_image("web", "v2", UpdateConfig(parallelism=parallelism, delay_s=delay_s, order=order))
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert swarm.images(swarm.running()) == ["v2"] * 5
 
@@ -756,11 +758,11 @@ def test_repeatedly_failing_slot_does_not_block_others_with_continue_action(orde
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED if task.slot == 1 and swarm.images([task]) == ["v2"] else None
     swarm.set_image("web", "v2", config)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     others = [task for task in swarm.running() if task.slot != 1]
     assert swarm.images(others) == ["v2"] * 3
     swarm.behavior = lambda task: None
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
@@ -777,7 +779,7 @@ def test_continue_action_completes_update_despite_repeated_failures(delay_s: flo
         for task in swarm.running():
             if swarm.images([task]) == ["v2"]:
                 swarm.end_task(task, TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert state_of(swarm) is UpdateState.COMPLETED
 
 
@@ -804,10 +806,10 @@ def test_finished_update_does_not_restart(history: int) -> None:
     swarm.settle()
     swarm.behavior = failing("v2", swarm)
     swarm.set_image("web", "v2", config)
-    swarm.pass_time(100)
+    swarm.advance_time(100)
     assert state_of(swarm) is UpdateState.COMPLETED
     assert swarm.images(swarm.running()) == ["v1"] * 2, "the running tasks must be kept"
     before = [task.id for task in swarm.tasks()]
     swarm.become_leader()
-    swarm.pass_time(1000)
+    swarm.advance_time(1000)
     assert [task.id for task in swarm.tasks()] == before

@@ -46,7 +46,7 @@ def run(
         if changes:
             swarm.plan()
             swarm.become_leader()
-        swarm.pass_time(2)
+        swarm.advance_time(2)
     status = swarm.service().update_status
     assert status is not None
     return status.state, sorted(swarm.images(swarm.running()))

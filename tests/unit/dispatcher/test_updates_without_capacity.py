@@ -24,7 +24,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, PublishMode, UpdateOrder, UpdateState
-from swarmbus.kit.state.transaction import update
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.convergence import Swarm, a_service_spec
 from tests.support.fleets import snapshot_of
 
@@ -76,14 +76,14 @@ def test_unschedulable_spec_replaces_no_tasks(
     swarm.settle()
     before = {task.id for task in swarm.running()}
     change(swarm, new_spec, order=order, parallelism=parallelism)
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert {task.id for task in swarm.running()} == before
     findings = why(swarm.planning.pending, "web", swarm.now).findings
     assert any(reason in rejection.reason for finding in findings for rejection in finding.refusals)
     if order is UpdateOrder.STOP_FIRST:
         assert reason in update_message(swarm)
     swarm.update_service("web", rollback=True)
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert {task.id for task in swarm.running()} == before
     assert len(swarm.tasks(where=lambda task: task.desired_state <= task.desired_state.RUNNING)) == 3
 
@@ -94,11 +94,11 @@ def test_paused_node_retains_task_until_another_node_accepts_replacement() -> No
     swarm.settle()
     swarm.change_node("n1", spec=NodeSpec(availability=Availability.PAUSE))
     swarm.set_image("web", "v2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v1"]
     assert "1 node not available for new tasks" in update_message(swarm)
     swarm.add_node("n2")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [(task.node_id, *swarm.images([task])) for task in swarm.running()] == [("n2", "v2")]
     assert update_message(swarm) == "update completed"
 
@@ -121,7 +121,7 @@ def test_capacity_freed_by_old_task_counts_as_available(
     swarm.create_service(a_service_spec(replicas=2, task=before, endpoint=endpoint))
     swarm.settle()
     change(swarm, _replace(after, force_update=1), parallelism=parallelism)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert update_message(swarm) == "update completed"
     assert len(swarm.running()) == 2
 
@@ -133,15 +133,15 @@ def test_parallel_replacements_are_limited_by_capacity() -> None:
     swarm.settle()
     running_counts = track_running_counts(swarm)
     change(swarm, make_task_spec(9), parallelism=0)
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert min(running_counts) == 4, "one new task must not displace two old tasks"
     assert "insufficient resources" in update_message(swarm)
     swarm.add_node("n3")
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert len(swarm.running()) == 4, "the new node fits one task, and the freed capacity fits none"
     for name in ("n4", "n5"):
         swarm.add_node(name)
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert update_message(swarm) == "update completed"
     assert min(running_counts[1:]) >= 1
     assert len(swarm.running()) == 4
@@ -156,7 +156,7 @@ def test_concurrent_updates_do_not_claim_same_capacity() -> None:
     swarm.change_node("n3", spec=NodeSpec(availability=Availability.DRAIN))
     for name in ("a", "b"):
         change(swarm, make_task_spec(12), name)
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert [len(swarm.running(name)) for name in ("a", "b")] == [1, 1]
     assert sorted(len(swarm.service(name).spec.task.placement.constraints) for name in ("a", "b")) == [0, 0]
 
@@ -167,7 +167,7 @@ def test_stop_first_fallback_also_retains_old_task_without_capacity() -> None:
     swarm.settle()
     running_counts = track_running_counts(swarm)
     change(swarm, make_task_spec(900), order=UpdateOrder.START_FIRST)
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert min(running_counts) == 1
 
 
@@ -180,7 +180,7 @@ def test_global_service_retains_old_task_on_too_small_node(order: UpdateOrder) -
     swarm.settle()
     running_counts = track_running_counts(swarm)
     change(swarm, make_task_spec(32), order=order, parallelism=0)
-    swarm.pass_time(120)
+    swarm.advance_time(120)
     assert len(swarm.running()) == 2
     assert min(running_counts) >= 1
     versions = {task.node_id: task.spec_version for task in swarm.running()}
@@ -192,12 +192,12 @@ def test_capacity_freed_by_eviction_counts_as_available() -> None:
     cluster = swarm.state.cluster
     assert cluster is not None
     scheduling = _replace(cluster.spec.scheduling, evictions_max=1)
-    swarm.write(update(_replace(cluster, spec=_replace(cluster.spec, scheduling=scheduling))))
+    swarm.write(build_update_op(_replace(cluster, spec=_replace(cluster.spec, scheduling=scheduling))))
     swarm.create_service(a_service_spec("web", task=make_task_spec(4, priority=5)))
     swarm.create_service(a_service_spec("other", task=make_task_spec(8)))
     swarm.settle()
     change(swarm, make_task_spec(12, priority=5))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert update_message(swarm) == "update completed"
     assert not swarm.running("other")
 
@@ -207,17 +207,17 @@ def test_rollback_without_capacity_retains_running_tasks() -> None:
     swarm.create_service(a_service_spec(task=make_task_spec(12)))
     swarm.settle()
     change(swarm, make_task_spec(2))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     for name in ("left", "right"):
         swarm.create_service(a_service_spec(name, task=make_task_spec(13)))
         swarm.settle()
     running_counts = track_running_counts(swarm)
     swarm.update_service("web", rollback=True)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert min(running_counts) == 1
     assert swarm.service().update_status.state is UpdateState.ROLLBACK_STARTED  # type: ignore[union-attr]
     swarm.remove_service("left")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert update_message(swarm) == "rollback completed"
 
 
@@ -227,6 +227,6 @@ def test_capacity_check_does_not_modify_scheduler_index() -> None:
     swarm.settle()
     change(swarm, make_task_spec(7), parallelism=0)
     for _ in range(10):
-        swarm.pass_time(1)
+        swarm.advance_time(1)
         scheduler_state = swarm.planning.loop(Scheduler).state
         assert snapshot_of(scheduler_state.fleet) == snapshot_of(build_scheduler_state(swarm.planning.pending).fleet)

@@ -7,9 +7,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.diagnosis.volumes import volume_problems
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
-from swarmbus.dispatcher.core.planning.loop import Step
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.errors import FailedPrecondition
@@ -32,9 +32,9 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import Availability, RestartCondition, TaskState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, key_of, local_volume_id
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, build_local_volume_id, get_volume_key
 from swarmbus.kit.model.storage.volume_backups import MOVE_SECRET, RECEIVE
-from swarmbus.kit.state.transaction import create, remove
+from swarmbus.kit.state.transaction import build_remove_op, create
 from tests.support.convergence import Swarm, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, active_tasks, drain, pinned_volume, with_volume
@@ -66,7 +66,7 @@ def start_migration() -> tuple[Swarm, str, str]:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.create_service(receiver_spec(target))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     swarm.responsive_nodes.clear()
     swarm.create_service(sender_spec(target))
     swarm.settle()
@@ -75,7 +75,7 @@ def start_migration() -> tuple[Swarm, str, str]:
 
 def report(swarm: Swarm, task: Task, state: TaskState) -> None:
     assert task.node_id is not None
-    swarm.report(task.node_id, [StatusUpdate(task_id=task.id, status=replace(task.status, state=state))])
+    swarm.report_task_statuses(task.node_id, [StatusUpdate(task_id=task.id, status=replace(task.status, state=state))])
     swarm.settle()
 
 
@@ -93,7 +93,7 @@ def copy_task(swarm: Swarm) -> Task:
 
 def resume_agents(swarm: Swarm) -> None:
     swarm.responsive_nodes |= {NodeId(each) for each in ("n1", "n2", "n3")}
-    swarm.pass_time(60)
+    swarm.advance_time(60)
 
 
 def test_final_copy_waits_for_task_shutdown_and_task_waits_for_copy() -> None:
@@ -155,9 +155,9 @@ def test_leftovers_of_crashed_command_are_eventually_removed() -> None:
     )
     swarm.create_service(a_service_spec("receiver", task=task))
     swarm.create_service(sender_spec(target, stop=False))
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert {service.name for service in swarm.state.services.values()} == {"db", "receiver", "move"}
-    swarm.pass_time(600)
+    swarm.advance_time(600)
     assert {service.name for service in swarm.state.services.values()} == {"db"}
 
 
@@ -167,7 +167,7 @@ def test_finished_migration_retains_user_service_named_like_receiver() -> None:
     swarm.behavior = lambda task: TaskState.COMPLETE if task.service_id == "id-move" else None
     swarm.create_service(a_service_spec("receiver"))
     swarm.create_service(sender_spec(target))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert pinned_volume(swarm).node_id == target
     assert {service.name for service in swarm.state.services.values()} == {"db", "receiver"}
 
@@ -183,9 +183,9 @@ def test_abandoned_migration_removes_own_secret_but_not_shared_secret(name: str,
     job = sender_spec(target, stop=False)
     container = replace(job.task.container, secrets=(secret,))
     swarm.create_service(replace(job, task=replace(job.task, container=container), depends_on=()))
-    swarm.pass_time(300)
+    swarm.advance_time(300)
     assert [each.name for each in swarm.state.secrets.values()] == [name]
-    swarm.pass_time(600)
+    swarm.advance_time(600)
     assert {service.name for service in swarm.state.services.values()} == {"db"}
     assert [each.name for each in swarm.state.secrets.values()] == remaining
 
@@ -207,7 +207,7 @@ def test_task_waits_for_source_node_lost_during_migration() -> None:
     swarm, node, _ = start_migration()
     finish_database_shutdown(swarm)
     swarm.lose_node(node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert (pinned_volume(swarm).node_id, pinned_volume(swarm).move) == (node, None)
     [task] = active_tasks(swarm)
     assert task.status.message == f"waiting for node {node}, which has its volume data and is down"
@@ -216,12 +216,12 @@ def test_task_waits_for_source_node_lost_during_migration() -> None:
 def test_migration_does_not_start_while_unpinned_service_uses_volume() -> None:
     swarm, node = a_database()
     swarm.create_service(with_volume("web", keep="no", replicas=3))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert node in {task.node_id for task in swarm.running("web")}
     drain_target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.create_service(receiver_spec(drain_target))
     swarm.create_service(sender_spec(drain_target))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert pinned_volume(swarm).move is None
     assert len(swarm.running("db")) == 1
 
@@ -249,11 +249,11 @@ def test_migration_completes_when_target_reports_new_volume_concurrently() -> No
     swarm, _ = a_database()
     old = pinned_volume(swarm)
     target = next(NodeId(each) for each in ("n1", "n2", "n3") if each != old.node_id)
-    new = replace(old, id=local_volume_id(target, key_of(old.held)), node_id=target, kept=False)
+    new = replace(old, id=build_local_volume_id(target, get_volume_key(old.held)), node_id=target, kept=False)
     pending = PendingState(swarm.state)
-    pending.add(Step(key="told", puts=(new,)), "told")
-    pending.add(Step(key="moved", puts=(replace(old, kept=False), replace(new, kept=True))), "moved")
-    [proposal] = run_to_completion(pending.pack())
+    pending.add(AtomicWriteStep(key="told", puts=(new,)), "told")
+    pending.add(AtomicWriteStep(key="moved", puts=(replace(old, kept=False), replace(new, kept=True))), "moved")
+    [proposal] = run_to_completion(pending.pack_into_transactions())
     assert swarm.write(*proposal.ops).conflict is None
     assert pinned_volume(swarm).node_id == target
 
@@ -263,15 +263,15 @@ def test_volume_can_migrate_from_drained_or_paused_node(availability: Availabili
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.change_node(node, spec=replace(swarm.state.nodes[NodeId(node)].spec, availability=availability))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     swarm.behavior = lambda task: TaskState.COMPLETE if task.service_id in {"id-move", "id-copy"} else None
     swarm.create_service(receiver_spec(target))
     swarm.create_service(sender_spec(target, "copy", stop=False))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [sender] = swarm.tasks("copy")
     assert (sender.node_id, sender.status.state) == (node, TaskState.COMPLETE)
     swarm.create_service(sender_spec(target))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert pinned_volume(swarm).node_id == target
     assert [task.node_id for task in swarm.running("db")] == [target]
 
@@ -283,16 +283,16 @@ def test_stale_copy_is_never_used_as_current_data() -> None:
     ):
         pin(swarm, node)
     swarm.lose_node(target)
-    swarm.write(remove(pinned_volume(swarm)))
-    swarm.pass_time(60)
+    swarm.write(build_remove_op(pinned_volume(swarm)))
+    swarm.advance_time(60)
     [task] = active_tasks(swarm)
     message = f"user action on its volume data: the data was abandoned, and node {node} has an old copy"
     assert task.status.message == f"waiting for {message}"
-    [issue] = volume_problems(swarm.state)
+    [issue] = find_volume_problems(swarm.state)
     assert issue.what == f"db waits for {message}"
     assert f"`swarmctl volume pin data {node}` to use this copy" in issue.mend
     pin(swarm, node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
@@ -302,7 +302,7 @@ def test_copy_left_by_aborted_migration_is_not_used_later() -> None:
     add_copies(swarm, target)
     drain(swarm, node)
     swarm.report_volumes(NodeId(node), swarm.held.pop(NodeId(node))[DATA])
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [task] = active_tasks(swarm)
     assert task.status.message.endswith(f"the data was abandoned, and node {target} has an old copy")
 
@@ -314,18 +314,18 @@ def test_other_copies_become_stale_when_lost_node_volume_is_removed() -> None:
     swarm.lose_node(node)
     request = RemoveLocalVolumeRequest(name="data", node=node, force=True)
     swarm.write(*abandon_volume(swarm.state, request, swarm.now).ops)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert not swarm.running("db")
     pin(swarm, target)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [task.node_id for task in swarm.running("db")] == [target]
 
 
 def test_abandoned_volume_is_recreated_empty_without_stale_copy() -> None:
     swarm, node, target = complete_migration()
     swarm.lose_node(target)
-    swarm.write(remove(pinned_volume(swarm)))
-    swarm.pass_time(60)
+    swarm.write(build_remove_op(pinned_volume(swarm)))
+    swarm.advance_time(60)
     swarm.report_volumes(NodeId(node), swarm.held.pop(NodeId(node))[DATA])
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert len(swarm.running("db")) == 1

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.volume_warnings import volume_notices
+from swarmbus.dispatcher.core.control.volume_warnings import collect_volume_warnings
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import Global, Placement, Replicated, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, key_of
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, get_volume_key
 from tests.support.convergence import Swarm
 from tests.unit.dispatcher.test_volume_pinning import a_database, drain, with_volume
 
@@ -16,13 +16,13 @@ START_FIRST = UpdateConfig(order=UpdateOrder.START_FIRST)
 
 
 def notices_for(swarm: Swarm, spec: ServiceSpec) -> tuple[str, ...]:
-    return volume_notices(swarm.state, (spec,))
+    return collect_volume_warnings(swarm.state, (spec,))
 
 
 def add_existing_volume(swarm: Swarm, node: str, name: str, written_at: float) -> None:
     """Make a node report a long-existing volume."""
     volume = HeldVolume(name=name, made_at=1.0, written_at=written_at, size_bytes=2 << 30)
-    swarm.held.setdefault(NodeId(node), {})[key_of(volume)] = volume
+    swarm.held.setdefault(NodeId(node), {})[get_volume_key(volume)] = volume
     swarm.report_volumes(NodeId(node))
     swarm.settle()
 
@@ -35,7 +35,7 @@ def test_pinning_notice_is_shown_only_on_service_creation() -> None:
         " on the mount",
     )
     swarm.create_service(spec)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     changed = replace(spec, task=replace(spec.task, force_update=7))
     assert notices_for(swarm, changed) == ()
 
@@ -53,7 +53,7 @@ def test_no_notice_when_pinning_is_explicit_or_tasks_are_unpinned() -> None:
 def test_new_service_notice_shows_location_of_existing_data() -> None:
     swarm, node = a_database()
     swarm.remove_service("db")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [notice] = notices_for(swarm, with_volume("shop"))
     assert notice.startswith(f"shop is pinned to its volume data on {node} (created ")
 
@@ -91,14 +91,14 @@ def test_renamed_volume_notice_warns_of_empty_volume_and_names_old() -> None:
 def test_renamed_stack_notice_mentions_unused_data() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("shop_db", source="shop_data"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     [task] = swarm.running("shop_db")
     again = with_volume("store_db", source="store_data")
     assert not any("no service uses" in notice for notice in notices_for(swarm, again)), (
         "a volume in use must not be reported as unused"
     )
     swarm.remove_service("shop_db")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert any(f"; no service uses shop_data on {task.node_id} (" in notice for notice in notices_for(swarm, again))
 
 

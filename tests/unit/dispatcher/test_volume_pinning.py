@@ -11,7 +11,7 @@ from swarmbus.kit.model.specs import ContainerSpec, Mount, ReplicatedJob, Resour
 from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import ConflictReason, TxConflict, TxResult, remove
+from swarmbus.kit.state.transaction import ConflictReason, TxConflict, TxResult, build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -29,13 +29,13 @@ def drain(swarm: Swarm, node: str, *, activate: bool = False) -> None:
     spec = swarm.state.nodes[NodeId(node)].spec
     availability = Availability.ACTIVE if activate else Availability.DRAIN
     swarm.change_node(node, spec=_replace(spec, availability=availability))
-    swarm.pass_time(120)
+    swarm.advance_time(120)
 
 
 def reconnect(swarm: Swarm, node: str) -> None:
     swarm.set_node_state(node, NodeState.READY)
     swarm.responsive_nodes.add(NodeId(node))
-    swarm.pass_time(120)
+    swarm.advance_time(120)
 
 
 def active_tasks(swarm: Swarm, name: str = "db") -> list[Task]:
@@ -43,7 +43,7 @@ def active_tasks(swarm: Swarm, name: str = "db") -> list[Task]:
 
 
 def pinned_volume(swarm: Swarm, key: VolumeKey = DATA) -> LocalVolume:
-    volume = swarm.state.pinned_volume(key)
+    volume = swarm.state.find_pinned_volume(key)
     assert volume is not None
     return volume
 
@@ -52,7 +52,7 @@ def a_database(**fields: object) -> tuple[Swarm, str]:
     """Return a cluster with a database service, and the node that has its volume."""
     swarm = Swarm(3)
     swarm.create_service(with_volume(**fields))  # type: ignore[arg-type]
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     [task] = swarm.running("db")
     assert pinned_volume(swarm).node_id == task.node_id
     assert pinned_volume(swarm).held.made_at > 0
@@ -74,7 +74,7 @@ def test_pinned_task_is_not_replaced_while_node_is_unreachable() -> None:
     swarm, node = a_database()
     [before] = swarm.running("db")
     swarm.lose_node(node)
-    swarm.pass_time(600)
+    swarm.advance_time(600)
     assert [task.id for task in active_tasks(swarm)] == [before.id]
     reconnect(swarm, node)
     assert [task.id for task in swarm.running("db")] == [before.id]
@@ -84,11 +84,11 @@ def test_pinned_task_restarts_on_same_node_after_host_failure() -> None:
     swarm, node = a_database()
     [before] = swarm.running("db")
     swarm.lose_node(node)
-    swarm.pass_time(600)
+    swarm.advance_time(600)
     swarm.set_node_state(node, NodeState.READY)
     swarm.end_task(before, TaskState.FAILED)
     swarm.responsive_nodes.add(NodeId(node))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [task] = swarm.running("db")
     assert (task.node_id, task.id == before.id) == (node, False)
 
@@ -100,7 +100,7 @@ def test_start_first_update_stays_on_pinned_node_and_stops_first() -> None:
     for _ in range(40):
         swarm.settle_for(1)
         most = max(most, len(swarm.running("db")))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [task] = swarm.running("db")
     assert (task.node_id, swarm.images([task]), most) == (node, ["v2"], 1)
 
@@ -108,11 +108,11 @@ def test_start_first_update_stays_on_pinned_node_and_stops_first() -> None:
 def test_recreated_service_runs_on_node_with_existing_volume() -> None:
     swarm, node = a_database()
     swarm.remove_service("db")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     swarm.create_service(a_service_spec("web", replicas=4))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     swarm.create_service(with_volume("db2"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [task.node_id for task in swarm.running("db2")] == [node]
 
 
@@ -120,7 +120,7 @@ def test_services_sharing_new_volume_run_on_same_node() -> None:
     swarm = Swarm(5)
     for name in ("web", "worker", "mailer"):
         swarm.create_service(with_volume(name))
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     nodes = {task.node_id for name in ("web", "worker", "mailer") for task in swarm.running(name)}
     assert nodes == {pinned_volume(swarm).node_id}
 
@@ -136,7 +136,7 @@ def test_status_names_volumes_that_are_on_different_nodes() -> None:
     mounts = (*spec.task.container.mounts, Mount(type=MountType.VOLUME, source="cache", target="/cache"))
     task = _replace(spec.task, container=_replace(spec.task.container, mounts=mounts))
     swarm.create_service(_replace(spec, task=task))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [waiting] = active_tasks(swarm)
     assert waiting.status.message == "waiting for its volumes to be on the same node (found data on n1 and cache on n2)"
 
@@ -154,7 +154,7 @@ def test_status_names_volumes_that_are_on_different_nodes() -> None:
 def test_cache_like_volume_is_not_pinned(fields: dict[str, object]) -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", **fields))  # type: ignore[arg-type]
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     node = swarm.running("web")[0].node_id
     drain(swarm, str(node))
     assert swarm.running("web")
@@ -165,7 +165,7 @@ def test_explicit_pin_overrides_cache_heuristic() -> None:
     swarm = Swarm(3)
     order = UpdateConfig(order=UpdateOrder.START_FIRST)
     swarm.create_service(with_volume("web", keep="yes", update=order))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     drain(swarm, str(swarm.running("web")[0].node_id))
     assert swarm.running("web") == []
 
@@ -174,16 +174,16 @@ def test_explicit_pin_overrides_cache_heuristic() -> None:
 def test_unpinning_releases_waiting_service_without_restarting_others(is_down: bool) -> None:
     swarm, node = a_database()
     swarm.create_service(with_volume("beside", source="other"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     [other_task] = swarm.running("beside")
     if is_down:
         swarm.lose_node(node)
-        swarm.pass_time(60)
+        swarm.advance_time(60)
     else:
         drain(swarm, node)
     for name, source in (("db", "data"), ("beside", "other")):
         swarm.update_service(name, with_volume(name, source=source, keep="no"))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [task] = [task for task in active_tasks(swarm) if task.status.state is TaskState.RUNNING and task.node_id != node]
     assert task in swarm.running("db")
     if other_task.node_id != node:
@@ -195,11 +195,11 @@ def test_disabling_cluster_pinning_releases_waiting_services(is_down: bool) -> N
     swarm, node = a_database()
     if is_down:
         swarm.lose_node(node)
-        swarm.pass_time(60)
+        swarm.advance_time(60)
     else:
         drain(swarm, node)
     swarm.set_orchestration(keep_volumes=False)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [task.node_id != node for task in active_tasks(swarm)] == [True]
     assert len(swarm.running("db")) == 1
 
@@ -207,11 +207,11 @@ def test_disabling_cluster_pinning_releases_waiting_services(is_down: bool) -> N
 def test_enabling_pin_on_cache_pins_it_to_current_node() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", keep="no"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     [task] = swarm.running("web")
-    assert swarm.state.pinned_volume(DATA) is None
+    assert swarm.state.find_pinned_volume(DATA) is None
     swarm.update_service("web", with_volume("web", keep="yes"))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert pinned_volume(swarm).node_id == task.node_id
     assert [each.id for each in swarm.running("web")] == [task.id], (
         "changing only the pin option must not restart the task"
@@ -224,24 +224,24 @@ def test_volume_is_pinned_as_soon_as_it_stops_being_cache(setting: str) -> None:
     swarm.set_orchestration(keep_volumes=setting != "cluster")
     order = UpdateConfig(order=UpdateOrder.START_FIRST if setting == "order" else UpdateOrder.STOP_FIRST)
     swarm.create_service(with_volume(update=order))
-    swarm.pass_time(5)
-    assert swarm.state.pinned_volume(DATA) is None
+    swarm.advance_time(5)
+    assert swarm.state.find_pinned_volume(DATA) is None
     swarm.set_orchestration(keep_volumes=True)
     swarm.update_service("db", with_volume())
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert pinned_volume(swarm).node_id == "n1"
 
 
 def test_per_slot_volumes_stay_pinned_and_scale_down_removes_highest_slots() -> None:
     swarm = Swarm(4)
     swarm.create_service(with_volume(source="pg-{{.Task.Slot}}", replicas=3))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     nodes = {task.slot: task.node_id for task in swarm.running("db")}
     swarm.scale("db", 1)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [task.slot for task in swarm.running("db")] == [1]
     swarm.scale("db", 3)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert {task.slot: task.node_id for task in swarm.running("db")} == nodes
 
 
@@ -249,17 +249,17 @@ def test_service_keeps_original_volume_after_scaling_up_and_down() -> None:
     swarm, node = a_database()
     swarm.create_service(a_service_spec("web", replicas=9))
     swarm.scale("db", 4)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert len({task.node_id for task in swarm.running("db")}) > 1
     swarm.scale("db", 1)
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
 def test_job_runs_on_node_of_shared_volume() -> None:
     swarm, node = a_database()
     swarm.create_service(with_volume("dump", mode=ReplicatedJob()))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [task.node_id for task in swarm.tasks("dump")] == [node]
 
 
@@ -273,7 +273,7 @@ def test_task_waits_when_pinned_volume_is_missing() -> None:
     assert task.status.message == f"waiting for its volume data, which is missing from node {node}"
     swarm.held[NodeId(node)] = {DATA: HeldVolume(name="data", made_at=swarm.now)}
     swarm.report_volumes(NodeId(node))
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
@@ -282,16 +282,16 @@ def test_removing_volume_unpins_its_service() -> None:
     drain(swarm, node)
     held = swarm.held.pop(NodeId(node))[DATA]
     swarm.report_volumes(NodeId(node), held)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert [task.node_id != node for task in swarm.running("db")] == [True]
 
 
 def test_removing_node_unpins_its_volumes() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
-    swarm.pass_time(30)
-    swarm.write(remove(swarm.state.nodes[NodeId(node)]))
-    swarm.pass_time(60)
+    swarm.advance_time(30)
+    swarm.write(build_remove_op(swarm.state.nodes[NodeId(node)]))
+    swarm.advance_time(60)
     assert [task.node_id != node for task in swarm.running("db")] == [True]
     assert [volume.node_id for volume in swarm.state.local_volumes.values()] == [swarm.running("db")[0].node_id]
 
@@ -302,7 +302,7 @@ def test_volume_of_rejected_task_is_not_pinned() -> None:
     for node in ("n2", "n3"):
         drain(swarm, node)
     swarm.create_service(with_volume())
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     for node in ("n2", "n3"):
         drain(swarm, node, activate=True)
     drain(swarm, "n1")
@@ -315,15 +315,15 @@ def test_nothing_is_pinned_until_every_node_has_reported() -> None:
     unreported = NodeId("n3")
     swarm.responsive_nodes.discard(unreported)
     swarm.create_service(with_volume())
-    swarm.pass_time(5)
-    assert swarm.state.pinned_volume(DATA) is None
+    swarm.advance_time(5)
+    assert swarm.state.find_pinned_volume(DATA) is None
     first = str(swarm.running("db")[0].node_id)
     drain(swarm, first)
     second = str(swarm.running("db")[0].node_id)
     assert second != first
     swarm.responsive_nodes.add(unreported)
-    swarm.pass_time(5)
-    assert swarm.state.pinned_volume(DATA) is None, "the volume must not be pinned when two nodes have data"
+    swarm.advance_time(5)
+    assert swarm.state.find_pinned_volume(DATA) is None, "the volume must not be pinned when two nodes have data"
     assert len([volume for volume in swarm.state.local_volumes.values() if volume.name == "data"]) == 2
 
 
@@ -353,16 +353,18 @@ def test_volume_report_is_written_after_older_managers_are_upgraded() -> None:
     ops = proposal.ops
     assert {op.table for op in ops} == {Table.LOCAL_VOLUME}
     conflict = TxConflict(reason=ConflictReason.TOO_NEW, table=ops[0].table, id=ops[0].id, message="upgrade it first")
-    swarm.planning.handle_result(proposal.number, TxResult(version=swarm.state.version, conflict=conflict), swarm.now)
-    swarm.pass_time(10)
+    swarm.planning.handle_proposal_result(
+        proposal.number, TxResult(version=swarm.state.version, conflict=conflict), swarm.now
+    )
+    swarm.advance_time(10)
     assert len(swarm.state.local_volumes) == 600
 
 
 def test_abandoning_volume_replaces_task_waiting_on_lost_node() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     volume = pinned_volume(swarm)
-    swarm.write(remove(volume))
-    swarm.pass_time(60)
+    swarm.write(build_remove_op(volume))
+    swarm.advance_time(60)
     assert [task.node_id != node for task in swarm.running("db")] == [True]

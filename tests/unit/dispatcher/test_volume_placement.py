@@ -25,7 +25,7 @@ from swarmbus.kit.model.storage.volumes import (
     VolumeInfo,
     VolumeSpec,
 )
-from swarmbus.kit.state.transaction import create, remove, update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.convergence import Swarm, a_node, a_service_spec
 
 _replace = msgspec.structs.replace
@@ -59,7 +59,7 @@ def make_volume(name: str, mode: AccessMode = EXCLUSIVE, *, group: str = "", cre
 
 def change(swarm: Swarm, name: str, **fields: object) -> None:
     volume = swarm.state.volumes[VolumeId(f"id-{name}")]
-    swarm.write(update(_replace(volume, **fields)))
+    swarm.write(build_update_op(_replace(volume, **fields)))
 
 
 def errors(swarm: Swarm, name: str = "web") -> set[str]:
@@ -141,7 +141,7 @@ def test_start_first_update_does_not_wait_for_old_task_volume() -> None:
     swarm.create_service(a_service_spec(task=spec_with_mounts("data")))
     swarm.settle()
     swarm.set_image("web", "v2", UpdateConfig(order=UpdateOrder.START_FIRST))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert swarm.images(swarm.running()) == ["v2"]
     assert [assigned_volumes(task) for task in swarm.running()] == [["id-data"]]
 
@@ -176,7 +176,8 @@ def test_task_does_not_wait_for_volume_removed_during_assignment() -> None:
     assert [task.desired_state for task in stopped] == [TaskState.SHUTDOWN]
     swarm.settle()
     swarm.write(
-        remove(swarm.state.volumes[VolumeId("id-data")]), create(_replace(make_volume("data"), id=VolumeId("new")))
+        build_remove_op(swarm.state.volumes[VolumeId("id-data")]),
+        create(_replace(make_volume("data"), id=VolumeId("new"))),
     )
     swarm.settle()
     assert [assigned_volumes(task) for task in swarm.running()] == [["new"]]
@@ -191,10 +192,10 @@ def test_single_node_volume_attaches_only_after_previous_node_detaches() -> None
     name = VolumeId("id-data")
 
     def step() -> steps.VolumeStep | None:
-        return steps.next_step(swarm.state.volumes[name])
+        return steps.next_driver_operation(swarm.state.volumes[name])
 
     assert step() == steps.Attach(task.node_id)
-    swarm.write(update(steps.attached(swarm.state.volumes[name], task.node_id, {})))
+    swarm.write(build_update_op(steps.mark_volume_attached(swarm.state.volumes[name], task.node_id, {})))
     node = swarm.state.nodes[task.node_id]
     swarm.change_node(task.node_id, spec=_replace(node.spec, availability="drain"))
     swarm.settle()
@@ -205,7 +206,7 @@ def test_single_node_volume_attaches_only_after_previous_node_detaches() -> None
     assert step() is None, "the old node may still write to the volume"
     let_go = with_node_unpublished(swarm.state.volumes[name], task.node_id)
     assert let_go is not None
-    swarm.write(update(let_go))
+    swarm.write(build_update_op(let_go))
     assert step() == steps.Detach(task.node_id)
-    swarm.write(update(steps.detached(swarm.state.volumes[name], task.node_id)))
+    swarm.write(build_update_op(steps.mark_volume_detached(swarm.state.volumes[name], task.node_id)))
     assert step() == steps.Attach(NodeId(str(moved.node_id)))

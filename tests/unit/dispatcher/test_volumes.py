@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.session import Assignments
-from swarmbus.kit.model.ids import NodeId, SecretId, VolumeId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, SecretId, VolumeId, build_spec_version_id
 from swarmbus.kit.model.objects import Node, Secret, SpecVersion, Task, Volume
 from swarmbus.kit.model.specs import Annotations, DriverConfig, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
@@ -27,9 +27,9 @@ from swarmbus.kit.model.storage.volumes import (
     VolumeSpec,
     VolumeUse,
 )
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import Action, Op, Transaction, create, update
+from swarmbus.kit.state.transaction import Action, Op, Transaction, build_update_op, create
 from tests.support.convergence import Swarm
 
 _replace = msgspec.structs.replace
@@ -46,19 +46,19 @@ def publication_on(node: NodeId, state: PublicationState) -> Publication:
     return Publication(node_id=node, state=state)
 
 
-def stored(*objects: Volume) -> State:
-    state = State()
+def stored(*objects: Volume) -> StoreState:
+    state = StoreState()
     write(state, *(create(obj) for obj in objects))
     return state
 
 
-def write(state: State, *ops: Op) -> None:
+def write(state: StoreState, *ops: Op) -> None:
     result, _ = state.apply(Transaction(client="test", sequence=state.version + 1, ops=ops, at=1.0))
     assert result.conflict is None
 
 
 def test_create_is_idempotent_and_reports_all_validation_errors() -> None:
-    state = State()
+    state = StoreState()
     first = create_volume(state, SPEC, "request", "fresh")
     write(state, *first.ops)
     assert create_volume(state, SPEC, "request", "other").ops == ()
@@ -93,32 +93,32 @@ def test_removed_volume_is_deleted_after_nodes_unpublish() -> None:
     deleting = remove_volume(state, VolumeId("v"), force=False).obj
     assert isinstance(deleting, Volume)
     assert deleting.pending_delete
-    assert steps.next_step(deleting) is None
-    assert steps.next_step(_replace(deleting, publications=())) == steps.Delete()
+    assert steps.next_driver_operation(deleting) is None
+    assert steps.next_driver_operation(_replace(deleting, publications=())) == steps.Delete()
 
 
 def test_driver_creates_volume_before_attaching() -> None:
-    assert steps.next_step(volume(info=None)) == steps.Create()
+    assert steps.next_driver_operation(volume(info=None)) == steps.Create()
     waiting = volume(publication_on(N1, PublicationState.PENDING_PUBLISH))
-    assert steps.next_step(waiting) == steps.Attach(N1)
-    attached = steps.attached(waiting, N1, {"port": "1"})
+    assert steps.next_driver_operation(waiting) == steps.Attach(N1)
+    attached = steps.mark_volume_attached(waiting, N1, {"port": "1"})
     assert attached.publications[0].state is PublicationState.PUBLISHED
     assert attached.publications[0].context == {"port": "1"}
-    assert steps.next_step(attached) is None
+    assert steps.next_driver_operation(attached) is None
 
 
 def test_detach_runs_before_attach() -> None:
     both = volume(
         publication_on(N2, PublicationState.PENDING_PUBLISH), publication_on(N1, PublicationState.PENDING_UNPUBLISH)
     )
-    assert steps.next_step(both) == steps.Detach(N1)
-    assert steps.next_step(steps.detached(both, N1)) == steps.Attach(N2)
+    assert steps.next_driver_operation(both) == steps.Detach(N1)
+    assert steps.next_driver_operation(steps.mark_volume_detached(both, N1)) == steps.Attach(N2)
 
 
 def test_driver_error_is_recorded_on_publication_or_volume() -> None:
     waiting = volume(publication_on(N1, PublicationState.PENDING_PUBLISH))
-    assert steps.failed(waiting, steps.Attach(N1), "no").publications[0].message == "no"
-    assert steps.failed(waiting, steps.Create(), "no").message == "no"
+    assert steps.record_operation_failure(waiting, steps.Attach(N1), "no").publications[0].message == "no"
+    assert steps.record_operation_failure(waiting, steps.Create(), "no").message == "no"
 
 
 def test_node_unpublish_report_is_ignored_unless_requested() -> None:
@@ -139,8 +139,8 @@ def test_node_is_assigned_published_volumes_and_notified_of_removal() -> None:
     assert AssignmentsBuilder(N2, state).next_message(state).volumes == ()  # type: ignore[union-attr]
     old = state.volumes[VolumeId("v")]
     new = _replace(old, publications=(publication_on(N1, PublicationState.PENDING_NODE_UNPUBLISH),))
-    write(state, update(new, base=old.meta.version))
-    assert builder.notice_volume(Event(action=Action.UPDATE, table=Table.VOLUME, old=old, new=new))
+    write(state, build_update_op(new, base=old.meta.version))
+    assert builder.on_volume_change(ObjectChangeEvent(action=Action.UPDATE, table=Table.VOLUME, old=old, new=new))
     after = builder.next_message(state)
     assert after is not None
     assert (after.volumes, after.removed_volumes) == ((), ("v",))
@@ -154,8 +154,8 @@ def test_node_receives_current_volume_secrets_until_unpublished() -> None:
         old = state.volumes[VolumeId("v")]
         spec = _replace(SPEC, secrets=(VolumeSecret(key="login", secret_id=SecretId(secret)),))
         new = _replace(old, publications=(publication_on(N1, now),), spec=spec)
-        write(state, update(new, base=old.meta.version))
-        assert builder.notice_volume(Event(action=Action.UPDATE, table=Table.VOLUME, old=old, new=new))
+        write(state, build_update_op(new, base=old.meta.version))
+        assert builder.on_volume_change(ObjectChangeEvent(action=Action.UPDATE, table=Table.VOLUME, old=old, new=new))
         message = builder.next_message(state)
         assert message is not None
         return message
@@ -187,7 +187,7 @@ def test_publications_follow_task_assignments() -> None:
     with pytest.raises(FailedPrecondition):
         remove_volume(_with(task, use), VolumeId("v"), force=False)
 
-    def planned(state: State) -> tuple[Publication, ...]:
+    def planned(state: StoreState) -> tuple[Publication, ...]:
         loop, pending = ClusterVolumeLoop(lambda: task.id), PendingState(state)
         plan = loop.plan(pending, run_to_completion(loop.load(pending)), 1.0)
         return plan.steps[0].puts[0].publications if plan.steps else ()  # type: ignore[union-attr]
@@ -219,21 +219,21 @@ def test_tasks_are_stopped_when_volume_is_drained() -> None:
 
     assert stop_reasons() == []
     drained = _replace(stored_volume, spec=_replace(stored_volume.spec, availability=VolumeAvailability.DRAIN))
-    write(state, update(drained, base=stored_volume.meta.version))
+    write(state, build_update_op(drained, base=stored_volume.meta.version))
     assert stop_reasons() == ["volume data is being drained"]
 
 
-def _with(task: Task, use: VolumeUse) -> State:
+def _with(task: Task, use: VolumeUse) -> StoreState:
     """Return a state with a volume, a node, and a task that uses the volume on that node."""
     assert task.node_id is not None
     spec = SpecVersion(
-        id=spec_version_id(task.service_id, task.spec_version),
+        id=build_spec_version_id(task.service_id, task.spec_version),
         service_id=task.service_id,
         version=task.spec_version,
         annotations=Annotations(name="web"),
         task=TaskSpec(),
     )
-    state = State()
+    state = StoreState()
     write(
         state,
         create(volume()),

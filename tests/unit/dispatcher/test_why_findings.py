@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.diagnosis.volumes import volume_problems
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
@@ -127,7 +127,7 @@ def test_finding_shows_remaining_restart_delay() -> None:
     swarm.create_service(restart=RestartPolicy(delay_s=30))
     swarm.settle()
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert [finding.waits_for for finding in findings(swarm)] == ["the next attempt in 20.0 s: the task failed"]
 
 
@@ -135,14 +135,14 @@ def test_finding_shows_remaining_restart_delay() -> None:
 def test_task_that_exited_during_node_outage_is_not_reported_as_failed(condition: RestartCondition) -> None:
     swarm = Swarm(1)
     swarm.create_service(with_volume("web", restart=RestartPolicy(condition=condition, delay_s=30)))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     [task] = swarm.running()
     swarm.set_node_state("n1", NodeState.DOWN)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     swarm.set_node_state("n1", NodeState.READY)
-    swarm.pass_time(1)
+    swarm.advance_time(1)
     swarm.end_task(task, TaskState.FAILED, exit_code=137)
-    swarm.pass_time(2)
+    swarm.advance_time(2)
     finding = only_finding(swarm)
     assert "exited while node n1 was down" in finding.waits_for
     assert "fail" not in f"{finding.waits_for} {finding.mend}"
@@ -173,7 +173,7 @@ def test_remedy_hints_at_common_cause_of_failure(status: dict[str, object], reme
     swarm.settle()
     task = swarm.running()[0]
     swarm.end_task(task, TaskState.FAILED, **status)
-    swarm.pass_time(10)
+    swarm.advance_time(10)
     assert only_finding(swarm).mend.endswith(remedy.format(id=task.id))
 
 
@@ -186,13 +186,13 @@ def test_repeated_exit_code_zero_suggests_running_in_foreground() -> None:
     finding = only_finding(swarm)
     assert finding.waits_for.endswith("the process exited with code 0")
     assert "run the process in the foreground" in finding.mend
-    swarm.pass_time(16)
+    swarm.advance_time(16)
     swarm.behavior = lambda task: TaskState.RUNNING
-    swarm.pass_time(5)
+    swarm.advance_time(5)
     finding = only_finding(swarm)
     assert finding.waits_for.startswith("the task to stay up: ")
     assert finding.waits_for.endswith("exited with code 0")
-    swarm.pass_time(20)
+    swarm.advance_time(20)
     assert findings(swarm) == ()
 
 
@@ -210,7 +210,7 @@ def test_finding_explains_why_task_is_not_restarted(policy: RestartPolicy, text:
     for _ in range(2):
         for task in swarm.running():
             swarm.end_task(task, TaskState.FAILED)
-        swarm.pass_time(1)
+        swarm.advance_time(1)
     assert text in only_finding(swarm).waits_for
 
 
@@ -220,7 +220,7 @@ def test_paused_update_finding_has_failure_and_remedy() -> None:
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED
     swarm.set_image("web", "v2")
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     first = findings(swarm)[0]
     assert "update paused due to failure" in first.waits_for
     assert "resume" in first.mend
@@ -253,9 +253,9 @@ def test_restarting_task_refers_to_last_failed_task() -> None:
     swarm = Swarm(1)
     swarm.behavior = lambda task: TaskState.FAILED
     swarm.create_service()
-    swarm.pass_time(3)
+    swarm.advance_time(3)
     swarm.responsive_nodes.clear()
-    swarm.pass_time(30)
+    swarm.advance_time(30)
     finding = only_finding(swarm)
     failed = [task.id for task in swarm.tasks() if task.status.state is TaskState.FAILED]
     assert finding.waits_for == "the agent to start the task"
@@ -284,7 +284,7 @@ def test_global_service_has_no_findings_for_lost_or_drained_nodes() -> None:
     gone, drained = (next(task for task in swarm.running() if task.node_id == name) for name in ("n1", "n2"))
     swarm.lose_node("n1")
     swarm.change_node("n2", spec=NodeSpec(availability=Availability.DRAIN))
-    swarm.pass_time(25 * 3600)
+    swarm.advance_time(25 * 3600)
     assert findings(swarm) == ()
     for task in (gone, drained):
         finding = only_finding(swarm, task.id)
@@ -319,13 +319,13 @@ def test_rolled_back_update_finding_names_task_node_and_exit_reason() -> None:
     swarm.settle()
     swarm.behavior = lambda task: TaskState.FAILED if swarm.images([task]) == ["v2"] else None
     swarm.set_image("web", "v2", UpdateConfig(failure_action=FailureAction.ROLLBACK))
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     failed = next(task for task in swarm.tasks() if task.status.state is TaskState.FAILED)
     finding = only_finding(swarm)
     assert finding.failed_task == failed.id
     assert f"task {failed.id} (web.1 on n1)" in finding.waits_for
     swarm.set_image("web", "v3")
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     assert findings(swarm) == ()
 
 
@@ -391,7 +391,7 @@ def test_task_waiting_for_pinned_node_has_remedy() -> None:
 def test_task_on_unreachable_pinned_node_has_volume_finding() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
-    swarm.pass_time(60)
+    swarm.advance_time(60)
     finding = only_finding(swarm, "db")
     assert finding.waits_for == f"node {node}, which has its volume data and is down"
     assert finding.since == swarm.state.nodes[NodeId(node)].status.since
@@ -416,21 +416,21 @@ def test_finding_shows_resources_missing_on_pinned_node() -> None:
 
 def test_volume_problem_lists_waiting_tasks() -> None:
     swarm, node = a_database()
-    assert volume_problems(swarm.state) == ()
+    assert find_volume_problems(swarm.state) == ()
     drain(swarm, node)
-    [problem] = volume_problems(swarm.state)
+    [problem] = find_volume_problems(swarm.state)
     assert problem.what == f"db.1 waits for node {node}, which has its volume data and is drained"
     assert (problem.service, problem.tasks, problem.volume, problem.node) == ("db", ("db.1",), "data", node)
     assert problem.mend == f"run `swarmctl node activate {node}`, or {MOVE_REMEDY}"
     drain(swarm, node, activate=True)
     swarm.lose_node(node)
-    swarm.pass_time(60)
-    [problem] = volume_problems(swarm.state)
+    swarm.advance_time(60)
+    [problem] = find_volume_problems(swarm.state)
     assert problem.tasks == ("db.1",), "the task on the unreachable node must be listed"
     assert problem.since == swarm.state.nodes[NodeId(node)].status.since
     swarm.remove_service("db")
-    swarm.pass_time(60)
-    [problem] = volume_problems(swarm.state)
+    swarm.advance_time(60)
+    [problem] = find_volume_problems(swarm.state)
     assert problem.what == f"volume data is on {node}, which is down; no task currently needs it"
     assert not problem.tasks
 
@@ -441,8 +441,8 @@ def test_ambiguous_volume_copies_are_reported() -> None:
         swarm.held[NodeId(node)] = {DATA: HeldVolume(name="data", made_at=1.0)}
         swarm.report_volumes(NodeId(node))
     swarm.create_service(with_volume())
-    swarm.pass_time(5)
-    [problem] = volume_problems(swarm.state)
+    swarm.advance_time(5)
+    [problem] = find_volume_problems(swarm.state)
     assert problem.what.startswith(
         "data is on n1 (created 1970-01-01) and n2 (created 1970-01-01), so db may start with"
     )

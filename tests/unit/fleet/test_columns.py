@@ -7,7 +7,12 @@ import random
 import pytest
 
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import BLOCK, bits_of, join_blocks, rows_by
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import (
+    BLOCK,
+    group_indexes_by_value,
+    indexes_to_bitset,
+    join_block_bitsets,
+)
 
 
 @pytest.mark.parametrize("rows", [0, 1, BLOCK, 3 * BLOCK + 5])
@@ -15,5 +20,9 @@ from swarmbus.dispatcher.core.scheduler.node_index.bitsets import BLOCK, bits_of
 def test_rows_by_groups_rows_by_value(rows: int, values: int) -> None:
     rng = random.Random(rows + values)
     column = [rng.randrange(values) for _ in range(rows)]
-    found = {value: join_blocks(blocks) for value, blocks in run_to_completion(rows_by(column)).items()}
-    assert found == {value: bits_of(row for row, at in enumerate(column) if at == value) for value in set(column)}
+    found = {
+        value: join_block_bitsets(blocks) for value, blocks in run_to_completion(group_indexes_by_value(column)).items()
+    }
+    assert found == {
+        value: indexes_to_bitset(row for row, at in enumerate(column) if at == value) for value in set(column)
+    }

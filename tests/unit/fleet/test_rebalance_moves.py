@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.planner import plan
-from swarmbus.dispatcher.core.scheduler.node_index.rebalance import rebalance, revert
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, Group, requirements_of
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.planner import plan_placement
+from swarmbus.dispatcher.core.scheduler.node_index.rebalance import rebalance, revert_moves
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, SchedulingGroup, build_requirements
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.specs import Annotations, NodeSpec
 from swarmbus.kit.model.workloads.constraints import parse_constraints
@@ -18,25 +18,25 @@ from tests.support import fleets
 from tests.support.convergence import a_node
 
 
-def counts(fleet: Fleet, service: str) -> dict[str, int]:
+def counts(fleet: NodeIndex, service: str) -> dict[str, int]:
     tasks = fleet.accounts[ServiceId(service)].tasks
     return {fleet.node_ids[row]: count for row, count in sorted(tasks.items())}
 
 
-def grown_fleet(before: int, after: int, groups: Sequence[Group], tasks: int) -> Fleet:
+def grown_fleet(before: int, after: int, groups: Sequence[SchedulingGroup], tasks: int) -> NodeIndex:
     """Return a fleet whose tasks were placed before the remaining nodes joined."""
-    fleet = Fleet(5)
+    fleet = NodeIndex(5)
     for number in range(after):
         if number == before:
             for group in groups:
-                assert plan(fleet, group, tasks, 0.0).unplaced == 0
+                assert plan_placement(fleet, group, tasks, 0.0).unplaced == 0
         spec = NodeSpec(annotations=Annotations(labels={"dc": f"dc{number % 3}"}))
-        fleet.put(a_node(f"n{number}", cpus=1000, spec=spec))
+        fleet.add_or_update_node(a_node(f"n{number}", cpus=1000, spec=spec))
     return fleet
 
 
 def test_new_node_gets_its_share_and_rebalancing_stops() -> None:
-    group = Group(service=ServiceId("web"), name="web")
+    group = SchedulingGroup(service=ServiceId("web"), name="web")
     fleet = grown_fleet(4, 5, [group], 20)
     found = rebalance(fleet, [group], 100, 0.0)
     assert len(found) == 4
@@ -45,25 +45,25 @@ def test_new_node_gets_its_share_and_rebalancing_stops() -> None:
 
 
 def test_budget_limits_moves_and_moves_can_be_undone() -> None:
-    group = Group(service=ServiceId("web"), name="web", needs=requirements_of({CPU: 10**9}))
+    group = SchedulingGroup(service=ServiceId("web"), name="web", needs=build_requirements({CPU: 10**9}))
     fleet = grown_fleet(2, 4, [group], 20)
     before = fleets.snapshot_of(fleet)
     found = rebalance(fleet, [group], 3, 0.0)
     assert len(found) == 3
-    revert(fleet, found)
+    revert_moves(fleet, found)
     assert fleets.snapshot_of(fleet) == before
     fleets.check(fleet)
 
 
 def test_preference_branches_are_balanced_before_nodes() -> None:
-    group = Group(service=ServiceId("web"), name="web", preferences=("node.labels.dc",))
+    group = SchedulingGroup(service=ServiceId("web"), name="web", preferences=("node.labels.dc",))
     fleet = grown_fleet(2, 3, [group], 12)
     rebalance(fleet, [group], 100, 0.0)
     assert sorted(counts(fleet, "web").values()) == [4, 4, 4]
 
 
 def test_individually_balanced_services_are_moved_to_balance_totals() -> None:
-    groups = [Group(service=ServiceId(f"s{number}"), name=f"s{number}") for number in range(12)]
+    groups = [SchedulingGroup(service=ServiceId(f"s{number}"), name=f"s{number}") for number in range(12)]
     fleet = grown_fleet(3, 4, groups, 1)
     assert len(rebalance(fleet, groups, 100, 0.0)) == 3
     assert {fleet.totals.at[row] for row in fleet.row_of.values()} == {3}
@@ -73,10 +73,10 @@ def test_individually_balanced_services_are_moved_to_balance_totals() -> None:
 def test_no_single_move_improves_balance_after_rebalancing(seed: int) -> None:
     rng = random.Random(seed)
     groups = [
-        Group(
+        SchedulingGroup(
             service=ServiceId(f"s{number}"),
             name=f"s{number}",
-            needs=requirements_of({CPU: rng.choice((0, 1, 50)) * 10**9}),
+            needs=build_requirements({CPU: rng.choice((0, 1, 50)) * 10**9}),
             constraints=parse_constraints(rng.choice(((), ("node.labels.dc==dc1",), ("node.labels.dc!=dc2",)))),
             max_replicas=rng.choice((0, 0, 6)),
         )
@@ -97,18 +97,18 @@ def test_no_single_move_improves_balance_after_rebalancing(seed: int) -> None:
                 assert not other < own, f"a task of {group.name} should have moved"
 
 
-def _squares(fleet: Fleet) -> tuple[int, int]:
+def _squares(fleet: NodeIndex) -> tuple[int, int]:
     own = sum(count**2 for account in fleet.accounts.values() for count in account.tasks.values())
     return own, sum(fleet.totals.at[row] ** 2 for row in fleet.row_of.values())
 
 
-def _nodes_with_capacity(fleet: Fleet, group: Group) -> list[NodeId]:
+def _nodes_with_capacity(fleet: NodeIndex, group: SchedulingGroup) -> list[NodeId]:
     """Return the nodes that fit one more task, determined by trial placement."""
     found = []
     for node, row in fleet.row_of.items():
-        planned = plan(fleet, group, 1, 0.0, within=1 << row)
+        planned = plan_placement(fleet, group, 1, 0.0, within=1 << row)
         if not planned.unplaced:
             found.append(node)
-            fleet.discount(group, row)
-            fleet.vacate(group, row)
+            fleet.decrement_task_count(group, row)
+            fleet.release_task_resources(group, row)
     return found

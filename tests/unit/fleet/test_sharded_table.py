@@ -27,7 +27,9 @@ def test_sharded_table_matches_dict(story: list[tuple[str, str, int]]) -> None:
                 assert table.pop(key) == expected.pop(key, None)
         assert (key in table, table.get(key)) == (key in expected, expected.get(key))
     assert sorted(table) == sorted(expected)
-    assert list(table.missing(["a", "b", "none"])) == [key for key in ("a", "b", "none") if key not in expected]
+    assert list(table.iter_missing_keys(["a", "b", "none"])) == [
+        key for key in ("a", "b", "none") if key not in expected
+    ]
     assert sorted(table.values()) == sorted(expected.values())
 
 
@@ -39,7 +41,7 @@ def test_shards_stay_small() -> None:
 
 def test_missing_iterator_continues_when_table_is_split() -> None:
     table: ShardedTable[str, None] = ShardedTable()
-    missing = table.missing(f"task-{number}" for number in range(20_000))
+    missing = table.iter_missing_keys(f"task-{number}" for number in range(20_000))
     assert next(missing) == "task-0"
     table.put_all((f"task-{number}", None) for number in range(19_999))
     assert list(missing) == ["task-19999"]

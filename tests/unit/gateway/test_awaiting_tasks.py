@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from swarmbus.gateway.core.load_balancer import Pool, RandomSource, Target
+from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.plane.backend_wait_queue import RETRY_INTERVAL_S, WAIT_S, BackendWaitQueue
-from swarmbus.gateway.plane.loop import Loop
+from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.kit.runtime.clock import SystemClock
 
@@ -32,17 +32,17 @@ class Client:
         self.dial_count += 1
         if Client.serves:
             self.outcome = "served"
-            self.queue.reached(self.published)
+            self.queue.on_backend_available(self.published)
         elif not self.queue.add(self, self.since):
             self.outcome = "refused"
 
 
 def make_waiting_clients(monkeypatch, count: int):
     clock = ManualClock()
-    loop = Loop(clock)
+    loop = EpollEventLoop(clock)
     loop.turn(0.0)
-    pool = Pool(RandomSource(1), loop.now)
-    pool.replace([Target("t", "127.0.0.1", 1)], loop.now)
+    pool = BackendPool(RandomSource(1), loop.now)
+    pool.replace([BackendTarget("t", "127.0.0.1", 1)], loop.now)
     queue, published = BackendWaitQueue(loop), PublishedPort("80/tcp", pool)
     monkeypatch.setattr(Client, "serves", False)
     clients = [Client(queue, published, loop.now) for _ in range(count)]
@@ -78,7 +78,7 @@ def test_waiting_and_new_clients_are_rejected_after_timeout(monkeypatch) -> None
     assert (late.outcome, late.dial_count) == ("refused", 1), (
         "the client must not wait, because the port's tasks are not new"
     )
-    published.pool.replace([Target("new", "127.0.0.1", 2)], loop.now)
+    published.pool.replace([BackendTarget("new", "127.0.0.1", 2)], loop.now)
     late = Client(queue, published, loop.now)
     late.dial()
     assert not late.outcome

@@ -9,30 +9,30 @@ from swarmbus.gateway.core.load_balancer import (
     EJECTION_MAX_S,
     PROBE_S,
     STRIKES_TO_EJECT,
-    Pool,
+    BackendPool,
+    BackendTarget,
     RandomSource,
-    Target,
 )
 
 
-def pool_of(*names: str) -> Pool:
-    pool = Pool(RandomSource(7))
-    pool.replace([Target(name, "127.0.0.1", 8000 + number) for number, name in enumerate(names)])
+def pool_of(*names: str) -> BackendPool:
+    pool = BackendPool(RandomSource(7))
+    pool.replace([BackendTarget(name, "127.0.0.1", 8000 + number) for number, name in enumerate(names)])
     return pool
 
 
-def count_choices(pool: Pool, now: float, times: int = 200) -> Counter[str]:
+def count_choices(pool: BackendPool, now: float, times: int = 200) -> Counter[str]:
     found: Counter[str] = Counter()
     for _ in range(times):
-        target = pool.choose(now)
+        target = pool.choose_target(now)
         assert target is not None
         found[target.task_id] += 1
     return found
 
 
-def eject(pool: Pool, name: str, now: float) -> None:
+def eject(pool: BackendPool, name: str, now: float) -> None:
     for _ in range(STRIKES_TO_EJECT):
-        pool.failed(pool.targets[name], now, timed_out=False)
+        pool.record_failure(pool.targets[name], now, timed_out=False)
 
 
 def test_less_busy_of_two_tasks_is_chosen() -> None:
@@ -44,7 +44,7 @@ def test_less_busy_of_two_tasks_is_chosen() -> None:
 def test_open_connections_are_balanced() -> None:
     pool = pool_of(*"abcdefgh")
     for _ in range(800):
-        target = pool.choose(0.0)
+        target = pool.choose_target(0.0)
         assert target is not None
         target.open += 1
     counts = [target.open for target in pool.targets.values()]
@@ -54,31 +54,31 @@ def test_open_connections_are_balanced() -> None:
 def test_tried_task_is_not_chosen_again() -> None:
     pool = pool_of("a", "b")
     a, b = pool.targets.values()
-    assert pool.choose(0.0, (a,)) is b
-    assert pool.choose(0.0, (a, b)) is None
+    assert pool.choose_target(0.0, (a,)) is b
+    assert pool.choose_target(0.0, (a, b)) is None
 
 
 def test_draining_task_is_never_chosen() -> None:
-    pool = Pool(RandomSource(1))
-    pool.replace([Target("a", "h", 1, draining=True)])
-    assert pool.choose(0.0) is None
+    pool = BackendPool(RandomSource(1))
+    pool.replace([BackendTarget("a", "h", 1, draining=True)])
+    assert pool.choose_target(0.0) is None
 
 
 def test_ejection_requires_three_consecutive_connection_failures() -> None:
     pool = pool_of("good", "bad", "other")
     bad = pool.targets["bad"]
     for _ in range(10):
-        pool.failed(bad, 0.0, timed_out=False)
-        pool.failed(bad, 0.0, timed_out=False)
-        pool.succeeded(bad)
-    assert pool.ejected == 0
+        pool.record_failure(bad, 0.0, timed_out=False)
+        pool.record_failure(bad, 0.0, timed_out=False)
+        pool.record_success(bad)
+    assert pool.ejected_count == 0
     eject(pool, "bad", 0.0)
     assert "bad" not in count_choices(pool, 0.0)
 
 
 def test_single_timeout_ejects_task() -> None:
     pool = pool_of("a", "b", "c")
-    pool.failed(pool.targets["a"], 0.0, timed_out=True)
+    pool.record_failure(pool.targets["a"], 0.0, timed_out=True)
     assert "a" not in count_choices(pool, 0.0)
 
 
@@ -89,9 +89,9 @@ def test_ejected_task_recovers_through_sequential_probes() -> None:
     assert count_choices(pool, later)["a"] == 1
     assert count_choices(pool, later + PROBE_S / 2)["a"] == 0
     assert count_choices(pool, later + PROBE_S)["a"] == 1
-    pool.succeeded(pool.targets["a"])
+    pool.record_success(pool.targets["a"])
     assert count_choices(pool, later + PROBE_S)["a"] > 10
-    assert pool.ejected == 0
+    assert pool.ejected_count == 0
 
 
 def test_ejection_duration_grows_up_to_limit() -> None:
@@ -110,11 +110,11 @@ def test_at_most_half_of_tasks_are_ejected() -> None:
     pool = pool_of("a", "b", "c", "d", "e")
     for name in "abcde":
         eject(pool, name, 0.0)
-    assert pool.ejected == 2
-    assert pool_with_only_task_ejected().choose(0.0) is not None
+    assert pool.ejected_count == 2
+    assert pool_with_only_task_ejected().choose_target(0.0) is not None
 
 
-def pool_with_only_task_ejected() -> Pool:
+def pool_with_only_task_ejected() -> BackendPool:
     pool = pool_of("only")
     eject(pool, "only", 0.0)
     return pool
@@ -124,14 +124,14 @@ def test_ejected_task_is_used_when_no_other_remains() -> None:
     pool = pool_of("a", "b")
     eject(pool, "a", 0.0)
     b = pool.targets["b"]
-    assert pool.choose(0.0, (b,)) is pool.targets["a"]
+    assert pool.choose_target(0.0, (b,)) is pool.targets["a"]
 
 
 def test_replace_preserves_counts_and_returns_removed_tasks() -> None:
     pool = pool_of("a", "b")
     a, b = pool.targets.values()
     a.open, b.open = 3, 4
-    left = pool.replace([Target("a", a.addr, a.port, draining=True)])
+    left = pool.replace([BackendTarget("a", a.addr, a.port, draining=True)])
     assert left == [b]
     assert pool.targets["a"] is a
     assert a.draining
@@ -141,5 +141,5 @@ def test_replace_preserves_counts_and_returns_removed_tasks() -> None:
 def test_task_with_new_address_is_treated_as_new() -> None:
     pool = pool_of("a")
     old = pool.targets["a"]
-    assert pool.replace([Target("a", "127.0.0.2", 9)]) == [old]
+    assert pool.replace([BackendTarget("a", "127.0.0.2", 9)]) == [old]
     assert pool.targets["a"] is not old

@@ -7,13 +7,20 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization import Allowed, Denied, ListenerKind, Policy, Principal, decide
+from swarmbus.gateway.core.authorization import (
+    Allowed,
+    AuthorizationState,
+    Denied,
+    ListenerKind,
+    Principal,
+    authorize_call,
+)
 from swarmbus.kit.errors import PermissionDenied, Unauthenticated
 from swarmbus.kit.messages.method import ANYONE, MANAGER, WORKER
 from swarmbus.kit.messages.registry import METHODS
 
 CLUSTER = "c1"
-POLICY = Policy(
+POLICY = AuthorizationState(
     me=Principal(node_id="me", role=MANAGER, cluster_id=CLUSTER, public_key=b"me"),
     revoked=frozenset({b"gone", b"gone-manager"}),
 )
@@ -52,7 +59,7 @@ def decision(
     forwarded: bool = False,
     listener: ListenerKind = ListenerKind.REMOTE,
 ) -> Allowed | Denied:
-    return decide(
+    return authorize_call(
         method.name, method.roles, listener=listener, peer=peer, stamp=stamp, forwarded=forwarded, policy=POLICY
     )
 
@@ -111,9 +118,9 @@ def test_demoted_manager_is_treated_as_worker_despite_certificate(method: Any) -
     demoted, manager = MANAGER_NODE, replace(MANAGER_NODE, node_id="m3")
     arguments = {"name": method.name, "roles": method.roles, "listener": ListenerKind.REMOTE, "policy": known}
     expected = outcome(decision(method, WORKER_NODE))
-    assert outcome(decide(**arguments, peer=demoted, stamp=None, forwarded=False)) is expected
-    assert outcome(decide(**arguments, peer=manager, stamp=demoted, forwarded=True)) is expected
-    forwards = decide(**arguments, peer=demoted, stamp=manager, forwarded=True)
+    assert outcome(authorize_call(**arguments, peer=demoted, stamp=None, forwarded=False)) is expected
+    assert outcome(authorize_call(**arguments, peer=manager, stamp=demoted, forwarded=True)) is expected
+    forwards = authorize_call(**arguments, peer=demoted, stamp=manager, forwarded=True)
     assert outcome(forwards) is DENIED
     if method.roles:
         assert "demoted to a worker: use another manager" in forwards.error.message

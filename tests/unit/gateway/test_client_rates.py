@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from swarmbus.gateway.core.rate_limit import ROWS, SLOTS_PER_ROW, TABLE_BYTES, ClientRates
+from swarmbus.gateway.core.rate_limit import ROWS, SLOTS_PER_ROW, TABLE_BYTES, ClientRateLimiter
 
 
 def test_client_within_rate_is_never_rejected() -> None:
-    rates = ClientRates(bytearray(TABLE_BYTES))
+    rates = ClientRateLimiter(bytearray(TABLE_BYTES))
     for request in range(1000):
-        assert rates.wait_s("192.0.2.1", "web", 5e6 + request * 0.1, per_s=10, burst=1) == 0
+        assert rates.acquire_or_get_delay_s("192.0.2.1", "web", 5e6 + request * 0.1, per_s=10, burst=1) == 0
 
 
 def test_burst_is_limited_and_wait_time_is_exact() -> None:
-    rates = ClientRates(bytearray(TABLE_BYTES))
+    rates = ClientRateLimiter(bytearray(TABLE_BYTES))
 
     def request_wait_s(now: float, client: str = "192.0.2.1", service: str = "web") -> float:
-        return rates.wait_s(client, service, now, per_s=2, burst=3)
+        return rates.acquire_or_get_delay_s(client, service, now, per_s=2, burst=3)
 
     assert [request_wait_s(100.0) for _ in range(5)] == [0, 0, 0, 0.5, 0.5]
     assert request_wait_s(100.0, "192.0.2.2") == request_wait_s(100.0, service="api") == 0, (
@@ -26,14 +26,18 @@ def test_burst_is_limited_and_wait_time_is_exact() -> None:
 
 
 def test_ipv6_clients_are_limited_per_network() -> None:
-    rates = ClientRates(bytearray(TABLE_BYTES))
-    assert not rates.wait_s("2001:db8::1", "web", 100.0, per_s=1, burst=1)
-    assert rates.wait_s("2001:db8::2", "web", 100.0, per_s=1, burst=1)
-    assert not rates.wait_s("2001:db8:0:1::1", "web", 100.0, per_s=1, burst=1)
+    rates = ClientRateLimiter(bytearray(TABLE_BYTES))
+    assert not rates.acquire_or_get_delay_s("2001:db8::1", "web", 100.0, per_s=1, burst=1)
+    assert rates.acquire_or_get_delay_s("2001:db8::2", "web", 100.0, per_s=1, burst=1)
+    assert not rates.acquire_or_get_delay_s("2001:db8:0:1::1", "web", 100.0, per_s=1, burst=1)
 
 
 def test_client_flood_and_clock_reset_block_no_clients() -> None:
-    rates = ClientRates(bytearray(TABLE_BYTES))
+    rates = ClientRateLimiter(bytearray(TABLE_BYTES))
     for number in range(ROWS * SLOTS_PER_ROW // 4):
-        assert not rates.wait_s(f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", "web", 9e8, per_s=1, burst=1)
-    assert not any(rates.wait_s("10.0.0.1", "web", float(now), per_s=1, burst=1) for now in range(1, 99))
+        assert not rates.acquire_or_get_delay_s(
+            f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", "web", 9e8, per_s=1, burst=1
+        )
+    assert not any(
+        rates.acquire_or_get_delay_s("10.0.0.1", "web", float(now), per_s=1, burst=1) for now in range(1, 99)
+    )

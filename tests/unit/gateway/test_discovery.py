@@ -9,11 +9,11 @@ import msgspec
 import pytest
 import yaml
 
-from swarmbus.gateway.core.discovery import families, prometheus_targets, traefik_document
+from swarmbus.gateway.core.discovery import build_metric_families, render_prometheus_targets, render_traefik_config
 from swarmbus.kit.messages.routes import Backend, IngressStatus, LatencyCounts, Route, TaskTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.runtime.telemetry.exposition import exposition
+from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
 
 
 def task(name: str, addr: str = "10.0.0.1", *, draining: bool = False) -> Backend:
@@ -32,13 +32,13 @@ def route(name: str, *backends: Backend, port: int = 80, protocol: Protocol = Pr
 
 
 def traefik(*routes: Route) -> dict[str, Any]:
-    parsed: dict[str, Any] = json.loads(traefik_document(routes))
+    parsed: dict[str, Any] = json.loads(render_traefik_config(routes))
     return parsed.get("http", {})  # type: ignore[no-any-return]
 
 
 def test_prometheus_targets_list_tasks_accepting_connections() -> None:
     found = json.loads(
-        prometheus_targets(
+        render_prometheus_targets(
             [
                 route("web", task("a"), task("b", "2001:db8::1"), task("c", draining=True)),
                 route("dns", task("d"), protocol=Protocol.UDP),
@@ -52,9 +52,9 @@ def test_prometheus_targets_list_tasks_accepting_connections() -> None:
 
 def test_output_is_independent_of_route_order() -> None:
     routes = [route("a", task("1")), route("b", task("2")), route("c", task("3"))]
-    assert prometheus_targets(routes) == prometheus_targets(routes[::-1])
+    assert render_prometheus_targets(routes) == render_prometheus_targets(routes[::-1])
     labeled = [route(name, task(name), traefik__enable="true") for name in "abc"]
-    assert traefik_document(labeled) == traefik_document(labeled[::-1])
+    assert render_traefik_config(labeled) == render_traefik_config(labeled[::-1])
 
 
 def test_traefik_labels_become_routers_with_tasks_as_servers() -> None:
@@ -159,13 +159,15 @@ def test_invalid_label_excludes_only_its_own_service(label: str, value: str) -> 
     wrong = route("wrong", task("a"), traefik__enable="true", **plugin, **{f"traefik.http.{label}": value})
     good = route("good", task("b"), traefik__enable="true")
     assert list(traefik(wrong, good)["services"]) == ["good"]
-    assert traefik_document([wrong]) == b"{}", "the document must be empty, because Traefik rejects an empty section"
+    assert render_traefik_config([wrong]) == b"{}", (
+        "the document must be empty, because Traefik rejects an empty section"
+    )
 
 
 def test_special_characters_survive_traefik_yaml_parsing() -> None:
     text = "\u2028\x85\x7f ü 🔒"
     labels = {"traefik.http.middlewares.m.basicauth.realm": text}
-    document = traefik_document([route("web", task("a"), traefik__enable="true", **labels)])
+    document = render_traefik_config([route("web", task("a"), traefik__enable="true", **labels)])
     for read in (json.loads, yaml.safe_load):
         assert read(document)["http"]["middlewares"]["m"]["basicauth"]["realm"] == text
 
@@ -210,7 +212,7 @@ def test_metrics_are_reported_by_service_port_and_task() -> None:
         ),
         latency_bounds_s=(0.001, 1.0),
     )
-    lines = exposition(families(status, [route('we"b', task("a"))])).splitlines()
+    lines = format_prometheus_metrics(build_metric_families(status, [route('we"b', task("a"))])).splitlines()
     assert "swarmbus_ingress_accepted_total 1234567" in lines
     assert 'swarmbus_ingress_closed_port{port="81/tcp"} 1' in lines
     assert 'swarmbus_ingress_task_connections_total{service="we\\"b",port="80/tcp",task="a"} 9' in lines

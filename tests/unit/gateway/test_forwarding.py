@@ -6,13 +6,13 @@ import pytest
 
 from swarmbus.gateway.core.forwarding import (
     PAUSE_LONGEST_S,
-    Attempt,
-    AwaitChange,
+    FailedAttempt,
     ForwardToLeader,
     Next,
-    Origin,
+    RequestOrigin,
     ReturnError,
-    next_action,
+    WaitForLeaderChange,
+    decide_retry_action,
 )
 from swarmbus.kit.errors import BY_CODE, Details, SwarmError, Unavailable
 
@@ -21,10 +21,15 @@ NO_LEADER = Unavailable("nobody leads")
 
 
 def step(
-    error: SwarmError, origin: Origin = Origin.USER, *, target_node: str = "", may_repeat: bool = False, number: int = 1
+    error: SwarmError,
+    origin: RequestOrigin = RequestOrigin.USER,
+    *,
+    target_node: str = "",
+    may_repeat: bool = False,
+    number: int = 1,
 ) -> Next:
-    return next_action(
-        Attempt(number=number, forwarded_to=target_node, error=error),
+    return decide_retry_action(
+        FailedAttempt(number=number, forwarded_to=target_node, error=error),
         origin=origin,
         may_repeat=may_repeat,
         local_id="m1",
@@ -36,33 +41,33 @@ def test_user_request_is_forwarded_to_leader() -> None:
 
 
 def test_join_request_is_forwarded_to_leader() -> None:
-    assert isinstance(step(LEADER_IS_M2, Origin.JOINER), ForwardToLeader)
+    assert isinstance(step(LEADER_IS_M2, RequestOrigin.JOINER), ForwardToLeader)
 
 
 def test_node_request_is_redirected_to_leader() -> None:
-    assert step(LEADER_IS_M2, Origin.NODE) == ReturnError()
+    assert step(LEADER_IS_M2, RequestOrigin.NODE) == ReturnError()
 
 
 def test_forwarded_request_is_not_forwarded_again() -> None:
-    assert step(LEADER_IS_M2, Origin.MANAGER_GATEWAY) == ReturnError()
+    assert step(LEADER_IS_M2, RequestOrigin.MANAGER_GATEWAY) == ReturnError()
 
 
 def test_request_waits_when_there_is_no_leader() -> None:
-    assert isinstance(step(NO_LEADER), AwaitChange)
+    assert isinstance(step(NO_LEADER), WaitForLeaderChange)
 
 
 def test_request_waits_when_local_leader_is_not_ready() -> None:
-    assert isinstance(step(Unavailable("warming up", Details(leader="m1"))), AwaitChange)
+    assert isinstance(step(Unavailable("warming up", Details(leader="m1"))), WaitForLeaderChange)
 
 
 def test_second_redirect_is_not_followed() -> None:
-    assert isinstance(step(LEADER_IS_M2, target_node="m3"), AwaitChange)
+    assert isinstance(step(LEADER_IS_M2, target_node="m3"), WaitForLeaderChange)
 
 
 def test_possibly_executed_request_is_retried_only_when_safe() -> None:
     lost = Unavailable("connection lost", Details(maybe_executed=True))
     assert step(lost, target_node="m2") == ReturnError()
-    assert isinstance(step(lost, target_node="m2", may_repeat=True), AwaitChange)
+    assert isinstance(step(lost, target_node="m2", may_repeat=True), WaitForLeaderChange)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in BY_CODE.values() if kind is not Unavailable])
@@ -73,7 +78,7 @@ def test_other_errors_are_returned_to_caller(kind: type[SwarmError]) -> None:
 def test_backoff_grows_to_limit_and_honors_retry_hint() -> None:
     def pause_s(number: int, retry_ms: int = 0) -> float:
         found = step(Unavailable("no", Details(retry_ms=retry_ms)), number=number)
-        assert isinstance(found, AwaitChange)
+        assert isinstance(found, WaitForLeaderChange)
         return found.at_most_s
 
     pauses = [pause_s(number) for number in range(1, 30)]

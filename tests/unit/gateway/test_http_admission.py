@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.plane.access_log import append
-from swarmbus.gateway.plane.http_admission import forwarded_client
+from swarmbus.gateway.plane.access_log import append_with_rotation
+from swarmbus.gateway.plane.http_admission import parse_forwarded_client_ip
 
 
 @pytest.mark.parametrize(
@@ -24,12 +24,13 @@ from swarmbus.gateway.plane.http_admission import forwarded_client
 )
 def test_client_is_last_untrusted_forwarded_address(forwarded_for: bytes, client: str) -> None:
     assert (
-        forwarded_client({b"x-forwarded-for": forwarded_for}, "10.0.0.1", lambda host: host.startswith("10.")) == client
+        parse_forwarded_client_ip({b"x-forwarded-for": forwarded_for}, "10.0.0.1", lambda host: host.startswith("10."))
+        == client
     )
 
 
 def test_full_access_log_is_rotated(tmp_path: Path) -> None:
     path = tmp_path / "access.log"
     for number in range(9):
-        append(path, json.dumps(number).encode() + b"\n", bytes_max=6)
+        append_with_rotation(path, json.dumps(number).encode() + b"\n", bytes_max=6)
     assert (path.read_text(), (tmp_path / "access.log.1").read_text()) == ("6\n7\n8\n", "3\n4\n5\n")

@@ -11,17 +11,17 @@ import pytest
 from swarmbus.gateway.core.http_exchanges import (
     IDLE_REUSE_MAX_S,
     TERMINAL_STATES,
-    Act,
-    Dial,
-    HttpExchanges,
-    Log,
-    State,
-    Switch,
+    DialBackendAction,
+    HttpConnectionState,
+    HttpProxyAction,
+    HttpProxyStateMachine,
+    SwitchProtocolAction,
+    WriteAccessLogAction,
 )
-from swarmbus.gateway.core.http_headers import ForwardingHeaders, LocalResponse
-from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, Reader
-from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeer
-from swarmbus.gateway.core.load_balancer import Pool, RandomSource, Target
+from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
+from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
+from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.plane.messages import PortSettings
 from tests.support.seeds import SEED
 
@@ -38,17 +38,17 @@ class Harness:
     def __init__(self, settings: PortSettings | None = None) -> None:
         self.now = 100.0
         self.settings = settings or PortSettings(upgrades=["echo"], logged_as="web")
-        self.pool = Pool(RandomSource(1), self.now)
-        self.target = Target("t", "127.0.0.1", 1)
+        self.pool = BackendPool(RandomSource(1), self.now)
+        self.target = BackendTarget("t", "127.0.0.1", 1)
         self.pool.replace([self.target], self.now)
-        self.client = HttpPeer(Reader(4096))
+        self.client = HttpPeerBuffers(HttpMessageParser(4096))
         client_info = ForwardingHeaders("192.0.2.1", scheme="http", local_address="127.0.0.1", port=80)
-        self.exchanges = HttpExchanges(self.client, client_info, self.settings, self.pool, is_encrypted=False)
+        self.exchanges = HttpProxyStateMachine(self.client, client_info, self.settings, self.pool, is_encrypted=False)
         self.is_served = True
         """Whether tasks are reachable."""
         self.requests = 0
         """Number of requests admitted so far."""
-        self.acts: list[Act | Dial | Switch | Log] = []
+        self.acts: list[HttpProxyAction | DialBackendAction | SwitchProtocolAction | WriteAccessLogAction] = []
         """Actions requested since the last check."""
 
     def client_sends(self, data: bytes) -> None:
@@ -78,22 +78,22 @@ class Harness:
 
     def _run_actions(self) -> None:
         exchanges = self.exchanges
-        if exchanges.state is State.ADMITTING:
+        if exchanges.state is HttpConnectionState.ADMITTING:
             self.requests += 1
-            exchanges.admit(self.settings, self.pool, self.now)
+            exchanges.forward_request(self.settings, self.pool, self.now)
         while exchanges.acts:
             act = exchanges.acts.pop(0)
             self.acts.append(act)
-            if isinstance(act, Dial) and self.is_served:
+            if isinstance(act, DialBackendAction) and self.is_served:
                 self.target.open += 1
-                exchanges.task_connected(HttpPeer(Reader(RESPONSE_HEAD_BYTES_MAX)), self.target)
-            elif isinstance(act, Dial):
-                exchanges.task_unavailable()
+                exchanges.on_task_connected(HttpPeerBuffers(HttpMessageParser(RESPONSE_HEAD_BYTES_MAX)), self.target)
+            elif isinstance(act, DialBackendAction):
+                exchanges.on_task_unavailable()
 
     def client_receives(self) -> bytes:
         """Flush and return the data sent to the client."""
         data, self.client.outbox = self.client.outbox, b""
-        self.exchanges.client_flushed()
+        self.exchanges.on_client_flushed()
         self._run_actions()
         return data
 
@@ -103,13 +103,15 @@ class Harness:
         data, task.outbox = task.outbox, b""
         return data
 
-    def take_actions(self, *kinds: type) -> list[Act | Dial | Switch | Log]:
+    def take_actions(
+        self, *kinds: type
+    ) -> list[HttpProxyAction | DialBackendAction | SwitchProtocolAction | WriteAccessLogAction]:
         """Return the actions requested since the last call, filtered by ``kinds`` if given."""
         acts, self.acts = self.acts, []
         return [act for act in acts if not kinds or isinstance(act, kinds)]
 
     @property
-    def state(self) -> State:
+    def state(self) -> HttpConnectionState:
         return self.exchanges.state
 
 
@@ -126,36 +128,40 @@ def test_pipelined_requests_are_served_in_order_over_one_backend_connection(harn
     assert harness.task_receives().count(b"GET / ") == 1
     harness.task_sends(OK)
     assert harness.client_receives() == OK + OK
-    assert harness.state is State.AWAITING_REQUEST
-    assert len(harness.take_actions(Dial)) == 1
+    assert harness.state is HttpConnectionState.AWAITING_REQUEST
+    assert len(harness.take_actions(DialBackendAction)) == 1
 
 
 def test_partial_request_head_times_out(harness: Harness) -> None:
     harness.client_sends(GET[:9])
-    assert harness.take_actions() == [Act.TIME_HEAD]
+    assert harness.take_actions() == [HttpProxyAction.TIME_HEAD]
     assert harness.exchanges.has_no_request_yet
-    harness.exchanges.time_out_head()
+    harness.exchanges.on_header_timeout()
     assert harness.client_receives().startswith(b"HTTP/1.1 408 ")
-    assert harness.state is State.LINGERING, "the connection must linger, because the client was still sending"
+    assert harness.state is HttpConnectionState.LINGERING, (
+        "the connection must linger, because the client was still sending"
+    )
 
 
 def test_complete_request_head_does_not_time_out(harness: Harness) -> None:
     harness.client_sends(GET)
-    harness.exchanges.time_out_head()
-    assert harness.state is State.AWAITING_RESPONSE
+    harness.exchanges.on_header_timeout()
+    assert harness.state is HttpConnectionState.AWAITING_RESPONSE
 
 
 def test_response_before_full_body_is_forwarded_and_closes_connection(harness: Harness) -> None:
     harness.client_sends(POST + b"ab")
     harness.task_sends(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nok")
-    assert harness.state is State.FORWARDING_RESPONSE
+    assert harness.state is HttpConnectionState.FORWARDING_RESPONSE
     harness.task_receives()
     harness.client_sends(b"c")
     assert harness.task_receives() == b"c", "the request body must still be forwarded"
     harness.task_sends(b"ay")
     received = harness.client_receives()
     assert received.endswith(b"connection: close\r\n\r\nokay")
-    assert harness.state is State.LINGERING, "the connection must linger, or a reset could discard the response"
+    assert harness.state is HttpConnectionState.LINGERING, (
+        "the connection must linger, or a reset could discard the response"
+    )
     assert harness.target.open == 0
 
 
@@ -168,22 +174,22 @@ def test_expect_continue_is_relayed_between_client_and_task(harness: Harness) ->
     assert harness.task_receives() == b"body"
     harness.task_sends(OK)
     assert harness.client_receives() == OK
-    assert harness.state is State.AWAITING_REQUEST
+    assert harness.state is HttpConnectionState.AWAITING_REQUEST
 
 
 def test_rejected_expect_continue_closes_connection(harness: Harness) -> None:
     harness.client_sends(POST.replace(b"\r\n\r\n", b"\r\nExpect: 100-continue\r\n\r\n"))
     harness.task_sends(b"HTTP/1.1 417 No\r\nContent-Length: 0\r\n\r\n")
     assert b"connection: close" in harness.client_receives()
-    assert harness.state is State.LINGERING
+    assert harness.state is HttpConnectionState.LINGERING
 
 
 def test_accepted_upgrade_hands_off_both_connections(harness: Harness) -> None:
     harness.client_sends(UPGRADE)
     assert b"upgrade: echo" in harness.task_receives()
     harness.task_sends(b"HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\nhi")
-    assert harness.take_actions()[-1] == Switch(harness.target)
-    assert (harness.state, harness.target.open) == (State.SWITCHED, 1)
+    assert harness.take_actions()[-1] == SwitchProtocolAction(harness.target)
+    assert (harness.state, harness.target.open) == (HttpConnectionState.SWITCHED, 1)
     harness.exchanges.abort()
     assert harness.take_actions() == [], "an upgraded connection must cause no further actions"
 
@@ -213,7 +219,9 @@ def test_request_is_retried_once_after_task_disconnect_when_safe(
     harness.client_sends(data)
     harness.take_actions()
     harness.task_sends(b"")
-    assert [act.is_repeat for act in harness.take_actions(Dial) if isinstance(act, Dial)] == [True] * is_retried
+    assert [act.is_repeat for act in harness.take_actions(DialBackendAction) if isinstance(act, DialBackendAction)] == [
+        True
+    ] * is_retried
     if is_retried:
         assert harness.task_receives().startswith(data[:4])
         harness.task_sends(b"")
@@ -226,17 +234,17 @@ def test_truncated_response_is_not_treated_as_complete(harness: Harness) -> None
     harness.task_sends(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf")
     harness.task_sends(b"")
     assert harness.client_receives().endswith(b"half")
-    assert harness.state is State.CLOSED
+    assert harness.state is HttpConnectionState.CLOSED
     log, end = harness.take_actions()[-2:]
-    assert log == Log(200, "", 4, broke_off=True)
-    assert end is Act.CLOSE_CLIENT, "Content-Length lets the client detect the truncation"
+    assert log == WriteAccessLogAction(200, "", 4, broke_off=True)
+    assert end is HttpProxyAction.CLOSE_CLIENT, "Content-Length lets the client detect the truncation"
 
 
 def test_truncated_chunked_response_resets_http10_client(harness: Harness) -> None:
     harness.client_sends(b"GET / HTTP/1.0\r\n\r\n")
     harness.task_sends(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
     harness.task_sends(b"")
-    assert harness.take_actions()[-1] is Act.RESET_CLIENT
+    assert harness.take_actions()[-1] is HttpProxyAction.RESET_CLIENT
 
 
 def test_close_delimited_response_keeps_client_connection_open(harness: Harness) -> None:
@@ -244,9 +252,9 @@ def test_close_delimited_response_keeps_client_connection_open(harness: Harness)
     harness.task_sends(b"HTTP/1.0 200 OK\r\n\r\nall")
     harness.task_sends(b"")
     assert harness.client_receives().endswith(b"3\r\nall\r\n0\r\n\r\n")
-    assert (harness.state, harness.exchanges.task) == (State.AWAITING_REQUEST, None)
+    assert (harness.state, harness.exchanges.task) == (HttpConnectionState.AWAITING_REQUEST, None)
     harness.client_sends(GET)
-    assert harness.state is State.AWAITING_RESPONSE
+    assert harness.state is HttpConnectionState.AWAITING_RESPONSE
 
 
 @pytest.mark.parametrize("data", [b"", b"unasked"])
@@ -255,9 +263,9 @@ def test_task_connection_is_not_reused_after_eof_or_unsolicited_data(harness: Ha
     harness.task_sends(OK)
     harness.take_actions()
     harness.task_sends(data)
-    assert harness.take_actions() == [Act.CLOSE_TASK]
+    assert harness.take_actions() == [HttpProxyAction.CLOSE_TASK]
     harness.client_sends(GET)
-    assert harness.take_actions(Dial) == [Dial()]
+    assert harness.take_actions(DialBackendAction) == [DialBackendAction()]
 
 
 def test_data_after_response_is_discarded(harness: Harness) -> None:
@@ -274,9 +282,9 @@ def test_draining_task_receives_no_further_requests(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.target.draining = True
     harness.task_sends(OK)
-    assert harness.take_actions()[-1] is Act.CLOSE_TASK
+    assert harness.take_actions()[-1] is HttpProxyAction.CLOSE_TASK
     assert harness.client_receives() == OK
-    assert harness.state is State.AWAITING_REQUEST
+    assert harness.state is HttpConnectionState.AWAITING_REQUEST
 
 
 def test_non_retryable_request_reconnects_to_same_task_after_idle(harness: Harness) -> None:
@@ -286,26 +294,26 @@ def test_non_retryable_request_reconnects_to_same_task_after_idle(harness: Harne
     harness.take_actions()
     harness.client_sends(GET)
     harness.task_sends(OK)
-    assert harness.take_actions(Dial) == []
+    assert harness.take_actions(DialBackendAction) == []
     harness.now += 2 * IDLE_REUSE_MAX_S
     harness.client_sends(POST + b"body")
-    assert harness.take_actions(Dial) == [Dial(first=harness.target)]
+    assert harness.take_actions(DialBackendAction) == [DialBackendAction(first=harness.target)]
 
 
 def test_client_gets_503_when_no_task_is_available(harness: Harness) -> None:
     harness.is_served = False
     harness.client_sends(GET)
     assert harness.client_receives().startswith(b"HTTP/1.1 503 ")
-    assert harness.state is State.CLOSED
+    assert harness.state is HttpConnectionState.CLOSED
 
 
 def test_rejected_request_gets_response_and_closes_connection(harness: Harness) -> None:
     harness.client.reader.data = GET
     assert harness.exchanges.apply_client_data()
-    assert harness.state is State.ADMITTING
-    harness.exchanges.reject(LocalResponse(404, "nobody\n"))
+    assert harness.state is HttpConnectionState.ADMITTING
+    harness.exchanges.reject(GatewayResponse(404, "nobody\n"))
     assert harness.client_receives().endswith(b"nobody\n")
-    assert harness.state is State.CLOSED
+    assert harness.state is HttpConnectionState.CLOSED
 
 
 @pytest.mark.parametrize(
@@ -333,22 +341,22 @@ def test_timeout_returns_504_for_task_and_408_for_client() -> None:
 def test_close_takes_effect_between_requests_or_after_response(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.exchanges.close()
-    assert harness.state is State.AWAITING_RESPONSE
+    assert harness.state is HttpConnectionState.AWAITING_RESPONSE
     harness.task_sends(OK)
     assert b"connection: close" in harness.client_receives()
-    assert harness.state is State.CLOSED
+    assert harness.state is HttpConnectionState.CLOSED
     other = Harness()
     other.exchanges.close()
-    assert other.state is State.CLOSED
+    assert other.state is HttpConnectionState.CLOSED
 
 
 def test_half_closed_client_still_receives_response(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.client_sends(b"")
-    assert harness.state is State.AWAITING_RESPONSE
+    assert harness.state is HttpConnectionState.AWAITING_RESPONSE
     harness.task_sends(OK)
     assert harness.client_receives().endswith(b"connection: close\r\n\r\nok")
-    assert harness.state is State.CLOSED
+    assert harness.state is HttpConnectionState.CLOSED
 
 
 @pytest.mark.parametrize("data", [GET[:9], POST + b"a", CHUNKED + b"5\r\nab"])
@@ -372,7 +380,10 @@ def test_each_request_is_logged_once(harness: Harness) -> None:
     harness.task_sends(OK)
     harness.exchanges.abort()
     harness.advance()
-    assert harness.take_actions(Log) == [Log(200, "t", 2), Log(499, "t", 0, broke_off=True)]
+    assert harness.take_actions(WriteAccessLogAction) == [
+        WriteAccessLogAction(200, "t", 2),
+        WriteAccessLogAction(499, "t", 0, broke_off=True),
+    ]
     assert harness.target.open == 0
 
 
@@ -417,17 +428,22 @@ def test_random_input_settles_each_request_once_and_releases_each_task() -> None
                 harness.task_sends(rng.choice(TASK_INPUTS))
             if rng.random() < 0.7:
                 harness.client_receives()
-        if harness.state is not State.SWITCHED:
+        if harness.state is not HttpConnectionState.SWITCHED:
             harness.exchanges.abort()
             harness.advance()
         final_states.add(harness.state)
         context = f"seed {SEED}, number {number}: {harness.acts}"
         assert harness.state in TERMINAL_STATES, context
-        assert harness.target.open == (harness.state is State.SWITCHED), context
-        last = Act.CLOSE_CLIENT, Act.RESET_CLIENT, Act.LINGER, Switch(harness.target)
+        assert harness.target.open == (harness.state is HttpConnectionState.SWITCHED), context
+        last = (
+            HttpProxyAction.CLOSE_CLIENT,
+            HttpProxyAction.RESET_CLIENT,
+            HttpProxyAction.LINGER,
+            SwitchProtocolAction(harness.target),
+        )
         ended = [act for act in harness.acts if act in last]
         assert len(ended) == 1, context
-        logs = len(harness.take_actions(Log))
+        logs = len(harness.take_actions(WriteAccessLogAction))
         # a rejected head isn't counted as a request, but is logged
         assert harness.requests <= logs <= harness.requests + 1, context
     assert final_states == set(TERMINAL_STATES), f"seed {SEED}"

@@ -7,12 +7,12 @@ import pytest
 from swarmbus.gateway.core.http_headers import (
     BadRequest,
     ForwardingHeaders,
-    as_origin,
     check_headers,
-    check_target,
+    check_request_target,
     is_last,
     named_by_connection,
-    requested_upgrade,
+    parse_allowed_upgrades,
+    to_origin_form,
     with_hsts,
     without_headers,
 )
@@ -103,17 +103,20 @@ def test_task_hsts_header_takes_precedence() -> None:
 
 def test_upgrade_requires_connection_and_upgrade_headers() -> None:
     allowed = [b"websocket", b"tcp"]
-    assert requested_upgrade({b"connection": b"keep-alive, Upgrade", b"upgrade": b"WebSocket"}, allowed) == b"WebSocket"
-    assert requested_upgrade({b"upgrade": b"websocket"}, allowed) == b"", (
+    assert (
+        parse_allowed_upgrades({b"connection": b"keep-alive, Upgrade", b"upgrade": b"WebSocket"}, allowed)
+        == b"WebSocket"
+    )
+    assert parse_allowed_upgrades({b"upgrade": b"websocket"}, allowed) == b"", (
         "the Connection header must request the upgrade"
     )
-    assert requested_upgrade({b"connection": b"upgrade"}, allowed) == b""
+    assert parse_allowed_upgrades({b"connection": b"upgrade"}, allowed) == b""
 
 
 def test_upgrade_is_limited_to_protocols_allowed_by_port() -> None:
     request_headers = {b"connection": b"upgrade, http2-settings", b"upgrade": b"h2c, tcp"}
-    assert requested_upgrade(request_headers, [b"websocket"]) == b""
-    assert requested_upgrade(request_headers, [b"websocket", b"tcp"]) == b"tcp"
+    assert parse_allowed_upgrades(request_headers, [b"websocket"]) == b""
+    assert parse_allowed_upgrades(request_headers, [b"websocket", b"tcp"]) == b"tcp"
 
 
 @pytest.mark.parametrize(
@@ -138,7 +141,7 @@ def test_ambiguous_requests_are_rejected(
 ) -> None:
     def check() -> None:
         check_headers(b"1.1", parsed_headers)
-        check_target(method, target)
+        check_request_target(method, target)
 
     with pytest.raises(BadRequest) as exc_info:
         check()
@@ -150,7 +153,7 @@ def test_ordinary_requests_are_accepted() -> None:
     check_headers(b"1.1", {b"host": b"[2001:db8::1]:80", b"transfer-encoding": b"Chunked"})
     check_headers(b"1.0", {})
     for method, target in ((b"POST", b"/a?b=c"), (b"POST", b"http://shop.example/"), (b"OPTIONS", b"*")):
-        check_target(method, target)
+        check_request_target(method, target)
 
 
 @pytest.mark.parametrize(
@@ -165,5 +168,5 @@ def test_ordinary_requests_are_accepted() -> None:
     ],
 )
 def test_absolute_target_is_split_into_host_and_path(method: bytes, target: bytes, path: bytes, host: bytes) -> None:
-    check_target(method, target)
-    assert as_origin(method, target, b"a") == (path, host)
+    check_request_target(method, target)
+    assert to_origin_form(method, target, b"a") == (path, host)

@@ -8,17 +8,17 @@ from swarmbus.gateway.core.http_headers import BadRequest
 from swarmbus.gateway.core.http_messages import (
     CHUNKED,
     UNTIL_CLOSE,
+    HttpMessageParser,
     MalformedMessage,
-    Reader,
-    chunk,
+    encode_chunk,
     local_response_bytes,
-    request_bytes,
-    response_bytes,
+    serialize_request_headers,
+    serialize_response_headers,
 )
 
 
-def reader(data: bytes, head_bytes_max: int = 1000) -> Reader:
-    reader = Reader(head_bytes_max)
+def reader(data: bytes, head_bytes_max: int = 1000) -> HttpMessageParser:
+    reader = HttpMessageParser(head_bytes_max)
     reader.data = data
     return reader
 
@@ -51,7 +51,7 @@ def test_request_is_serialized_in_canonical_form() -> None:
     request = client.request()
     assert request is not None
     assert request.known[b"host"] == b"b"
-    head = request_bytes(request, b"\r\nhost: b", b"")
+    head = serialize_request_headers(request, b"\r\nhost: b", b"")
     assert head == b"PUT /a HTTP/1.1\r\nX-y:z\r\nhost: b\r\ncontent-length: 03\r\n\r\n"
 
 
@@ -66,12 +66,14 @@ def test_upgrade_request_and_response_are_forwarded() -> None:
     client = reader(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n")
     request = client.request()
     assert request is not None
-    assert request_bytes(request, b"", b"x") == b"GET / HTTP/1.1\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n"
-    response = reader(b"HTTP/1.1 101 Go\r\nUpgrade: x\r\nConnection: upgrade\r\nContent-Length: 0\r\n\r\n").response(
-        b"GET"
+    assert (
+        serialize_request_headers(request, b"", b"x") == b"GET / HTTP/1.1\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n"
     )
+    response = reader(
+        b"HTTP/1.1 101 Go\r\nUpgrade: x\r\nConnection: upgrade\r\nContent-Length: 0\r\n\r\n"
+    ).read_response(b"GET")
     assert response is not None
-    agreed = response_bytes(response, chunked=False, upgrade=b"x")
+    agreed = serialize_response_headers(response, chunked=False, upgrade=b"x")
     assert agreed == b"HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n"
 
 
@@ -92,21 +94,23 @@ def test_upgrade_request_and_response_are_forwarded() -> None:
     ],
 )
 def test_response_length_is_determined_from_head(response: bytes, method: bytes, length: int, is_last: bool) -> None:
-    head = reader(b"HTTP/1.1 " + response + b"\r\n\r\n").response(method)
+    head = reader(b"HTTP/1.1 " + response + b"\r\n\r\n").read_response(method)
     assert head is not None
     assert (head.length, head.is_last) == (length, is_last)
 
 
 def test_response_of_unknown_length_is_chunked_when_client_supports_it() -> None:
     task = reader(b"HTTP/1.1 200 OK\r\n\r\nabc")
-    response = task.response(b"GET")
+    response = task.read_response(b"GET")
     assert response is not None
-    assert response_bytes(response, chunked=True) == b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
-    assert response_bytes(response, chunked=False) == b"HTTP/1.1 200 OK\r\n\r\n"
+    assert (
+        serialize_response_headers(response, chunked=True) == b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
+    )
+    assert serialize_response_headers(response, chunked=False) == b"HTTP/1.1 200 OK\r\n\r\n"
     assert (task.body(), task.is_complete) == (b"abc", False)
     task.end()
     assert task.is_complete
-    assert chunk(b"x" * 20) == b"14\r\n" + b"x" * 20 + b"\r\n"
+    assert encode_chunk(b"x" * 20) == b"14\r\n" + b"x" * 20 + b"\r\n"
 
 
 def test_chunked_body_parses_at_any_split_and_drops_trailers() -> None:
@@ -190,8 +194,8 @@ PLAIN = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length: 3\r\nConnection: keep-
     ],
 )
 def test_response_fast_path_applies_only_to_plain_responses(before: bytes, after: bytes) -> None:
-    assert reader(PLAIN).simple_response() == PLAIN
+    assert reader(PLAIN).read_passthrough_response() == PLAIN
     odd = reader(PLAIN.replace(before, after))
     assert odd.data != PLAIN
-    assert not odd.simple_response()
+    assert not odd.read_passthrough_response()
     assert odd.data == PLAIN.replace(before, after), "no data may be consumed"

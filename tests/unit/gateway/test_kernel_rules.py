@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.gateway.core.nftables_rules import script, table_name
+from swarmbus.gateway.core.nftables_rules import build_nftables_script, table_name
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.specs import IngressConfig
@@ -24,7 +24,7 @@ def port(*backends: Backend, nodes: tuple[NodeId, ...] | None = None, **ingress:
 
 
 def text(*routes: Route, hosts: Sequence[str] = ALL) -> str:
-    return script(routes, "n1", {route.port_key: hosts for route in routes})
+    return build_nftables_script(routes, "n1", {route.port_key: hosts for route in routes})
 
 
 def rules(*routes: Route, hosts: Sequence[str] = ALL) -> list[str]:

@@ -6,12 +6,12 @@ import weakref
 
 import pytest
 
-from swarmbus.gateway.plane.loop import Loop
+from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 
 
 def test_self_rescheduling_timer_fires_once_per_turn() -> None:
-    loop = Loop(SystemClock())
+    loop = EpollEventLoop(SystemClock())
     fired: list[float] = []
 
     def ring() -> None:
@@ -26,7 +26,7 @@ def test_self_rescheduling_timer_fires_once_per_turn() -> None:
 
 
 def test_timer_canceled_by_simultaneous_timer_does_not_fire() -> None:
-    loop = Loop(SystemClock())
+    loop = EpollEventLoop(SystemClock())
     fired: list[str] = []
 
     def first() -> None:
@@ -40,7 +40,7 @@ def test_timer_canceled_by_simultaneous_timer_does_not_fire() -> None:
 
 
 def test_failing_callback_closes_only_its_owner(capsys: pytest.CaptureFixture[str]) -> None:
-    loop = Loop(SystemClock())
+    loop = EpollEventLoop(SystemClock())
     done: list[str] = []
 
     class Flow:
@@ -60,7 +60,7 @@ def test_failing_callback_closes_only_its_owner(capsys: pytest.CaptureFixture[st
 
 
 def test_canceled_timers_release_references_immediately() -> None:
-    loop = Loop(SystemClock())
+    loop = EpollEventLoop(SystemClock())
 
     class Flow:
         def end(self) -> None:

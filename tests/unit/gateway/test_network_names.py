@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.stack_admission import check_service
-from swarmbus.gateway.core.stack_scope import Inventory, StackScope
+from swarmbus.gateway.core.stack_admission import check_service_isolation
+from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.objects import Network, Service
@@ -64,7 +64,7 @@ def deploy(
         for each in named
     )
     services = tuple(Service(id=ServiceId(each.annotations.name), spec=each) for each in others)
-    check_service(StackScope(USER, Inventory(services=services, networks=networks)), new, before)
+    check_service_isolation(StackScope(USER, ClusterObjectSnapshot(services=services, networks=networks)), new, before)
 
 
 @pytest.mark.parametrize("name", ["site_web", "site_db", "site_my_app"])

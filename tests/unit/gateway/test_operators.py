@@ -91,7 +91,7 @@ def with_generic(kind: str) -> ResourceRequirements:
 )
 def test_operator_can_create_isolated_container(task: TaskSpec) -> None:
     assert task_host_access(task) == ""
-    operator_permissions.check_creation(OPERATOR, spec(task), ())
+    operator_permissions.check_service_creation(OPERATOR, spec(task), ())
 
 
 @pytest.mark.parametrize(
@@ -118,11 +118,11 @@ def test_operator_can_create_isolated_container(task: TaskSpec) -> None:
 )
 def test_task_with_host_access_requires_admin(task: TaskSpec) -> None:
     with pytest.raises(PermissionDenied, match="otto is an operator, ask an admin"):
-        operator_permissions.check_creation(OPERATOR, spec(task), ())
+        operator_permissions.check_service_creation(OPERATOR, spec(task), ())
     admin_service = service(task)
     scaled = replace(admin_service.spec, mode=Replicated(replicas=5), task=replace(task, force_update=1))
-    operator_permissions.check_update(OPERATOR, update(spec=scaled), (admin_service,))
-    operator_permissions.check_update(OPERATOR, update(pause=True), (admin_service,))
+    operator_permissions.check_service_update(OPERATOR, update(spec=scaled), (admin_service,))
+    operator_permissions.check_service_update(OPERATOR, update(pause=True), (admin_service,))
     operator_permissions.check_task_access(VIEWER, Measure(), task)
     changed = replace(admin_service.spec, task=replace(task, container=replace(task.container, args=("cat", "/key"))))
     for request in (
@@ -132,9 +132,9 @@ def test_task_with_host_access_requires_admin(task: TaskSpec) -> None:
         update(spec=spec(docker())),
     ):
         with pytest.raises(PermissionDenied):
-            operator_permissions.check_update(OPERATOR, request, (admin_service,))
+            operator_permissions.check_service_update(OPERATOR, request, (admin_service,))
     with pytest.raises(PermissionDenied):
-        operator_permissions.check_removal(OPERATOR, admin_service.id, (admin_service,))
+        operator_permissions.check_service_removal(OPERATOR, admin_service.id, (admin_service,))
     with pytest.raises(PermissionDenied):
         operator_permissions.check_task_access(OPERATOR, RunCommand(argv=("sh",)), task)
 
@@ -147,12 +147,12 @@ def test_backup_task_counts_as_host_access_with_any_driver() -> None:
 
 def test_operator_can_update_and_exec_into_isolated_service() -> None:
     own = service(docker())
-    operator_permissions.check_update(OPERATOR, update(spec=spec(docker(args=("x",)))), (own,))
-    operator_permissions.check_update(OPERATOR, update(rollback=True), (own,))
-    operator_permissions.check_removal(OPERATOR, own.id, (own,))
+    operator_permissions.check_service_update(OPERATOR, update(spec=spec(docker(args=("x",)))), (own,))
+    operator_permissions.check_service_update(OPERATOR, update(rollback=True), (own,))
+    operator_permissions.check_service_removal(OPERATOR, own.id, (own,))
     operator_permissions.check_task_access(OPERATOR, RunCommand(argv=("sh",)), own.spec.task)
     with pytest.raises(PermissionDenied):
-        operator_permissions.check_update(OPERATOR, update(spec=spec(docker(mounts=(BIND,)))), (own,))
+        operator_permissions.check_service_update(OPERATOR, update(spec=spec(docker(mounts=(BIND,)))), (own,))
     with pytest.raises(PermissionDenied, match="has read-only access"):
         operator_permissions.check_task_access(VIEWER, RunCommand(argv=("sh",)), own.spec.task)
 
@@ -160,14 +160,14 @@ def test_operator_can_update_and_exec_into_isolated_service() -> None:
 def test_rollback_to_spec_with_host_access_requires_admin() -> None:
     made_safe = service(docker(), previous_spec=spec(docker(mounts=(BIND,))))
     with pytest.raises(PermissionDenied):
-        operator_permissions.check_update(OPERATOR, update(rollback=True), (made_safe,))
+        operator_permissions.check_service_update(OPERATOR, update(rollback=True), (made_safe,))
 
 
 def test_update_must_target_checked_service_id_and_version() -> None:
     with pytest.raises(Conflict):
-        operator_permissions.check_update(OPERATOR, update(version=8, pause=True), (service(docker()),))
+        operator_permissions.check_service_update(OPERATOR, update(version=8, pause=True), (service(docker()),))
     with pytest.raises(NotFound):  # a name or an ID prefix could refer to another service a moment later
-        operator_permissions.check_update(
+        operator_permissions.check_service_update(
             OPERATOR, update(service_id=ServiceId("web"), pause=True), (service(docker()),)
         )
 
@@ -177,11 +177,11 @@ def test_operator_cannot_write_data_that_admin_service_reads(theirs: str) -> Non
     config = ConfigReference(config_id=ConfigId("c1"), config_name="Script")
     admin_service = service(docker(mounts=(BIND, volume(theirs)), configs=(config,)))
     with pytest.raises(PermissionDenied, match="volume data"):
-        operator_permissions.check_creation(OPERATOR, spec(docker(mounts=(volume("data"),))), (admin_service,))
+        operator_permissions.check_service_creation(OPERATOR, spec(docker(mounts=(volume("data"),))), (admin_service,))
     with pytest.raises(PermissionDenied, match="script is read by service web"):
-        operator_permissions.check_rotation(OPERATOR, "script", (admin_service,))
-    operator_permissions.check_rotation(OPERATOR, "script", (service(docker(configs=(config,))),))
-    operator_permissions.check_rotation(OPERATOR, "other", (admin_service,))
+        operator_permissions.check_secret_or_config_rotation(OPERATOR, "script", (admin_service,))
+    operator_permissions.check_secret_or_config_rotation(OPERATOR, "script", (service(docker(configs=(config,))),))
+    operator_permissions.check_secret_or_config_rotation(OPERATOR, "other", (admin_service,))
 
 
 def test_operator_cannot_write_secret_that_volume_driver_reads() -> None:
@@ -190,21 +190,23 @@ def test_operator_cannot_write_secret_that_volume_driver_reads() -> None:
     volume_spec = VolumeSpec(annotations=Annotations(name="films"), driver=DriverConfig(name="nas"), secrets=secrets)
     system = find_system_secrets(ClusterSpec(), (), (old, current), (Volume(id=VolumeId("v"), spec=volume_spec),))
     with pytest.raises(PermissionDenied, match="Nas is passed to the driver of volume films"):
-        operator_permissions.check_secret(OPERATOR, current.spec, system)
-    operator_permissions.check_secret(OPERATOR, SecretSpec(annotations=Annotations(name="other")), system)
+        operator_permissions.check_secret_write(OPERATOR, current.spec, system)
+    operator_permissions.check_secret_write(OPERATOR, SecretSpec(annotations=Annotations(name="other")), system)
 
 
 def test_system_secrets_and_host_networks_require_admin() -> None:
     name = Annotations(name="x")
-    operator_permissions.check_secret(OPERATOR, SecretSpec(annotations=name, data=b"1"))
+    operator_permissions.check_secret_write(OPERATOR, SecretSpec(annotations=name, data=b"1"))
     with pytest.raises(PermissionDenied, match="all volume backups"):
-        operator_permissions.check_secret(
+        operator_permissions.check_secret_write(
             OPERATOR, SecretSpec(annotations=Annotations(name="Backup-Key"), data=b"known")
         )
     with pytest.raises(PermissionDenied):
-        operator_permissions.check_secret(OPERATOR, SecretSpec(annotations=name, driver=DriverConfig(name="vault")))
+        operator_permissions.check_secret_write(
+            OPERATOR, SecretSpec(annotations=name, driver=DriverConfig(name="vault"))
+        )
     with pytest.raises(PermissionDenied, match="contains the destination of an alert"):
-        operator_permissions.check_secret(
+        operator_permissions.check_secret_write(
             OPERATOR, SecretSpec(annotations=replace(name, labels={ADDRESS_OF: "ops"}), data=b"1")
         )
     for driver in ("", "bridge", "overlay"):
@@ -231,17 +233,21 @@ def test_operator_cannot_use_hosts_or_certificates_of_admin_service() -> None:
         service(docker(mounts=(BIND,))), spec=spec(docker(mounts=(BIND,)), endpoint=site(tls_secret="site"))
     )
     with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org on port 443"):
-        operator_permissions.check_creation(OPERATOR, spec(docker(), endpoint=site("/login")), [theirs])
+        operator_permissions.check_service_creation(OPERATOR, spec(docker(), endpoint=site("/login")), [theirs])
     with pytest.raises(PermissionDenied, match="site is read by service web"):
-        operator_permissions.check_rotation(OPERATOR, "site", [theirs])
+        operator_permissions.check_secret_or_config_rotation(OPERATOR, "site", [theirs])
     own = site(host="own.example.org", tls_auto=True, tls_secret="site")
     with pytest.raises(PermissionDenied, match="site is read by service web"):
-        operator_permissions.check_creation(OPERATOR, spec(docker(), endpoint=own), [theirs])
-    operator_permissions.check_creation(OPERATOR, spec(docker(), endpoint=site(host="own.example.org")), [theirs])
+        operator_permissions.check_service_creation(OPERATOR, spec(docker(), endpoint=own), [theirs])
+    operator_permissions.check_service_creation(
+        OPERATOR, spec(docker(), endpoint=site(host="own.example.org")), [theirs]
+    )
 
 
 def test_wildcard_host_of_admin_service_is_protected() -> None:
     theirs = replace(service(docker()), spec=spec(docker(mounts=(BIND,)), endpoint=site(host="*.example.org")))
     with pytest.raises(PermissionDenied, match=r"already serves shop\.example\.org on port 443"):
-        operator_permissions.check_creation(OPERATOR, spec(docker(), endpoint=site()), [theirs])
-    operator_permissions.check_creation(OPERATOR, spec(docker(), endpoint=site(host="shop.example.com")), [theirs])
+        operator_permissions.check_service_creation(OPERATOR, spec(docker(), endpoint=site()), [theirs])
+    operator_permissions.check_service_creation(
+        OPERATOR, spec(docker(), endpoint=site(host="shop.example.com")), [theirs]
+    )

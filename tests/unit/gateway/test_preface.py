@@ -7,17 +7,17 @@ import json
 import pytest
 
 from swarmbus.gateway.core.proxy_header import Address
-from swarmbus.gateway.plane.mesh import DATAGRAMS, Preface, decode_preface, encode_preface
+from swarmbus.gateway.plane.mesh import DATAGRAMS, RelayHeader, decode_relay_header, encode_relay_header
 
 SOURCE, DESTINATION = Address("192.0.2.1", 5), Address("2001:db8::1", 80)
 
 
 def test_preface_round_trips() -> None:
     for preface in (
-        Preface("80/tcp", "t", SOURCE, DESTINATION),
-        Preface(DATAGRAMS, "", Address("", 0), Address("", 0)),
+        RelayHeader("80/tcp", "t", SOURCE, DESTINATION),
+        RelayHeader(DATAGRAMS, "", Address("", 0), Address("", 0)),
     ):
-        assert decode_preface(encode_preface(preface)) == preface
+        assert decode_relay_header(encode_relay_header(preface)) == preface
 
 
 @pytest.mark.parametrize(
@@ -26,4 +26,4 @@ def test_preface_round_trips() -> None:
 def test_preface_with_invalid_address_or_port_is_rejected(source: list[object]) -> None:
     for pair in ((source, DESTINATION), (DESTINATION, source)):
         with pytest.raises(ValueError):
-            decode_preface(json.dumps(["80/tcp", "t", *pair]).encode())
+            decode_relay_header(json.dumps(["80/tcp", "t", *pair]).encode())

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from swarmbus.gateway.plane.messages import Health
-from swarmbus.gateway.shell.plane_problems import PlaneProblems, problems
+from swarmbus.gateway.plane.messages import WorkerHealthReport
+from swarmbus.gateway.shell.plane_problems import PortProblemTracker, collect_port_problems
 from swarmbus.kit.messages.routes import CAUSE_CHARACTERS_MAX, PROBLEMS_MAX, PortProblem, Route
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
@@ -17,7 +17,7 @@ def route(port: int, service: str, host: str = "") -> Route:
 
 def test_problems_are_attributed_to_their_service() -> None:
     routes = [route(80, "a", "a.org"), route(80, "b", "b.org"), route(81, "c"), route(82, "d")]
-    found = problems(routes, {"81/tcp": "taken"}, [{}, {"80/tcp/b": "silent", "81/tcp": "silent"}], "")
+    found = collect_port_problems(routes, {"81/tcp": "taken"}, [{}, {"80/tcp/b": "silent", "81/tcp": "silent"}], "")
     assert found == (
         PortProblem(port="80/tcp", service_id="b", cause="silent"),
         PortProblem(port="81/tcp", service_id="c", cause="taken"),
@@ -26,7 +26,7 @@ def test_problems_are_attributed_to_their_service() -> None:
 
 def test_lost_worker_is_reported_first_and_report_is_bounded() -> None:
     routes = [route(number, f"s{number}") for number in range(1, 200)]
-    found = problems(routes, {each.port_key: "x" * 5000 for each in routes}, [], "lost")
+    found = collect_port_problems(routes, {each.port_key: "x" * 5000 for each in routes}, [], "lost")
     assert found[0] == PortProblem(cause="lost")
     assert len(found) == PROBLEMS_MAX
     assert all(len(each.cause) <= CAUSE_CHARACTERS_MAX for each in found)
@@ -36,8 +36,8 @@ def test_missing_certificate_is_not_reported_on_node_that_does_not_listen() -> N
     unserved = {"443/tcp/s": "the certificate in its secret is invalid"}
 
     def problem_count(*nodes: str) -> int:
-        board = PlaneProblems(ManualClock(), lambda: None, "n1")
-        board.apply(0, Health(0, unserved))
+        board = PortProblemTracker(ManualClock(), lambda: None, "n1")
+        board.apply(0, WorkerHealthReport(0, unserved))
         own, narrowed = IngressConfig(tls_secret="site"), tuple(map(NodeId, nodes)) or None
         board.refresh([Route(service_id=ServiceId("s"), published_port=443, ingress=own, nodes=narrowed)], {})
         return len(board.found)

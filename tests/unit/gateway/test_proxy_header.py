@@ -14,8 +14,8 @@ from swarmbus.gateway.core.proxy_header import (
     V1,
     V2,
     Address,
-    Header,
     InvalidHeader,
+    ProxyProtocolHeader,
     encode,
     parse,
 )
@@ -28,7 +28,7 @@ IPV6_PAIR = (Address("2001:db8::7", 65535), Address("2001:db8::1", 1))
 @pytest.mark.parametrize("pair", [IPV4_PAIR, IPV6_PAIR])
 def test_proxy_header_round_trips(version: str, pair: tuple[Address, Address]) -> None:
     data = encode(version, *pair)
-    assert parse(data + b"GET / HTTP/1.1\r\n") == Header(len(data), *pair)
+    assert parse(data + b"GET / HTTP/1.1\r\n") == ProxyProtocolHeader(len(data), *pair)
 
 
 def test_proxy_header_omits_interface_scope() -> None:
@@ -40,7 +40,7 @@ def test_proxy_header_omits_interface_scope() -> None:
 def test_mixed_family_pair_is_encoded_as_ipv6(version: str) -> None:
     data = encode(version, IPV4_PAIR[0], IPV6_PAIR[1])
     assert b"TCP6 ::ffff:192.0.2.7 2001:db8::1" in data or data[13] == 0x21
-    assert parse(data) == Header(len(data), IPV4_PAIR[0], IPV6_PAIR[1])
+    assert parse(data) == ProxyProtocolHeader(len(data), IPV4_PAIR[0], IPV6_PAIR[1])
 
 
 @pytest.mark.parametrize("version", [V1, V2])
@@ -57,13 +57,13 @@ def test_proxy_header_bytes_match_specification() -> None:
 
 @pytest.mark.parametrize("data", [b"PROXY UNKNOWN\r\n", b"PROXY UNKNOWN a b c d\r\n", SIGNATURE + b"\x20\0\0\0"])
 def test_unknown_and_local_headers_have_no_addresses(data: bytes) -> None:
-    assert parse(data) == Header(len(data), None, None)
+    assert parse(data) == ProxyProtocolHeader(len(data), None, None)
 
 
 def test_proxy_header_extensions_are_skipped() -> None:
     plain = encode(V2, *IPV4_PAIR)
     data = plain[:14] + struct.pack("!H", 12 + 5) + plain[16:] + b"\x04\0\x02hi"
-    assert parse(data) == Header(len(data), *IPV4_PAIR)
+    assert parse(data) == ProxyProtocolHeader(len(data), *IPV4_PAIR)
 
 
 @pytest.mark.parametrize(

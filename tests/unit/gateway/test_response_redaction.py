@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from swarmbus.cli.formatting import redaction
-from swarmbus.gateway.core.redaction import _VALUES, needs_no_redaction, redact_for
+from swarmbus.gateway.core.redaction import _VALUES, needs_no_redaction, redact_for_role
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.messages.control import ClusterReply, ObjectEvent, ObjectEvents, ServiceList, TaskList
 from swarmbus.kit.messages.diagnosis import HistoryReply
@@ -18,7 +18,7 @@ from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.ids import ClusterId, ConfigId, ResourceId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Cluster, Config, JoinTokens, Object, Resource, RootCa, Secret, Service
 from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, REJECTED_FINGERPRINT_LABEL
-from swarmbus.kit.model.security.users import User, UserRole, decode_user, resource_of
+from swarmbus.kit.model.security.users import User, UserRole, decode_user, encode_user_resource
 from swarmbus.kit.model.specs import (
     Annotations,
     ConfigSpec,
@@ -30,7 +30,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.status.alerts import Alert, AlertFormat, alert_of, alert_resource
+from swarmbus.kit.model.status.alerts import Alert, AlertFormat, decode_alert, encode_alert_resource
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
 
 SENSITIVE = "hunter2"
@@ -69,11 +69,11 @@ def test_viewer_sees_names_but_no_values(obj: Any) -> None:
     responses = [history_of(obj)] + ([ServiceList(services=(obj,))] if obj is SERVICE else [])
     for response in responses:
         assert SENSITIVE.encode() in msgspec.msgpack.encode(response)
-        redacted = msgspec.msgpack.encode(redact_for(UserRole.VIEWER, response))
+        redacted = msgspec.msgpack.encode(redact_for_role(UserRole.VIEWER, response))
         assert SENSITIVE.encode() not in redacted
         assert b"shop" in redacted
-        assert redact_for(UserRole.ADMIN, response) == response
-    assert redact_for(UserRole.OPERATOR, responses[-1]) == responses[-1], (
+        assert redact_for_role(UserRole.ADMIN, response) == response
+    assert redact_for_role(UserRole.OPERATOR, responses[-1]) == responses[-1], (
         "operators must see the values that they update"
     )
 
@@ -82,20 +82,20 @@ def test_viewer_sees_names_but_no_values(obj: Any) -> None:
 def test_join_tokens_are_visible_only_to_admins(role: UserRole) -> None:
     for response in (ClusterReply(cluster=CLUSTER), history_of(CLUSTER)):
         assert b"SWMTKN" in msgspec.msgpack.encode(response)
-        assert b"SWMTKN" not in msgspec.msgpack.encode(redact_for(role, response))
-        assert redact_for(UserRole.ADMIN, response) == response
+        assert b"SWMTKN" not in msgspec.msgpack.encode(redact_for_role(role, response))
+        assert redact_for_role(UserRole.ADMIN, response) == response
 
 
 def test_user_records_are_not_redacted() -> None:
     ana = User(name="ana", role=UserRole.ADMIN, public_key=b"k" * 32, ends_at=1.0)
-    resource = Resource(id=ResourceId("r1"), spec=resource_of(ana))
-    assert decode_user(redact_for(UserRole.VIEWER, resource)) == ana
+    resource = Resource(id=ResourceId("r1"), spec=encode_user_resource(ana))
+    assert decode_user(redact_for_role(UserRole.VIEWER, resource)) == ana
 
 
 def test_alerts_are_not_redacted_because_addresses_are_secrets() -> None:
     alert = Alert(name="ops", to="https://example.org/…", format=AlertFormat.JSON)
-    resource = Resource(id=ResourceId("r1"), spec=alert_resource(alert))
-    assert alert_of(redact_for(UserRole.VIEWER, resource).spec) == alert
+    resource = Resource(id=ResourceId("r1"), spec=encode_alert_resource(alert))
+    assert decode_alert(redact_for_role(UserRole.VIEWER, resource).spec) == alert
 
 
 def test_response_types_without_sensitive_fields_skip_redaction() -> None:
@@ -120,4 +120,4 @@ def test_viewer_sees_no_fingerprint_of_rejected_config() -> None:
         id=ConfigId("c1"),
         spec=ConfigSpec(annotations=Annotations(labels={REJECTED_FINGERPRINT_LABEL: SENSITIVE}), data=b""),
     )
-    assert SENSITIVE.encode() not in msgspec.msgpack.encode(redact_for(UserRole.VIEWER, history_of(config)))
+    assert SENSITIVE.encode() not in msgspec.msgpack.encode(redact_for_role(UserRole.VIEWER, history_of(config)))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.gateway.core.stack_event_filter import StackEventFilter
 from swarmbus.gateway.core.stack_permissions import RULES
-from swarmbus.gateway.core.stack_scope import Inventory, StackScope
+from swarmbus.gateway.core.stack_scope import ClusterObjectSnapshot, StackScope
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages import control, secrets_configs, volumes
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId, ServiceId, SpecVersionId, TaskId, VolumeId
@@ -101,7 +101,7 @@ PROD = service(
 TALKER = service("talk", "db", joining("proxy-id", "db"))
 OLD = service("site_old", "db")
 MINE = service("site", "www", ports=(http("site.example.org"),))
-INVENTORY = Inventory(
+INVENTORY = ClusterObjectSnapshot(
     services=(PROD, TALKER, OLD, MINE),
     secrets=(
         secret("prod", "key"), secret("site", "key"), secret("prod", "lent", **SHARED), ORDERED,
@@ -114,7 +114,7 @@ INVENTORY = Inventory(
 )  # fmt: skip
 
 
-def check_request(method: Any, request: Any, inventory: Inventory = INVENTORY) -> Any:
+def check_request(method: Any, request: Any, inventory: ClusterObjectSnapshot = INVENTORY) -> Any:
     rule = RULES[method.name]
     assert rule is not None
     return rule.check(StackScope(CI, inventory), request)
@@ -347,16 +347,19 @@ def test_errors_do_not_name_objects_of_other_stacks() -> None:
     error: SwarmError = AlreadyExists(
         "port 80 is published by service 'prod_www' (prod-www), not by site_www or x-prod_www"
     )
-    filtered = bounds.masked_error(error)
+    filtered = bounds.mask_names_in_error(error)
     assert isinstance(filtered, AlreadyExists)
     assert str(filtered) == (
         "port 80 is published by service '(outside your stacks)' ((outside your stacks)), not by site_www or x-prod_www"
     )
     taken = AlreadyExists("the service name 'prod_www' is taken by prod-www")
     assert (
-        str(bounds.masked_error(taken, "prod_www")) == "the service name 'prod_www' is taken by (outside your stacks)"
+        str(bounds.mask_names_in_error(taken, "prod_www"))
+        == "the service name 'prod_www' is taken by (outside your stacks)"
     )
-    wrong = bounds.masked_error(InvalidArgument.at("secret", "is used by services prod_www, site_www", "site_key"))
+    wrong = bounds.mask_names_in_error(
+        InvalidArgument.at("secret", "is used by services prod_www, site_www", "site_key")
+    )
     assert "prod" not in repr((wrong.details, str(wrong)))
 
 

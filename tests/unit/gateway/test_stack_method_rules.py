@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE
-from swarmbus.gateway.core.stack_permissions import FOR_OPERATORS, RULES, rule_for
+from swarmbus.gateway.core.stack_permissions import FOR_OPERATORS, RULES, get_stack_access_rule
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.registry import BY_NAME
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource
-from swarmbus.kit.model.security.users import User, UserRole, decode_user, resource_of
+from swarmbus.kit.model.security.users import User, UserRole, decode_user, encode_user_resource
 
 CI = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("site", "pr-*"))
 
@@ -34,7 +34,7 @@ def test_admin_methods_are_unavailable_to_stack_scoped_users(name: str) -> None:
 def test_method_without_rule_is_rejected() -> None:
     for name in ("control.invented_tomorrow", "control.list_resources"):
         with pytest.raises(PermissionDenied, match=r"ci is limited to the stacks site, pr-\*, and"):
-            rule_for(name, CI)
+            get_stack_access_rule(name, CI)
 
 
 def test_every_write_method_checks_its_request() -> None:
@@ -54,12 +54,12 @@ class OldUser(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def test_previous_release_rejects_stack_scoped_user_record() -> None:
-    record = resource_of(CI).payload
+    record = encode_user_resource(CI).payload
     with pytest.raises(msgspec.ValidationError, match="operator in stacks"):
         msgspec.json.decode(record, type=OldUser)
-    assert decode_user(Resource(id=ResourceId("r"), spec=resource_of(CI))) == CI
+    assert decode_user(Resource(id=ResourceId("r"), spec=encode_user_resource(CI))) == CI
     free = msgspec.structs.replace(CI, stacks=())
-    assert msgspec.json.decode(resource_of(free).payload, type=OldUser).role is UserRole.OPERATOR
+    assert msgspec.json.decode(encode_user_resource(free).payload, type=OldUser).role is UserRole.OPERATOR
 
 
 @pytest.mark.parametrize(
@@ -68,6 +68,6 @@ def test_previous_release_rejects_stack_scoped_user_record() -> None:
     ids=str,
 )
 def test_inconsistent_user_record_is_ignored(invalid: dict[str, object]) -> None:
-    record = {**msgspec.json.decode(resource_of(CI).payload), **invalid}
-    spec = msgspec.structs.replace(resource_of(CI), payload=msgspec.json.encode(record))
+    record = {**msgspec.json.decode(encode_user_resource(CI).payload), **invalid}
+    spec = msgspec.structs.replace(encode_user_resource(CI), payload=msgspec.json.encode(record))
     assert decode_user(Resource(id=ResourceId("r"), spec=spec)) is None

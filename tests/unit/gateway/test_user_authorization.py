@@ -7,7 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.core.authorization import Allowed, Denied, ListenerKind, Policy, Principal, decide
+from swarmbus.gateway.core.authorization import (
+    Allowed,
+    AuthorizationState,
+    Denied,
+    ListenerKind,
+    Principal,
+    authorize_call,
+)
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE, NOT_FOR_USERS
 from swarmbus.kit.errors import PermissionDenied, Unauthenticated, Unavailable
 from swarmbus.kit.messages.method import MANAGER, MANAGERS, USER, Call, Owner
@@ -16,7 +23,7 @@ from swarmbus.kit.model.security.users import User, UserRole
 
 NOW = 1000.0
 USERS = {role: User(name=f"{role}1", role=role, public_key=role.encode(), ends_at=NOW + 1) for role in UserRole}
-POLICY = Policy(
+POLICY = AuthorizationState(
     me=Principal(node_id="me", role=MANAGER, cluster_id="c1", public_key=b"me"),
     users={user.public_key: user for user in USERS.values()},
     now=NOW,
@@ -29,10 +36,10 @@ CONTROL = [
 ]
 
 
-def decided(method: Any, key: bytes, policy: Policy = POLICY, **overrides: Any) -> Allowed | Denied:
+def decided(method: Any, key: bytes, policy: AuthorizationState = POLICY, **overrides: Any) -> Allowed | Denied:
     peer = Principal(node_id="user:x", role=USER, cluster_id="c1", public_key=key)
     claims = {"stamp": None, "forwarded": False, **overrides}
-    return decide(method.name, method.roles, listener=ListenerKind.REMOTE, peer=peer, policy=policy, **claims)
+    return authorize_call(method.name, method.roles, listener=ListenerKind.REMOTE, peer=peer, policy=policy, **claims)
 
 
 @pytest.mark.parametrize("method", CONTROL, ids=lambda method: method.name)
@@ -82,7 +89,7 @@ def test_denial_tells_user_to_contact_admin() -> None:
 def test_control_socket_call_on_behalf_of_user_has_user_permissions(method: Any) -> None:
     for role, user in USERS.items():
         stamp = Principal(role=USER, public_key=user.public_key)
-        outcome = decide(
+        outcome = authorize_call(
             method.name,
             method.roles,
             listener=ListenerKind.LOCAL,

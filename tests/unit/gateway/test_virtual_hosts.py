@@ -7,7 +7,7 @@ import ssl
 
 import pytest
 
-from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello, server_name
+from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello, parse_server_name
 from swarmbus.gateway.core.virtual_hosts import VirtualHosts, host_and_path
 from tests.support.seeds import SEED
 
@@ -80,8 +80,8 @@ def hello(name: str | None) -> bytes:
 @pytest.mark.parametrize("name", ["shop.example.org", "a." * 100 + "example"])
 def test_server_name_is_parsed_and_partial_hello_needs_more_data(name: str) -> None:
     data = hello(name)
-    assert server_name(data) == name
-    assert all(server_name(data[:length]) is None for length in range(len(data)))
+    assert parse_server_name(data) == name
+    assert all(parse_server_name(data[:length]) is None for length in range(len(data)))
 
 
 def test_hello_split_across_records_is_parsed() -> None:
@@ -89,11 +89,11 @@ def test_hello_split_across_records_is_parsed() -> None:
     body = data[5:]
     parts = [body[start : start + 7] for start in range(0, len(body), 7)]
     cut = b"".join(data[:3] + len(part).to_bytes(2, "big") + part for part in parts)
-    assert server_name(cut) == "shop.example.org"
+    assert parse_server_name(cut) == "shop.example.org"
 
 
 def test_hello_without_sni_has_empty_server_name() -> None:
-    assert server_name(hello(None)) == ""
+    assert parse_server_name(hello(None)) == ""
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_hello_without_sni_has_empty_server_name() -> None:
 )
 def test_invalid_hello_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidClientHello):
-        server_name(data)
+        parse_server_name(data)
 
 
 def test_arbitrary_bytes_are_parsed_rejected_or_incomplete() -> None:
@@ -119,6 +119,6 @@ def test_arbitrary_bytes_are_parsed_rejected_or_incomplete() -> None:
         for _ in range(rng.randrange(4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         try:
-            server_name(bytes(data))
+            parse_server_name(bytes(data))
         except InvalidClientHello:
             continue

@@ -7,7 +7,12 @@ import pytest
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeStatus
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.model.status.node_status_messages import STOPPED, expected_by, format_node_state, restarting
+from swarmbus.kit.model.status.node_status_messages import (
+    STOPPED,
+    expected_by,
+    format_node_state,
+    format_restarting_message,
+)
 
 
 def node(state: NodeState, message: str = "", *, archived: bool = False) -> Node:
@@ -15,7 +20,7 @@ def node(state: NodeState, message: str = "", *, archived: bool = False) -> Node
 
 
 def test_expected_return_time_round_trips() -> None:
-    away = node(NodeState.DISCONNECTED, restarting(1_800_000_000.7))
+    away = node(NodeState.DISCONNECTED, format_restarting_message(1_800_000_000.7))
     assert away.status.message == "restarting, expected by 2027-01-15T08:00:00Z"
     assert expected_by(away) == 1_800_000_000
 
@@ -23,7 +28,7 @@ def test_expected_return_time_round_trips() -> None:
 @pytest.mark.parametrize(
     "other",
     [
-        node(NodeState.READY, restarting(1e9)),
+        node(NodeState.READY, format_restarting_message(1e9)),
         node(NodeState.DISCONNECTED, STOPPED),
         node(NodeState.DISCONNECTED, "restarting, expected by noon"),
     ],
@@ -35,7 +40,7 @@ def test_other_nodes_have_no_expected_return_time(other: Node) -> None:
 @pytest.mark.parametrize(
     ("subject", "label"),
     [
-        (node(NodeState.DISCONNECTED, restarting(1e9)), "Restarting"),
+        (node(NodeState.DISCONNECTED, format_restarting_message(1e9)), "Restarting"),
         (node(NodeState.DISCONNECTED, STOPPED), "Disconnected"),
         (node(NodeState.DOWN), "Down"),
         (node(NodeState.DOWN, archived=True), "Archived"),

@@ -5,8 +5,15 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.kit.model.cluster_specs import ClusterSpec, MailConfig
-from swarmbus.kit.model.status.alerts import Alert, AlertFormat, alert_of, alert_resource, detect_format, redact_address
-from swarmbus.kit.model.validation.validate import cluster_problems
+from swarmbus.kit.model.status.alerts import (
+    Alert,
+    AlertFormat,
+    decode_alert,
+    detect_receiver_format,
+    encode_alert_resource,
+    redact_address,
+)
+from swarmbus.kit.model.validation.validate import validate_cluster_spec
 
 
 @pytest.mark.parametrize(
@@ -24,12 +31,12 @@ from swarmbus.kit.model.validation.validate import cluster_problems
 def test_alert_address_is_redacted_and_determines_unambiguous_format(
     address: str, redacted: str, kind: AlertFormat | None
 ) -> None:
-    assert (redact_address(address), detect_format(address)) == (redacted, kind)
+    assert (redact_address(address), detect_receiver_format(address)) == (redacted, kind)
 
 
 def test_alert_round_trips_through_resource() -> None:
     alert = Alert(name="ops", to="https://example.org/…", format=AlertFormat.JSON, kinds=("node",))
-    assert alert_of(alert_resource(alert)) == alert
+    assert decode_alert(encode_alert_resource(alert)) == alert
 
 
 @pytest.mark.parametrize(
@@ -46,6 +53,6 @@ def test_alert_round_trips_through_resource() -> None:
     ],
 )
 def test_mail_server_address_must_not_contain_password(mail: MailConfig, paths: list[str]) -> None:
-    problems = cluster_problems(ClusterSpec(mail=mail))
+    problems = validate_cluster_spec(ClusterSpec(mail=mail))
     assert [problem.path for problem in problems] == paths
     assert not any("pw" in problem.value for problem in problems)

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from swarmbus.kit.bus.api import Context, LocalAddress
-from swarmbus.kit.bus.input_limits import BoundedTable
+from swarmbus.kit.bus.input_limits import InputLimitingMethodTable
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.input_limits import (
     AHEAD_MAX_S,
@@ -16,8 +16,8 @@ from swarmbus.kit.messages.input_limits import (
     NUMBER_MAX,
     RECORD_BYTES_MAX,
     TEXT_MAX,
-    bounded,
-    fitted,
+    clamp_message,
+    truncate_to_size_limit,
 )
 from swarmbus.kit.messages.method import Owner
 from swarmbus.kit.messages.session import SessionRequest, StatusUpdate, UpdateTaskStatus
@@ -38,13 +38,13 @@ NOW = 1_800_000_000.0
 def received(status: TaskStatus) -> TaskStatus:
     """Return a status as the dispatcher receives it."""
     report = UpdateTaskStatus(session_id=SessionId("s"), updates=(StatusUpdate(task_id=TaskId("t"), status=status),))
-    return bounded(report, NOW).updates[0].status
+    return clamp_message(report, NOW).updates[0].status
 
 
 def test_status_within_limits_is_returned_unchanged() -> None:
     status = TaskStatus(state=TaskState.RUNNING, timestamp=NOW - 9e6, message="went\nwell", exit_code=-9)
     assert received(status) is status
-    assert fitted(status) is status
+    assert truncate_to_size_limit(status) is status
 
 
 @pytest.mark.parametrize("invalid_time", [math.nan, math.inf, -math.inf, -1.0, 1e300, NOW + AHEAD_MAX_S + 1])
@@ -70,21 +70,21 @@ def test_text_is_truncated_and_stripped_of_control_characters() -> None:
 def test_message_with_too_many_items_is_rejected() -> None:
     labels = tuple("x" for _ in range(ITEMS_MAX // 2 + 1))
     with pytest.raises(InvalidArgument, match="across several requests"):
-        bounded(SessionRequest(description=NodeDescription(drivers=labels, unenforced=labels)), NOW)
+        clamp_message(SessionRequest(description=NodeDescription(drivers=labels, unenforced=labels)), NOW)
 
 
 def test_resource_amounts_are_clamped() -> None:
     description = NodeDescription(resources=Resources(nano_cpus=(1 << 64) - 1, memory_bytes=-(1 << 63)))
-    resources = bounded(SessionRequest(description=description), NOW).description.resources
+    resources = clamp_message(SessionRequest(description=description), NOW).description.resources
     assert (resources.nano_cpus, resources.memory_bytes) == (NUMBER_MAX, -NUMBER_MAX)
 
 
 def test_stored_record_truncates_long_text_before_long_lists() -> None:
     labels = {f"label-{number}": "x" * 100 for number in range(50)}
     engine = EngineDescription(labels=labels, version="v" * 100_000)
-    small = fitted(NodeDescription(hostname="host", engine=engine))
+    small = truncate_to_size_limit(NodeDescription(hostname="host", engine=engine))
     assert (small.hostname, small.engine.labels) == ("host", labels)
-    many = fitted(NodeDescription(hostname="host", drivers=tuple(map(str, range(100_000)))))
+    many = truncate_to_size_limit(NodeDescription(hostname="host", drivers=tuple(map(str, range(100_000)))))
     assert (many.hostname, many.drivers[:2]) == ("host", ("0", "1"))
 
 
@@ -96,10 +96,10 @@ def test_every_node_message_is_clamped_to_record_limit() -> None:
                 message = decode(method.request, encode(generator.generate(method.request, is_large=number == 0)))
             except InvalidArgument:
                 continue  # rejected by the message's own validation
-            fit = bounded(message, NOW)
-            assert bounded(fit, NOW) == fit, "clamping must be idempotent"
+            fit = clamp_message(message, NOW)
+            assert clamp_message(fit, NOW) == fit, "clamping must be idempotent"
             assert decode(method.request, encode(fit)) == fit, "no number may become NaN"
-            assert len(encode(fitted(fit))) <= RECORD_BYTES_MAX, method.name
+            assert len(encode(truncate_to_size_limit(fit))) <= RECORD_BYTES_MAX, method.name
 
 
 def test_ca_requests_cannot_overfill_node_record() -> None:
@@ -110,7 +110,7 @@ def test_ca_requests_cannot_overfill_node_record() -> None:
                 message = decode(method.request, encode(generator.generate(method.request, is_large=True)))
             except InvalidArgument:
                 continue
-            assert len(encode(bounded(message, NOW))) <= 3 * RECORD_BYTES_MAX, method.name
+            assert len(encode(clamp_message(message, NOW))) <= 3 * RECORD_BYTES_MAX, method.name
 
 
 def test_method_table_clamps_worker_requests_but_not_manager_requests() -> None:
@@ -123,7 +123,7 @@ def test_method_table_clamps_worker_requests_but_not_manager_requests() -> None:
     async def check() -> None:
         network = MemoryNetwork()
         server, caller = MemoryBus(network), MemoryBus(network)
-        table = BoundedTable(ManualClock(), trusted=True)
+        table = InputLimitingMethodTable(ManualClock(), trusted=True)
         table.on_call(ECHO, handle)
         table.on_call(SECRET, handle)
         await server.listen_local("/door", table)

@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from swarmbus.gateway.plane.tls_stream import context_from
-from swarmbus.kit.model.security.certificates import certificate_problem
+from swarmbus.gateway.plane.tls_stream import create_server_tls_context
+from swarmbus.kit.model.security.certificates import find_certificate_problem
 from tests.support.pki import web_certificate
 
 GOOD, OTHER = web_certificate("shop.example"), web_certificate("other.example")
@@ -56,10 +56,10 @@ ENCRYPTED_KEY = load_pem_private_key(KEY, None).private_bytes(
     ],
 )
 def test_tls_secret_is_accepted_exactly_when_openssl_loads_it(pem: bytes, expected: str) -> None:
-    problem = certificate_problem(pem)
+    problem = find_certificate_problem(pem)
     assert expected in problem
     try:
-        context_from(pem.decode(), for_http=False)
+        create_server_tls_context(pem.decode(), for_http=False)
         loads = True
     except OSError:
         loads = False
@@ -76,4 +76,4 @@ def test_short_key_is_reported() -> None:
         .public_bytes(Encoding.PEM)
     )
     short = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    assert certificate_problem(certificate + short) == "its key has 1024 bits, but at least 2048 are required"
+    assert find_certificate_problem(certificate + short) == "its key has 1024 bits, but at least 2048 are required"

@@ -7,15 +7,15 @@ from msgspec.structs import replace
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import CertificateOrder, Cluster, RevokedCertificate
-from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, order_bytes
+from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, max_acme_order_bytes
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.validation.cluster_size_limits import (
     RECORD_BYTES_MAX,
     REVOKED_GRACE_S,
     SETTINGS_BYTES_MAX,
     bytes_available_for_orders,
-    settings_problems,
-    with_revocation,
+    validate_settings_size,
+    with_revoked_certificate,
 )
 from swarmbus.kit.state.tables import encode_object
 
@@ -33,18 +33,18 @@ def orders(has_records: bool = False) -> tuple[CertificateOrder, ...]:
     """Return the maximum number of orders, each of the maximum size."""
     records = dict.fromkeys(NAMES, "x" * 200) if has_records else {}
     one = CertificateOrder(secret="", names=NAMES, answers=dict.fromkeys(NAMES, "x" * 200), records=records)
-    return tuple(replace(one, secret=str(number)) for number in range(ORDERS_BYTES_MAX // order_bytes(NAMES)))
+    return tuple(replace(one, secret=str(number)) for number in range(ORDERS_BYTES_MAX // max_acme_order_bytes(NAMES)))
 
 
 def test_ten_thousand_revocations_fit_by_evicting_certificate_orders() -> None:
-    assert not settings_problems(FULL_SETTINGS)
+    assert not validate_settings_size(FULL_SETTINGS)
     cluster = Cluster(id=ClusterId("c"), spec=FULL_SETTINGS, certificate_orders=orders())
     before = replace(cluster, revoked=tuple(map(removed, range(1_000))))
-    assert with_revocation(before, removed(1_000), NOW).certificate_orders == cluster.certificate_orders, (
+    assert with_revoked_certificate(before, removed(1_000), NOW).certificate_orders == cluster.certificate_orders, (
         "the revocations and the orders must both fit"
     )
     before = replace(cluster, revoked=tuple(map(removed, range(9_999))))
-    after = with_revocation(before, removed(9_999), NOW)
+    after = with_revoked_certificate(before, removed(9_999), NOW)
     assert len(after.revoked) == 10_000
     assert after.certificate_orders == ()
     assert len(encode_object(after)) <= RECORD_BYTES_MAX
@@ -54,13 +54,13 @@ def test_orders_with_dns_records_are_evicted_last() -> None:
     with_records = orders(has_records=True)[:3]
     many = tuple(map(removed, range(9_000)))
     cluster = Cluster(id=ClusterId("c"), certificate_orders=(*orders(), *with_records), revoked=many)
-    assert with_revocation(cluster, removed(9_000), NOW).certificate_orders == with_records
+    assert with_revoked_certificate(cluster, removed(9_000), NOW).certificate_orders == with_records
 
 
 def test_revocation_prunes_long_expired_keys() -> None:
     old, recent = removed(1, NOW - REVOKED_GRACE_S - 1), removed(2, NOW - REVOKED_GRACE_S + 1)
     cluster = Cluster(id=ClusterId("c"), revoked=(old, recent))
-    assert with_revocation(cluster, removed(3), NOW).revoked == (recent, removed(3))
+    assert with_revoked_certificate(cluster, removed(3), NOW).revoked == (recent, removed(3))
 
 
 def test_new_orders_leave_space_for_future_revocations() -> None:
@@ -71,7 +71,7 @@ def test_new_orders_leave_space_for_future_revocations() -> None:
 
 
 def test_oversized_settings_are_rejected_with_largest_field() -> None:
-    (problem,) = settings_problems(
+    (problem,) = validate_settings_size(
         replace(FULL_SETTINGS, annotations=Annotations(labels={"long": "x" * 200_000}, name=""))
     )
     assert problem.path == "annotations"

@@ -8,7 +8,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.specs import Annotations, NodeSpec, Platform
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.model.workloads.constraints import Operator, meets, parse_constraint
+from swarmbus.kit.model.workloads.constraints import Operator, parse_constraint, satisfies_constraint
 
 NODE = Node(
     id=NodeId("n1"),
@@ -93,12 +93,12 @@ def test_constraint_splits_at_first_double_equals() -> None:
     ],
 )
 def test_constraint_matches_node_attributes(text: str, expected: bool) -> None:
-    assert meets(NODE, parse_constraint(text)) is expected
+    assert satisfies_constraint(NODE, parse_constraint(text)) is expected
 
 
 def test_ip_constraint_compares_normalized_addresses() -> None:
     node = Node(id=NodeId("n6"), status=NodeStatus(addr="2001:0db8:0:0::1"))
-    assert meets(node, parse_constraint("node.ip==2001:db8::1"))
+    assert satisfies_constraint(node, parse_constraint("node.ip==2001:db8::1"))
     nowhere = Node(id=NodeId("n0"))
-    assert meets(nowhere, parse_constraint("node.ip!=10.0.0.1"))
-    assert not meets(nowhere, parse_constraint("node.ip==10.0.0.1"))
+    assert satisfies_constraint(nowhere, parse_constraint("node.ip!=10.0.0.1"))
+    assert not satisfies_constraint(nowhere, parse_constraint("node.ip==10.0.0.1"))

@@ -16,7 +16,7 @@ def due_times(text: str, start: str, count: int, zone: str = "UTC") -> list[str]
     moment = datetime.fromisoformat(start).replace(tzinfo=tzinfo).timestamp()
     found = []
     for _ in range(count):
-        due = cron.next_after(moment, tzinfo)
+        due = cron.next_due_time(moment, tzinfo)
         assert due is not None
         assert due > moment
         moment = due
@@ -44,9 +44,9 @@ def test_cron_expression_yields_expected_due_times(text: str, expected: list[str
 def test_cron_optional_first_field_sets_seconds() -> None:
     cron, zone = parse_cron("*/20 59 23 31 12 *"), parse_zone("UTC")
     start = datetime(2026, 12, 31, 23, 59, 20, tzinfo=UTC).timestamp()
-    assert cron.next_after(start - 0.5, zone) == start
-    assert cron.next_after(start, zone) == start + 20
-    assert cron.next_after(start + 20, zone) == datetime(2027, 12, 31, 23, 59, tzinfo=UTC).timestamp()
+    assert cron.next_due_time(start - 0.5, zone) == start
+    assert cron.next_due_time(start, zone) == start + 20
+    assert cron.next_due_time(start + 20, zone) == datetime(2027, 12, 31, 23, 59, tzinfo=UTC).timestamp()
 
 
 def test_cron_time_skipped_by_dst_runs_once_afterward() -> None:
@@ -94,10 +94,10 @@ def test_frequent_cron_schedule_continues_during_repeated_hour(text: str, zone_n
         wall = datetime.fromtimestamp(moment, zone)
         if wall.minute in cron.minutes and wall.hour in cron.hours:
             expected.append(float(moment))
-    found, due = [], cron.next_after(first, zone)
+    found, due = [], cron.next_due_time(first, zone)
     while due is not None and due <= last:
         found.append(due)
-        due = cron.next_after(due, zone)
+        due = cron.next_due_time(due, zone)
     assert found == expected
 
 
@@ -108,7 +108,7 @@ def test_fixed_time_cron_schedule_runs_once_daily_across_dst(zone_name: str) -> 
     for hour in range(24):
         cron = parse_cron(f"30 {hour} * * *")
         moment, days = change - 36 * 3600, []
-        while (due := cron.next_after(moment, zone)) is not None and due < change + 36 * 3600:
+        while (due := cron.next_due_time(moment, zone)) is not None and due < change + 36 * 3600:
             days.append(datetime.fromtimestamp(due, zone).date())
             moment = due
         assert len(set(days)) == len(days) >= 2
@@ -149,8 +149,8 @@ def test_unknown_time_zone_is_rejected() -> None:
 def test_last_before_returns_latest_due_time_in_range() -> None:
     cron, zone = parse_cron("0 * * * *"), parse_zone("UTC")
     start = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
-    assert cron.last_before(start + 3 * 3600 + 60, start, zone) == start + 3 * 3600
-    assert cron.last_before(start + 60, start, zone) is None
+    assert cron.last_due_time(start + 3 * 3600 + 60, start, zone) == start + 3 * 3600
+    assert cron.last_due_time(start + 60, start, zone) is None
 
 
 @pytest.mark.parametrize("text", ["* * * * * *", "*/7 * * * *", "0 4 * * *", "0 0 1 1 *"])
@@ -162,8 +162,8 @@ def test_last_before_has_no_later_due_time_in_range(text: str, since_s: float) -
         datetime(2026, 6, 1, 4, 0, 59, 995_000, tzinfo=UTC).timestamp(),
     ):
         moment = start + since_s
-        found = cron.last_before(moment, start, zone)
-        due = cron.next_after(max(start, moment - 24 * 3600.0) if found is None else found, zone)
+        found = cron.last_due_time(moment, start, zone)
+        due = cron.next_due_time(max(start, moment - 24 * 3600.0) if found is None else found, zone)
         assert due is not None
         assert due > moment
         assert found is None or start < found <= moment

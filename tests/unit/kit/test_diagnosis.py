@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.runtime.telemetry.debug_dump import serve_debug_dumps, socket_of
+from swarmbus.kit.runtime.telemetry.debug_dump import get_debug_socket_path, serve_debug_dumps
 from tests.support.waiting import scaled
 
 
@@ -33,7 +33,7 @@ def query(path: Path, question: str) -> str:
 def test_diagnostic_socket_responds_when_event_loop_hangs(
     tmp_path: Path, question: str, expected: tuple[str, ...]
 ) -> None:
-    path = socket_of(tmp_path, "raft")
+    path = get_debug_socket_path(tmp_path, "raft")
     responses: list[str] = []
 
     async def wait_forever() -> None:

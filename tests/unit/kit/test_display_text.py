@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.cli.subcommands.why import issue_lines
+from swarmbus.cli.subcommands.why import format_issues
 from swarmbus.dispatcher.core.orchestrator.update import STOP_FIRST_FALLBACK_MESSAGE, WAITING
 from swarmbus.dispatcher.core.scheduler.passes import PREEMPTED_REASON
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE
-from swarmbus.kit.model.status.display_text import display_text
+from swarmbus.kit.model.status.display_text import format_status_message
 from swarmbus.kit.model.status.node_status_messages import TWO_MACHINES
 from swarmbus.operations.stack.drift import REPLACED
 
@@ -29,9 +29,9 @@ from swarmbus.operations.stack.drift import REPLACED
     ],
 )
 def test_display_text_rewords_only_frozen_phrases(stored: str, displayed: str) -> None:
-    assert display_text(stored) == displayed
+    assert format_status_message(stored) == displayed
 
 
 def test_why_rewords_duplicate_identity_issue() -> None:
     issue = Need(kind="node", id="n1", name="n1", severity="bad", text=f"node n1: {TWO_MACHINES}")
-    assert list(issue_lines([issue], 0.0)) == ["node n1: two hosts are using this node's identity"]
+    assert list(format_issues([issue], 0.0)) == ["node n1: two hosts are using this node's identity"]

@@ -6,15 +6,17 @@ import pytest
 
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Mount, Privileges, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.validation.validate import service_problems
-from swarmbus.kit.model.workloads.driver_fields import unsupported_fields
+from swarmbus.kit.model.validation.validate import validate_service_spec
+from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 
 COMMAND = ("true",)
 
 
 def paths(driver: str, container: ContainerSpec, **fields: object) -> list[str]:
     task = TaskSpec(driver=driver, container=container, **fields)  # type: ignore[arg-type]
-    return [problem.path for problem in service_problems(ServiceSpec(annotations=Annotations(name="a"), task=task))]
+    return [
+        problem.path for problem in validate_service_spec(ServiceSpec(annotations=Annotations(name="a"), task=task))
+    ]
 
 
 def test_every_unsupported_driver_field_is_reported() -> None:
@@ -73,6 +75,6 @@ def test_cluster_volume_is_supported_wherever_bind_mount_is() -> None:
     assert paths("docker", ContainerSpec(image="nginx", mounts=mounts)) == []
     assert paths("process", ContainerSpec(command=COMMAND, mounts=mounts)) == []
     task = TaskSpec(driver="docker", container=sandboxed)
-    assert "container.mounts[0].type" in unsupported_fields(task, task.container), (
+    assert "container.mounts[0].type" in find_unsupported_fields(task, task.container), (
         "a volume that wasn't published can't be mounted"
     )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.spec_views import template_fields
+from swarmbus.cli.formatting.spec_views import format_task_template_fields
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck, TaskSpec
-from swarmbus.kit.model.workloads.spec_equivalence import same_work
+from swarmbus.kit.model.workloads.spec_equivalence import are_task_specs_equivalent
 
 WITH_DEFAULTS = HealthCheck(test=("CMD", "true"))
 UNSPECIFIED = replace(WITH_DEFAULTS, interval_s=0.0, timeout_s=0.0, retries=0, start_interval_s=0.0)
@@ -17,9 +17,13 @@ def task_with_check(check: HealthCheck) -> TaskSpec:
 
 
 def test_omitting_default_health_times_does_not_replace_tasks() -> None:
-    assert same_work(task_with_check(WITH_DEFAULTS), task_with_check(UNSPECIFIED))
-    assert not same_work(task_with_check(WITH_DEFAULTS), task_with_check(replace(UNSPECIFIED, interval_s=1.0)))
+    assert are_task_specs_equivalent(task_with_check(WITH_DEFAULTS), task_with_check(UNSPECIFIED))
+    assert not are_task_specs_equivalent(
+        task_with_check(WITH_DEFAULTS), task_with_check(replace(UNSPECIFIED, interval_s=1.0))
+    )
 
 
 def test_template_fields_show_effective_health_times() -> None:
-    assert template_fields(task_with_check(UNSPECIFIED)) == template_fields(task_with_check(WITH_DEFAULTS))
+    assert format_task_template_fields(task_with_check(UNSPECIFIED)) == format_task_template_fields(
+        task_with_check(WITH_DEFAULTS)
+    )

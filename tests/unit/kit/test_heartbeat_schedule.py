@@ -17,7 +17,7 @@ def test_idle_connections_share_one_heartbeat_wakeup() -> None:
             schedules.append(HeartbeatSchedule(loop, 5.0))
             await asyncio.sleep(0.07)
         started_at = loop.time()
-        moments = {schedule.next() for schedule in schedules}
+        moments = {schedule.next_heartbeat_time() for schedule in schedules}
         assert len(moments) == 1
         assert 2.5 <= moments.pop() - started_at <= 7.5
 
@@ -28,10 +28,10 @@ def test_heartbeat_interval_holds_when_timer_fires_early_or_late() -> None:
     async def beat() -> None:
         loop = asyncio.get_running_loop()
         schedule = HeartbeatSchedule(loop, 5.0)
-        first = schedule.next()
+        first = schedule.next_heartbeat_time()
         for off_s in (-1e-6, 0.0, 0.4):
             await asyncio.sleep(first + off_s - loop.time())
-            assert abs(schedule.next() - first - 5.0) < 1e-6
+            assert abs(schedule.next_heartbeat_time() - first - 5.0) < 1e-6
 
     run_virtual(lambda loop: beat())
 
@@ -39,7 +39,7 @@ def test_heartbeat_interval_holds_when_timer_fires_early_or_late() -> None:
 def test_heartbeats_of_many_connections_are_spread_out() -> None:
     async def beat() -> None:
         loop = asyncio.get_running_loop()
-        moments = Counter(round(HeartbeatSchedule(loop, 5.0).next(), 6) for _ in range(10_000))
+        moments = Counter(round(HeartbeatSchedule(loop, 5.0).next_heartbeat_time(), 6) for _ in range(10_000))
         assert max(moments.values()) == GROUP_SIZE
 
     run_virtual(lambda loop: beat())

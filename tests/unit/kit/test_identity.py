@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from swarmbus.kit.bus import identity
 from swarmbus.kit.bus.api import Caller
-from swarmbus.kit.bus.identity import Identity, load_identity, save_node, save_roots
-from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, new_key
+from swarmbus.kit.bus.identity import Identity, load_identity, save_key_and_certificate, save_root_certificates
+from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, generate_key
 from swarmbus.kit.errors import DataLoss, NotFound, PermissionDenied, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.runtime.clock import SystemClock
@@ -49,7 +49,7 @@ def test_identity_exposes_certificate_fields(authority: Authority) -> None:
 
 
 def test_valid_certificate_identifies_caller(authority: Authority, me: Identity) -> None:
-    key = new_key()
+    key = generate_key()
     certificate = authority.issue("w1", WORKER, public_key=key.public)
     found = me.check(certificate, key.public, now=NOW)
     expected = Caller(
@@ -62,7 +62,7 @@ def test_valid_certificate_identifies_caller(authority: Authority, me: Identity)
 
 
 def test_certificate_validity_period_is_checked_every_time(authority: Authority, me: Identity) -> None:
-    key = new_key()
+    key = generate_key()
     certificate = authority.issue(public_key=key.public, days=1)
     assert me.check(certificate, key.public, now=NOW).node_id
     late, early = (verification_error(me, certificate, key.public, NOW + days * DAY_S) for days in (2, -3))
@@ -73,15 +73,15 @@ def test_certificate_validity_period_is_checked_every_time(authority: Authority,
 
 
 def test_certificate_key_is_checked_every_time(authority: Authority, me: Identity) -> None:
-    key = new_key()
+    key = generate_key()
     certificate = authority.issue(public_key=key.public)
     me.check(certificate, key.public, now=NOW)
-    assert "a different key" in str(verification_error(me, certificate, new_key().public))
+    assert "a different key" in str(verification_error(me, certificate, generate_key().public))
 
 
 def test_chain_with_intermediate_is_accepted(authority: Authority, me: Identity) -> None:
     middle = Authority("middle", issuer=authority)
-    key = new_key()
+    key = generate_key()
     certificate = middle.issue("w1", public_key=key.public)
     assert me.check(certificate, key.public, now=NOW).node_id == "w1"
     leaf_only = certificate.replace(middle.pem, b"")
@@ -90,20 +90,20 @@ def test_chain_with_intermediate_is_accepted(authority: Authority, me: Identity)
 
 def test_chain_is_rejected_when_intermediate_expires(authority: Authority, me: Identity) -> None:
     middle = Authority("middle", issuer=authority, days=5)
-    key = new_key()
+    key = generate_key()
     certificate = middle.issue("w1", public_key=key.public, days=90)
     assert "expired" in str(verification_error(me, certificate, key.public, NOW + 6 * DAY_S))
 
 
 def test_certificate_issued_by_non_ca_is_rejected(authority: Authority, me: Identity) -> None:
     non_ca_issuer = Authority("usurper", issuer=authority, ca=False)
-    key = new_key()
+    key = generate_key()
     assert "root" in str(verification_error(me, non_ca_issuer.issue("w1", public_key=key.public), key.public))
 
 
 def test_ca_with_same_name_and_different_key_is_untrusted(me: Identity) -> None:
     untrusted_ca = Authority()
-    key = new_key()
+    key = generate_key()
     assert "root" in str(verification_error(me, untrusted_ca.issue(public_key=key.public), key.public))
     assert "root" in str(
         verification_error(me, untrusted_ca.issue(public_key=key.public) + untrusted_ca.pem, key.public)
@@ -116,7 +116,7 @@ def test_long_or_circular_chain_is_rejected(authority: Authority, me: Identity) 
     for number in range(6):
         above = Authority(f"level-{number}", issuer=above)
         pems = above.pem + pems
-    key = new_key()
+    key = generate_key()
     leaf = above.issue("w1", public_key=key.public).replace(above.pem, b"")
     assert "root" in str(verification_error(me, leaf + pems, key.public))
     assert "too many" in str(verification_error(me, leaf + pems * 2, key.public))
@@ -124,14 +124,14 @@ def test_long_or_circular_chain_is_rejected(authority: Authority, me: Identity) 
 
 def test_every_root_in_bundle_is_trusted(authority: Authority) -> None:
     second = Authority()
-    key = new_key()
+    key = generate_key()
     me = Identity(authority.manager().key, b"", authority.pem + second.pem)
     for issuer in (authority, second):
         assert me.check(issuer.issue(public_key=key.public), key.public, now=NOW).node_id == "node"
 
 
 def test_other_cluster_is_rejected_unless_node_is_joining(authority: Authority, me: Identity) -> None:
-    key = new_key()
+    key = generate_key()
     certificate = authority.issue(cluster="cluster-2", public_key=key.public)
     assert isinstance(verification_error(me, certificate, key.public), PermissionDenied)
     assert Identity.joining(authority.pem).check(certificate, key.public, now=NOW).cluster_id == "cluster-2"
@@ -141,7 +141,7 @@ def test_other_cluster_is_rejected_unless_node_is_joining(authority: Authority, 
 def test_certificate_with_incomplete_subject_is_rejected(
     subject: tuple[str, str, str], authority: Authority, me: Identity
 ) -> None:
-    key = new_key()
+    key = generate_key()
     certificate = authority.issue(*subject, public_key=key.public)
     assert "must specify a node" in str(verification_error(me, certificate, key.public))
 
@@ -156,7 +156,7 @@ def test_malformed_certificate_is_rejected(junk: bytes, me: Identity) -> None:
 def test_mutated_certificates_raise_only_expected_errors(authority: Authority, me: Identity) -> None:
     seed = 7
     rng = random.Random(seed)
-    key = new_key()
+    key = generate_key()
     good = authority.issue("w1", public_key=key.public)
     for _ in range(300):
         bad = bytearray(good)
@@ -178,7 +178,7 @@ def test_certificate_with_wrong_key_type_is_rejected(me: Identity) -> None:
 
 def test_identity_rejects_mismatched_own_certificate(authority: Authority) -> None:
     with pytest.raises(DataLoss, match="does not belong to its key"):
-        Identity(new_key(), authority.issue(public_key=new_key().public), authority.pem)
+        Identity(generate_key(), authority.issue(public_key=generate_key().public), authority.pem)
     with pytest.raises(DataLoss, match="not usable"):
         authority.identity(roots=Authority().pem)
     with pytest.raises(DataLoss, match="root bundle"):
@@ -192,8 +192,8 @@ def test_identity_accepts_expired_own_certificate_for_renewal(authority: Authori
 def test_identity_files_round_trip_with_correct_modes(authority: Authority, tmp_path: Path) -> None:
     directory = tmp_path / "certificates"
     me = authority.identity("n1", MANAGER)
-    save_roots(directory, me.roots)
-    save_node(directory, me.key, me.certificate)
+    save_root_certificates(directory, me.roots)
+    save_key_and_certificate(directory, me.key, me.certificate)
     again = load_identity(directory)
     assert (again.key, again.certificate, again.roots) == (me.key, me.certificate, me.roots)
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
@@ -208,11 +208,11 @@ def test_interrupted_identity_swap_leaves_old_or_new_pair(
 ) -> None:
     old = authority.identity("n1")
     new = authority.identity("n1", MANAGER, key=old.key if same_key else None)
-    save_roots(tmp_path, old.roots)
-    save_node(tmp_path, old.key, old.certificate)
+    save_root_certificates(tmp_path, old.roots)
+    save_key_and_certificate(tmp_path, old.key, old.certificate)
     files = (identity.CERTIFICATE_FILE, KEY_FILE)
     before = {name: (tmp_path / name).read_bytes() for name in files}
-    save_node(tmp_path, new.key, new.certificate)
+    save_key_and_certificate(tmp_path, new.key, new.certificate)
     if steps < 3:
         (tmp_path / f".{identity.CERTIFICATE_FILE}").write_bytes(new.certificate)
         (tmp_path / identity.CERTIFICATE_FILE).write_bytes(before[identity.CERTIFICATE_FILE])
@@ -228,10 +228,10 @@ def test_load_identity_distinguishes_missing_and_corrupt_files(authority: Author
     me = authority.identity("n1")
     with pytest.raises(NotFound, match=r"swarm-node\.key is missing"):
         load_identity(tmp_path)
-    save_node(tmp_path, me.key, me.certificate)
+    save_key_and_certificate(tmp_path, me.key, me.certificate)
     with pytest.raises(NotFound, match=r"swarm-root-ca\.crt is missing"):
         load_identity(tmp_path)
-    save_roots(tmp_path, me.roots)
+    save_root_certificates(tmp_path, me.roots)
     (tmp_path / KEY_FILE).write_bytes(b"junk")
     with pytest.raises(DataLoss, match="cannot be read as a key"):
         load_identity(tmp_path)

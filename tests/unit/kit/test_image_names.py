@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.kit.model.languages.image_names import host_of, is_exact, split_image, with_digest, without_digest
+from swarmbus.kit.model.languages.image_names import (
+    is_immutable_reference,
+    parse_registry_host,
+    split_image,
+    with_digest,
+    without_digest,
+)
 
 DIGEST = "sha256:" + "a" * 64
 
@@ -23,7 +29,7 @@ DIGEST = "sha256:" + "a" * 64
 def test_image_reference_splits_into_registry_repository_tag_and_digest(
     image: str, host: str, parts: tuple[str, str, str]
 ) -> None:
-    assert (host_of(image), split_image(image)) == (host, parts)
+    assert (parse_registry_host(image), split_image(image)) == (host, parts)
 
 
 def test_with_digest_preserves_tag() -> None:
@@ -35,5 +41,5 @@ def test_with_digest_preserves_tag() -> None:
 
 def test_digests_and_image_ids_are_exact_references() -> None:
     exact = (f"app@{DIGEST}", DIGEST, "a" * 64)
-    assert [is_exact(image) for image in (*exact, "app", "a" * 12)] == [True, True, True, False, False]
+    assert [is_immutable_reference(image) for image in (*exact, "app", "a" * 12)] == [True, True, True, False, False]
     assert tuple(map(without_digest, exact)) == exact

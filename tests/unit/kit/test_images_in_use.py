@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.images_in_use import different_images
+from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 
 SERVICE = ServiceId("web")
 ONE, TWO = "1" * 64, "2" * 64
 OPEN, FIRST, SECOND = range(3)
 SPECS = [
     SpecVersion(
-        id=spec_version_id(SERVICE, number),
+        id=build_spec_version_id(SERVICE, number),
         service_id=SERVICE,
         version=number,
         annotations=Annotations(name="web"),
@@ -50,4 +50,4 @@ def task(version: int, digest: str = "", state: TaskState = TaskState.RUNNING) -
     ids=["versions", "nodes", "the same by tag and digest", "nobody knows of one", "one has ended"],
 )
 def test_different_images_lists_images_when_running_tasks_differ(tasks: list[Task], expected: str) -> None:
-    assert different_images(tasks, SPECS) == expected
+    assert describe_running_images(tasks, SPECS) == expected

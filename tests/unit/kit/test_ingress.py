@@ -12,11 +12,11 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import (
     OPTIONS,
+    apply_ingress_options,
+    apply_labels_to_port,
     effective_port,
-    ordered_certificates,
-    read_ingress,
-    sharing_conflict,
-    with_labels,
+    find_port_sharing_conflict,
+    get_acme_hosts_by_secret,
 )
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import FOUND_MAX
@@ -31,7 +31,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol, ProxyVersion, PublishMode
-from swarmbus.kit.model.validation.validate import service_problems
+from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.state.ports import PortIndex
 
 EXAMPLES = {
@@ -87,11 +87,11 @@ def service(name: str, port: PortConfig, **labels: str) -> Service:
 def test_every_port_option_has_effect_and_example() -> None:
     assert set(EXAMPLES) == set(OPTIONS)
     for name, value in EXAMPLES.items():
-        assert read_ingress(IngressConfig(), [(name, value)], "x") != IngressConfig(), name
+        assert apply_ingress_options(IngressConfig(), [(name, value)], "x") != IngressConfig(), name
 
 
 def test_all_port_options_parse_together() -> None:
-    assert read_ingress(IngressConfig(), EXAMPLES.items(), "x") == IngressConfig(
+    assert apply_ingress_options(IngressConfig(), EXAMPLES.items(), "x") == IngressConfig(
         algorithm=BalanceAlgorithm.LEAST_CONN,
         weight_label="power",
         local_first=True,
@@ -138,7 +138,7 @@ def test_all_port_options_parse_together() -> None:
 )
 def test_invalid_port_option_is_rejected(name: str, value: str) -> None:
     with pytest.raises(InvalidArgument):
-        read_ingress(IngressConfig(), [(name, value)], "x")
+        apply_ingress_options(IngressConfig(), [(name, value)], "x")
 
 
 # -- Labels
@@ -152,7 +152,7 @@ def test_service_labels_set_port_options() -> None:
         "swarmbus.ingress.81.drain": "1h",
         "com.example.other": "x",
     }
-    changed = with_labels(port, labels).ingress
+    changed = apply_labels_to_port(port, labels).ingress
     assert changed.http == HttpConfig(hosts=("a.example", "b.example"))
     assert changed.drain_s == 30
 
@@ -165,7 +165,7 @@ def test_auto_tls_secret_is_named_after_first_host() -> None:
     spec = service(
         "a", PortConfig(target_port=80), **{key.replace(".", "__"): text for key, text in labels.items()}
     ).spec
-    assert ordered_certificates(spec) == {"shop.example.org": {"shop.example.org", "www.example.org"}}
+    assert get_acme_hosts_by_secret(spec) == {"shop.example.org": {"shop.example.org", "www.example.org"}}
     named = replace(port, ingress=replace(port.ingress, tls_secret="site"))
     assert effective_port(named, {}).ingress.tls_secret == "site"
 
@@ -173,7 +173,7 @@ def test_auto_tls_secret_is_named_after_first_host() -> None:
 @pytest.mark.parametrize("label", ["swarmbus__ingress__81__host", "swarmbus__ingress__80__hots", "swarmbus__ingress"])
 def test_ingress_label_with_unknown_port_or_option_is_reported(label: str) -> None:
     spec = service("a", PortConfig(target_port=80), **{label: "a.example"}).spec
-    assert bool(service_problems(spec)) is (label != "swarmbus__ingress")
+    assert bool(validate_service_spec(spec)) is (label != "swarmbus__ingress")
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_ingress_label_with_unknown_port_or_option_is_reported(label: str) -> No
     ],
 )
 def test_ingress_validation_error_includes_field_path(port: PortConfig, path: str) -> None:
-    problems = service_problems(service("a", port).spec)
+    problems = validate_service_spec(service("a", port).spec)
     assert [problem.path for problem in problems] == [f"endpoint.ports[0].ingress.{path}"]
 
 
@@ -199,16 +199,18 @@ def test_nft_plane_rejects_options_that_need_proxy() -> None:
     )
     paths = {
         problem.path.rpartition(".")[2]
-        for problem in service_problems(service("a", PortConfig(target_port=1, ingress=ingress)).spec)
+        for problem in validate_service_spec(service("a", PortConfig(target_port=1, ingress=ingress)).spec)
     }
     assert paths == {"http", "proxy_from", "proxy_to", "connections_max"}
     udp = PortConfig(target_port=1, protocol=Protocol.UDP, ingress=IngressConfig(plane=DataPlane.NFT))
-    assert [problem.path for problem in service_problems(service("a", udp).spec)] == ["endpoint.ports[0].protocol"]
+    assert [problem.path for problem in validate_service_spec(service("a", udp).spec)] == ["endpoint.ports[0].protocol"]
 
 
 def test_http_option_requires_tcp() -> None:
     port = PortConfig(target_port=1, protocol=Protocol.UDP, ingress=IngressConfig(http=HttpConfig()))
-    assert [problem.path for problem in service_problems(service("a", port).spec)] == ["endpoint.ports[0].protocol"]
+    assert [problem.path for problem in validate_service_spec(service("a", port).spec)] == [
+        "endpoint.ports[0].protocol"
+    ]
 
 
 # -- Port sharing
@@ -231,8 +233,8 @@ HOST = PortConfig(target_port=8000, published_port=80, publish_mode=PublishMode.
     ],
 )
 def test_port_is_shared_when_routes_are_distinguishable(one: PortConfig, other: PortConfig) -> None:
-    assert sharing_conflict(one, other) == ""
-    assert sharing_conflict(other, one) == ""
+    assert find_port_sharing_conflict(one, other) == ""
+    assert find_port_sharing_conflict(other, one) == ""
     index = PortIndex()
     index.add(service("one", one))
     assert index.find_conflict(service("other", other)) is None
@@ -255,8 +257,8 @@ def test_port_is_shared_when_routes_are_distinguishable(one: PortConfig, other: 
     ],
 )
 def test_port_is_not_shared_when_routes_overlap(one: PortConfig, other: PortConfig) -> None:
-    assert sharing_conflict(one, other)
-    assert sharing_conflict(other, one)
+    assert find_port_sharing_conflict(one, other)
+    assert find_port_sharing_conflict(other, one)
     index = PortIndex()
     index.add(service("one", one))
     rival = index.find_conflict(service("other", other))
@@ -280,7 +282,7 @@ def test_port_conflict_check_avoids_host_path_cross_product() -> None:
     other = PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig(hosts=hosts[500:], paths=paths[900:])))
     tracemalloc.start()
     try:
-        assert sharing_conflict(one, other) == "serves h500/p900 on it"
+        assert find_port_sharing_conflict(one, other) == "serves h500/p900 on it"
         known: VirtualHosts[str] = VirtualHosts()
         known.add(hosts, paths, "one")
         known.add(hosts, ("/p7/below",), "other")
@@ -294,4 +296,4 @@ def test_ingress_validation_limits_number_of_errors() -> None:
     """Computing a hint for every error would block other requests for seconds."""
     ports = (PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig(hosts=("ü" * 300,) * 10_000))),)
     spec = ServiceSpec(annotations=Annotations(name="odd"), endpoint=EndpointSpec(ports=ports))
-    assert len(service_problems(spec)) <= FOUND_MAX + 1
+    assert len(validate_service_spec(spec)) <= FOUND_MAX + 1

@@ -19,17 +19,17 @@ def loop_or_none() -> asyncio.AbstractEventLoop | None:
 
 def test_lazy_loop_is_not_started_when_unneeded() -> None:
     async def work() -> tuple[bool, object]:
-        return lazy_event_loop.is_missing(), loop_or_none()
+        return lazy_event_loop.is_loop_not_started(), loop_or_none()
 
     assert lazy_event_loop.run(work()) == (True, None)
-    assert not lazy_event_loop.is_missing()
+    assert not lazy_event_loop.is_loop_not_started()
 
 
 def test_lazy_loop_starts_on_demand_and_resumes_coroutine() -> None:
     async def work() -> list[str]:
         seen = ["before"]
         await lazy_event_loop.ensure_started()
-        assert not lazy_event_loop.is_missing()
+        assert not lazy_event_loop.is_loop_not_started()
         seen += await asyncio.gather(asyncio.sleep(0, "both"), asyncio.sleep(0, "at once"))
         await lazy_event_loop.ensure_started()
         return seen
@@ -57,7 +57,7 @@ def test_lazy_loop_state_is_per_thread() -> None:
     seen: list[bool] = []
 
     async def work() -> None:
-        other = threading.Thread(target=lambda: seen.append(lazy_event_loop.is_missing()))
+        other = threading.Thread(target=lambda: seen.append(lazy_event_loop.is_loop_not_started()))
         other.start()
         other.join()
 

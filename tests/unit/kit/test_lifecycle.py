@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmbus.kit.bus.api import Context, LocalAddress
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import BY_CODE, DataLoss, InvalidArgument, Outdated, SwarmError, from_wire
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.lifecycle.settings import ProcessSettings, load_settings
 from swarmbus.kit.lifecycle.supervisor_client import SupervisorClient
 from swarmbus.kit.messages import supervise
@@ -36,18 +36,18 @@ def test_string_setting_is_not_parsed_as_json(text: str, tmp_path: Path) -> None
 
 def test_invalid_argument_is_usage_error_only_during_startup() -> None:
     error = InvalidArgument("the other end does not speak ZeroMQ's protocol")
-    assert exit_code_of(error) is ExitCode.USAGE
-    assert exit_code_of(error, is_serving=True) is ExitCode.CRASH
+    assert exit_code_from_error(error) is ExitCode.USAGE
+    assert exit_code_from_error(error, is_serving=True) is ExitCode.CRASH
 
 
 @pytest.mark.parametrize("kind", BY_CODE.values(), ids=lambda kind: kind.__name__)
 def test_remote_error_never_prevents_restart_of_serving_process(kind: type[SwarmError]) -> None:
-    assert not exit_code_of(from_wire(kind.code, "no"), is_serving=True).final
+    assert not exit_code_from_error(from_wire(kind.code, "no"), is_serving=True).is_permanent
 
 
 def test_local_data_loss_and_outdated_errors_are_fatal() -> None:
-    assert exit_code_of(DataLoss("the log is damaged"), is_serving=True) is ExitCode.STORE_DAMAGED
-    assert exit_code_of(Outdated("a newer version wrote this"), is_serving=True) is ExitCode.OUTDATED
+    assert exit_code_from_error(DataLoss("the log is damaged"), is_serving=True) is ExitCode.STORE_DAMAGED
+    assert exit_code_from_error(Outdated("a newer version wrote this"), is_serving=True) is ExitCode.OUTDATED
 
 
 def test_slow_starting_process_receives_changes_made_during_startup() -> None:

@@ -69,12 +69,12 @@ def test_journal_log_prefixes_every_line_with_priority() -> None:
 
 def test_journal_is_detected_from_journal_stream_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("JOURNAL_STREAM", raising=False)
-    assert not log.is_journal()
+    assert not log.is_stderr_journald()
     ours = os.fstat(2)
     monkeypatch.setenv("JOURNAL_STREAM", f"{ours.st_dev}:{ours.st_ino}")
-    assert log.is_journal()
+    assert log.is_stderr_journald()
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")
-    assert not log.is_journal(), "a process that writes elsewhere must not be treated as using the journal"
+    assert not log.is_stderr_journald(), "a process that writes elsewhere must not be treated as using the journal"
 
 
 def test_concurrent_forks_do_not_lose_duplicate_or_interleave_lines() -> None:

@@ -31,6 +31,6 @@ def test_log_cursor_resumes_without_loss_or_duplicates_at_equal_timestamps() -> 
             cursor, current, received = LogCursor(), LogOptions(), b""
             for last in (first, second, len(WRITTEN)):
                 since = sum(time < current.since for time, _ in WRITTEN)
-                received += b"".join(line.data for line in cursor.new_lines(lines(since, last)))
-                current = cursor.reopen(current)
+                received += b"".join(line.data for line in cursor.filter_new_lines(lines(since, last)))
+                current = cursor.build_resume_options(current)
             assert received == b"abcde", (first, second)

@@ -9,7 +9,7 @@ from collections import Counter as Count
 
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.runtime.telemetry import metrics
-from swarmbus.kit.runtime.telemetry.exposition import exposition
+from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
 from swarmbus.kit.runtime.telemetry.metrics import SERIES_MAX, Counter, Gauge, Histogram
 from swarmbus.supervisor.shell.metrics_server import merge_families
 
@@ -20,7 +20,7 @@ def test_histogram_buckets_are_cumulative() -> None:
     histogram = Histogram("h_seconds", "H")
     for seconds in (0.001, 0.3, 99.0):
         histogram.observe(seconds)
-    samples = histogram.family().samples
+    samples = histogram.to_metric_family().samples
     buckets = {each.bound: each.value for each in samples if each.suffix == "_bucket"}
     assert (buckets["0.001"], buckets["0.25"], buckets["0.5"], buckets["10.0"], buckets["+Inf"]) == (1, 1, 2, 2, 3)
     assert next(each.value for each in samples if each.suffix == "_count") == 3
@@ -31,7 +31,7 @@ def test_metric_series_count_is_limited() -> None:
     counter = Counter("c_total", "C", "who")
     for number in range(SERIES_MAX + 50):
         counter.add(str(number))
-    family = counter.family()
+    family = counter.to_metric_family()
     assert len(family.samples) == SERIES_MAX + 1
     assert sum(each.value for each in family.samples) == SERIES_MAX + 50
 
@@ -45,7 +45,7 @@ def test_metrics_can_be_read_during_concurrent_updates() -> None:
             measuring = threading.Thread(target=lambda: [_measure(counter, histogram, str(n)) for n in range(500)])  # noqa: B023
             measuring.start()
             while measuring.is_alive():
-                assert counter.family().name != histogram.family().name
+                assert counter.to_metric_family().name != histogram.to_metric_family().name
             measuring.join()
     finally:
         sys.setswitchinterval(interval)
@@ -60,7 +60,7 @@ def test_gauge_replace_removes_old_series() -> None:
     gauge = Gauge("g", "G", "which")
     gauge.set(1, "a")
     gauge.replace({("b",): 2.0})
-    assert [(each.labels, each.value) for each in gauge.family().samples] == [(("b",), 2.0)]
+    assert [(each.labels, each.value) for each in gauge.to_metric_family().samples] == [(("b",), 2.0)]
 
 
 def test_metric_names_are_unique_and_include_swarmkit_names() -> None:
@@ -89,7 +89,7 @@ def test_metric_family_from_several_processes_is_merged() -> None:
     def family(value: float) -> MetricFamily:
         return MetricFamily(name="process_open_fds", text="Open", kind="gauge", samples=(MetricSample(value=value),))
 
-    text = exposition(merge_families({"raft": (family(3),), "ca": (family(2.5),)}))
+    text = format_prometheus_metrics(merge_families({"raft": (family(3),), "ca": (family(2.5),)}))
     assert text.splitlines() == [
         "# HELP process_open_fds Open.",
         "# TYPE process_open_fds gauge",
@@ -101,17 +101,19 @@ def test_metric_family_from_several_processes_is_merged() -> None:
 def test_swarmkit_metrics_have_only_swarmkit_labels() -> None:
     samples = (MetricSample(value=2, labels=("ready",)),)
     family = MetricFamily(name="swarm_manager_nodes", text="N", kind="gauge", labels=("state",), samples=samples)
-    assert 'swarm_manager_nodes{state="ready"} 2' in exposition(merge_families({"dispatcher": (family,)}))
+    assert 'swarm_manager_nodes{state="ready"} 2' in format_prometheus_metrics(
+        merge_families({"dispatcher": (family,)})
+    )
 
 
 def test_metric_label_values_are_escaped() -> None:
     samples = (MetricSample(value=1, labels=('a"} 9\nb\\',)),)
     family = MetricFamily(name="m", text="M", kind="gauge", labels=("x",), samples=samples)
-    last = exposition(merge_families({"p": (family,)})).splitlines()[-1]
+    last = format_prometheus_metrics(merge_families({"p": (family,)})).splitlines()[-1]
     assert SAMPLE.match(last), last
 
 
 def test_process_reports_memory_and_descriptor_metrics() -> None:
-    figures = {family.name: family.samples[0].value for family in metrics.families()}
+    figures = {family.name: family.samples[0].value for family in metrics.collect_metric_families()}
     assert figures["process_resident_memory_bytes"] > 1 << 20
     assert figures["process_open_fds"] >= 3

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, NETWORKS, OTHER_USERS, missing_capabilities_of
+from swarmbus.kit.runtime.host.process_capabilities import MOUNTS, NETWORKS, OTHER_USERS, find_missing_capabilities
 
 
 @pytest.mark.parametrize(
@@ -21,4 +21,4 @@ def test_missing_capabilities_are_read_from_proc_status(tmp_path: Path, held: st
     status = tmp_path / "status"
     status.write_text(f"Name:\tpython3\nCapInh:\t0000000000000000\nCapEff:\t{held}\n")
     assert set(MOUNTS) <= set(NETWORKS)
-    assert missing_capabilities_of((*OTHER_USERS, *NETWORKS), status) == missing
+    assert find_missing_capabilities((*OTHER_USERS, *NETWORKS), status) == missing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.kit.bus.ports import HostPort, NodePorts, format_address, node_ports, parse_address
+from swarmbus.kit.bus.ports import HostPort, NodePorts, derive_node_ports, format_address, parse_address
 from swarmbus.kit.errors import InvalidArgument
 
 
@@ -57,7 +57,7 @@ def test_invalid_address_error_has_path_value_and_hint(text: str) -> None:
 
 
 def test_node_uses_three_consecutive_ports() -> None:
-    assert node_ports("[::1]:4242") == NodePorts(
+    assert derive_node_ports("[::1]:4242") == NodePorts(
         remote=HostPort("::1", 4242), join=HostPort("::1", 4243), raft=HostPort("::1", 4244)
     )
 
@@ -65,4 +65,4 @@ def test_node_uses_three_consecutive_ports() -> None:
 @pytest.mark.parametrize("text", ["h:0", "h:65534", "h:65535"])
 def test_node_port_is_rejected_without_three_consecutive_ports(text: str) -> None:
     with pytest.raises(InvalidArgument, match="the next two ports"):
-        node_ports(text)
+        derive_node_ports(text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
-from swarmbus.kit.bus.remotes import FAILED, SUCCEEDED, Remotes
+from swarmbus.kit.bus.remotes import FAILED, SUCCEEDED, WeightedManagerSelector
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
 
@@ -16,46 +16,46 @@ def peer(number: int, certificate: bytes = b"pem") -> ManagerPeer:
     return ManagerPeer(node_id=NodeId(f"m{number}"), addr=f"10.0.0.{number}:4242", certificate=certificate)
 
 
-def picks(remotes: Remotes, count: int = 2000) -> Counter[str]:
+def picks(remotes: WeightedManagerSelector, count: int = 2000) -> Counter[str]:
     rng = random.Random(SEED)
-    return Counter(chosen.node_id for _ in range(count) if (chosen := remotes.select(rng)) is not None)
+    return Counter(chosen.node_id for _ in range(count) if (chosen := remotes.select_manager(rng)) is not None)
 
 
 def test_managers_with_equal_weight_are_selected_equally() -> None:
-    counts = picks(Remotes([peer(1), peer(2), peer(3)]))
+    counts = picks(WeightedManagerSelector([peer(1), peer(2), peer(3)]))
     assert min(counts.values()) > 500
 
 
 def test_healthy_manager_is_preferred_over_failed_manager() -> None:
-    remotes = Remotes([peer(1), peer(2)])
+    remotes = WeightedManagerSelector([peer(1), peer(2)])
     for _ in range(4):
-        remotes.observe(NodeId("m1"), SUCCEEDED)
-        remotes.observe(NodeId("m2"), FAILED)
+        remotes.record_attempt(NodeId("m1"), SUCCEEDED)
+        remotes.record_attempt(NodeId("m2"), FAILED)
     assert remotes.weight(NodeId("m2")) < 0
     assert picks(remotes)["m1"] > 1950
 
 
 def test_all_managers_are_tried_when_all_have_failed() -> None:
-    remotes = Remotes([peer(1), peer(2)])
+    remotes = WeightedManagerSelector([peer(1), peer(2)])
     for number in (1, 2):
         for _ in range(number * 3):
-            remotes.observe(NodeId(f"m{number}"), FAILED)
+            remotes.record_attempt(NodeId(f"m{number}"), FAILED)
     assert min(picks(remotes).values()) > 800
 
 
 def test_manager_weights_are_smoothed_and_clamped() -> None:
-    remotes = Remotes([peer(1)])
+    remotes = WeightedManagerSelector([peer(1)])
     assert remotes.weight(NodeId("m1")) == 5.0
-    remotes.observe(NodeId("m1"), SUCCEEDED)
+    remotes.record_attempt(NodeId("m1"), SUCCEEDED)
     assert remotes.weight(NodeId("m1")) == 7.5
     for _ in range(20):
-        remotes.observe(NodeId("m1"), -10_000)
+        remotes.record_attempt(NodeId("m1"), -10_000)
     assert remotes.weight(NodeId("m1")) == -256
 
 
 def test_replacing_manager_list_preserves_existing_weights() -> None:
-    remotes = Remotes([peer(1), peer(2)])
-    remotes.observe(NodeId("m1"), FAILED)
+    remotes = WeightedManagerSelector([peer(1), peer(2)])
+    remotes.record_attempt(NodeId("m1"), FAILED)
     remotes.replace([peer(3), peer(1)])
     assert [known.node_id for known in remotes.peers] == ["m1", "m3"]
     assert remotes.weight(NodeId("m1")) < remotes.weight(NodeId("m3"))
@@ -63,21 +63,21 @@ def test_replacing_manager_list_preserves_existing_weights() -> None:
 
 
 def test_observation_of_unknown_manager_is_ignored() -> None:
-    remotes = Remotes([peer(1)])
-    remotes.observe(NodeId("m9"), SUCCEEDED)
+    remotes = WeightedManagerSelector([peer(1)])
+    remotes.record_attempt(NodeId("m9"), SUCCEEDED)
     assert remotes.weight(NodeId("m9")) == 0
 
 
 def test_selection_skips_excluded_and_uncertified_managers() -> None:
-    remotes = Remotes([peer(1), peer(2, certificate=b"")])
+    remotes = WeightedManagerSelector([peer(1), peer(2, certificate=b"")])
     rng = random.Random(SEED)
-    assert remotes.select(rng, {NodeId("m1")}) is None
-    assert remotes.select(rng) == peer(1)
-    assert Remotes().select(rng) is None
+    assert remotes.select_manager(rng, {NodeId("m1")}) is None
+    assert remotes.select_manager(rng) == peer(1)
+    assert WeightedManagerSelector().select_manager(rng) is None
 
 
 def test_find_manager_prefers_id_over_address() -> None:
-    remotes = Remotes([peer(1), peer(2)])
+    remotes = WeightedManagerSelector([peer(1), peer(2)])
     assert remotes.find(node_id="m1", addr="10.0.0.2:4242") == peer(1)
     assert remotes.find(node_id="gone", addr="10.0.0.2:4242") == peer(2)
     assert remotes.find(addr="") is None

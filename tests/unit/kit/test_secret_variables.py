@@ -14,8 +14,8 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.validation.secret_variables import referenced_secrets, secret_variables
-from swarmbus.kit.model.validation.validate import service_problems
+from swarmbus.kit.model.validation.secret_variables import find_referenced_secrets, find_secret_env_templates
+from swarmbus.kit.model.validation.validate import validate_service_spec
 
 
 @pytest.mark.parametrize(
@@ -31,13 +31,16 @@ from swarmbus.kit.model.validation.validate import service_problems
     ],
 )
 def test_template_references_are_found_without_rendering(text: str, found: list[tuple[str, str]]) -> None:
-    assert list(referenced_secrets(text)) == found
+    assert list(find_referenced_secrets(text)) == found
 
 
 def test_only_process_tasks_have_secret_variables() -> None:
     container = ContainerSpec(env=('A={{secret "a"}}', "B=b", 'C={{config "c"}}', "C=c"))
-    assert secret_variables(TaskSpec(driver="process", container=container)) == {"A": '{{secret "a"}}', "C": "c"}
-    assert secret_variables(TaskSpec(driver="docker", container=container)) == {}
+    assert find_secret_env_templates(TaskSpec(driver="process", container=container)) == {
+        "A": '{{secret "a"}}',
+        "C": "c",
+    }
+    assert find_secret_env_templates(TaskSpec(driver="docker", container=container)) == {}
 
 
 def validation_errors(driver: str, *env: str) -> list[tuple[str, str, str]]:
@@ -49,8 +52,8 @@ def validation_errors(driver: str, *env: str) -> list[tuple[str, str, str]]:
         configs=(ConfigReference(config_id=ConfigId("c1"), config_name="app", target=FileTarget(name="app")),),
     )
     spec = ServiceSpec(annotations=Annotations(name="web"), task=TaskSpec(driver=driver, container=container))
-    assert not any("hunter2" in str(problem) for problem in service_problems(spec))
-    return [(problem.path, problem.reason, problem.hint) for problem in service_problems(spec)]
+    assert not any("hunter2" in str(problem) for problem in validate_service_spec(spec))
+    return [(problem.path, problem.reason, problem.hint) for problem in validate_service_spec(spec)]
 
 
 def test_unknown_secret_reference_is_rejected_with_available_names() -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from swarmbus.dispatcher.core.specs import template_of
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Op, Transaction, create, update
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Op, Transaction, build_update_op, create
 
 WEB = ServiceId("id-web")
 
@@ -18,19 +18,23 @@ class Managers:
     """A manager's store, and a replica that receives its changes."""
 
     def __init__(self) -> None:
-        self.store, self.replica = State(), State()
+        self.store, self.replica = StoreState(), StoreState()
 
     def write(self, *ops: Op) -> None:
         version = self.store.version
         result, changes = self.store.apply(Transaction(client="c", sequence=version, at=float(version), ops=ops))
         assert result.conflict is None
-        self.replica.absorb(result.version, changes, float(version))
+        self.replica.apply_committed_changes(result.version, changes, float(version))
 
-    def copies(self) -> tuple[State, ...]:
+    def copies(self) -> tuple[StoreState, ...]:
         """Return the store, the replica, and a copy restored from a snapshot."""
-        restored = State()
-        restored.absorb(self.store.version, tuple(self.store.freeze().changes()), 0.0)
-        assert list(restored.full()) == list(self.store.full()) == list(self.replica.full())
+        restored = StoreState()
+        restored.apply_committed_changes(self.store.version, tuple(self.store.take_snapshot().changes()), 0.0)
+        assert (
+            list(restored.iter_objects_as_creates())
+            == list(self.store.iter_objects_as_creates())
+            == list(self.replica.iter_objects_as_creates())
+        )
         return self.store, self.replica, restored
 
 
@@ -50,8 +54,8 @@ def scaled(service: Service) -> Service:
 
 def test_equal_spec_parts_share_one_object() -> None:
     managers = Managers()
-    managers.write(create(make_service()), create(template_of(make_service())))
-    managers.write(update(scaled(managers.store.services[WEB])))
+    managers.write(create(make_service()), create(build_spec_version(make_service())))
+    managers.write(build_update_op(scaled(managers.store.services[WEB])))
     for state in managers.copies():
         service, template = state.services[WEB], state.spec(WEB, 1)
         assert template is not None
@@ -62,8 +66,8 @@ def test_equal_spec_parts_share_one_object() -> None:
 
 def test_spec_sharing_preserves_exact_encoding() -> None:
     managers = Managers()
-    managers.write(create(make_service(a="1", b="2")), create(template_of(make_service(a="1", b="2"))))
+    managers.write(create(make_service(a="1", b="2")), create(build_spec_version(make_service(a="1", b="2"))))
     again = structs.replace(make_service(b="2", a="1"), meta=managers.store.services[WEB].meta)
-    managers.write(update(again))
+    managers.write(build_update_op(again))
     for state in managers.copies():
         assert list(state.services[WEB].spec.annotations.labels) == ["b", "a"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Network, Node, Service, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -17,15 +17,24 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import PublishMode, TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import ANY_VERSION, Action, ConflictReason, Op, Transaction, create, remove, update
+from swarmbus.kit.state.transaction import (
+    ANY_VERSION,
+    Action,
+    ConflictReason,
+    Op,
+    Transaction,
+    build_remove_op,
+    build_update_op,
+    create,
+)
 
 
 class Writer:
     """Applies transactions of one client to a state."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: StoreState) -> None:
         self.state = state
         self.sequence = 0
 
@@ -43,7 +52,7 @@ def service(name: str = "web", *ports: PortConfig) -> Service:
 
 def template(of: Service, version: int = 1) -> SpecVersion:
     return SpecVersion(
-        id=spec_version_id(of.id, version),
+        id=build_spec_version_id(of.id, version),
         service_id=of.id,
         version=version,
         annotations=of.spec.annotations,
@@ -55,13 +64,13 @@ def task(of: Service, name: str = "t1", **fields: object) -> Task:
     return msgspec.structs.replace(Task(id=TaskId(name), service_id=of.id, spec_version=1), **fields)
 
 
-def stored_task(state: State, name: str = "t1") -> Task:
+def stored_task(state: StoreState, name: str = "t1") -> Task:
     return state.tasks[TaskId(name)]
 
 
 @pytest.fixture
 def writer() -> Writer:
-    return Writer(State())
+    return Writer(StoreState())
 
 
 def test_applied_transaction_increments_version_and_sets_object_metadata(writer: Writer) -> None:
@@ -76,31 +85,31 @@ def test_applied_transaction_increments_version_and_sets_object_metadata(writer:
 def test_update_preserves_creation_time(writer: Writer) -> None:
     writer.run(create(service()))
     stored = writer.state.services[ServiceId("id-web")]
-    assert writer.run(update(stored)) is None
+    assert writer.run(build_update_op(stored)) is None
     again = writer.state.services[ServiceId("id-web")]
     assert (again.meta.created_at, again.meta.updated_at) == (1.0, 2.0)
 
 
 def test_conflicting_transaction_changes_nothing(writer: Writer) -> None:
     web = service()
-    before = list(writer.state.full())
+    before = list(writer.state.iter_objects_as_creates())
     assert writer.run(create(web), create(task(web))) is ConflictReason.REFERENCE
-    assert list(writer.state.full()) == before
+    assert list(writer.state.iter_objects_as_creates()) == before
     assert writer.state.version == 0
-    assert writer.state.service_named("web") is None
+    assert writer.state.find_service_by_name("web") is None
 
 
 def test_update_with_stale_version_is_rejected(writer: Writer) -> None:
     writer.run(create(service()))
     stored = writer.state.services[ServiceId("id-web")]
-    assert writer.run(update(stored)) is None
-    assert writer.run(update(stored)) is ConflictReason.VERSION
-    assert writer.run(update(stored, base=ANY_VERSION)) is None
+    assert writer.run(build_update_op(stored)) is None
+    assert writer.run(build_update_op(stored)) is ConflictReason.VERSION
+    assert writer.run(build_update_op(stored, base=ANY_VERSION)) is None
 
 
 def test_update_and_remove_are_rejected_for_missing_object(writer: Writer) -> None:
-    assert writer.run(update(service())) is ConflictReason.MISSING
-    assert writer.run(remove(service())) is ConflictReason.MISSING
+    assert writer.run(build_update_op(service())) is ConflictReason.MISSING
+    assert writer.run(build_remove_op(service())) is ConflictReason.MISSING
 
 
 def test_names_are_case_insensitively_unique_until_removed(writer: Writer) -> None:
@@ -108,7 +117,7 @@ def test_names_are_case_insensitively_unique_until_removed(writer: Writer) -> No
     assert writer.run(create(first)) is None
     other = Service(id=ServiceId("other"), spec=ServiceSpec(annotations=Annotations(name="WEB")))
     assert writer.run(create(other)) is ConflictReason.NAME
-    assert writer.run(remove(first, base=ANY_VERSION)) is None
+    assert writer.run(build_remove_op(first, base=ANY_VERSION)) is None
     assert writer.run(create(other)) is None
 
 
@@ -131,15 +140,18 @@ def test_task_state_cannot_move_backward(writer: Writer, field: str) -> None:
     writer.run(create(web), create(template(web)), create(running))
     back: dict[str, object] = {"status": TaskStatus(state=TaskState.READY), "desired_state": TaskState.RUNNING}
     older = msgspec.structs.replace(stored_task(writer.state), **{field: back[field]})
-    assert writer.run(update(older)) is ConflictReason.BACKWARD
+    assert writer.run(build_update_op(older)) is ConflictReason.BACKWARD
 
 
 @pytest.mark.parametrize("node", [None, NodeId("n1")])
 def test_template_cannot_be_removed_while_task_references_it(writer: Writer, node: NodeId | None) -> None:
     web = service()
     writer.run(create(web), create(template(web)), create(task(web, node_id=node)))
-    assert writer.run(remove(template(web), base=ANY_VERSION)) is ConflictReason.REFERENCE
-    assert writer.run(remove(task(web), base=ANY_VERSION), remove(template(web), base=ANY_VERSION)) is None
+    assert writer.run(build_remove_op(template(web), base=ANY_VERSION)) is ConflictReason.REFERENCE
+    assert (
+        writer.run(build_remove_op(task(web), base=ANY_VERSION), build_remove_op(template(web), base=ANY_VERSION))
+        is None
+    )
 
 
 def test_duplicate_transaction_returns_cached_result_and_applies_once(writer: Writer) -> None:
@@ -157,7 +169,7 @@ def test_malformed_object_bytes_are_rejected(writer: Writer) -> None:
     assert writer.run(junk) is ConflictReason.MALFORMED
     liar = Op(action=Action.CREATE, table=Table.NODE, id="n", object=msgspec.msgpack.encode(Node(id=NodeId("m"))))
     assert writer.run(liar) is ConflictReason.MALFORMED
-    twin = msgspec.structs.replace(template(service()), id=spec_version_id(ServiceId("other"), 1))
+    twin = msgspec.structs.replace(template(service()), id=build_spec_version_id(ServiceId("other"), 1))
     assert writer.run(create(twin)) is ConflictReason.MALFORMED
 
 
@@ -167,20 +179,24 @@ def test_transaction_that_raises_during_apply_is_rejected_atomically(writer: Wri
         return Network(id=NetworkId(name), spec=spec, ipam=(IpamConfig(subnet=subnet),))
 
     assert writer.run(create(network("a", "10.0.0.0/24"))) is None
-    before = list(writer.state.full())
+    before = list(writer.state.iter_objects_as_creates())
     assert writer.run(create(service()), create(network("b", "nonsense"))) is ConflictReason.MALFORMED
-    assert list(writer.state.full()) == before
+    assert list(writer.state.iter_objects_as_creates()) == before
 
 
 def test_replica_matches_state_after_absorbing_all_changes(writer: Writer) -> None:
-    replica = State()
+    replica = StoreState()
     web = service()
-    script = [(create(web), create(template(web))), (create(task(web)),), (remove(task(web), base=ANY_VERSION),)]
+    script = [
+        (create(web), create(template(web))),
+        (create(task(web)),),
+        (build_remove_op(task(web), base=ANY_VERSION),),
+    ]
     for sequence, ops in enumerate(script):
         result, changes = writer.state.apply(Transaction(client="c", sequence=sequence, at=0.0, ops=ops))
-        events = replica.absorb(result.version, changes, 0.0)
+        events = replica.apply_committed_changes(result.version, changes, 0.0)
         assert [event.action for event in events] == [op.action for op in ops]
-    assert list(replica.full()) == list(writer.state.full())
+    assert list(replica.iter_objects_as_creates()) == list(writer.state.iter_objects_as_creates())
     assert replica.tasks_of_service(web.id) == {}
 
 
@@ -191,19 +207,19 @@ def test_tasks_are_indexed_by_service_and_node(writer: Writer) -> None:
     assert set(writer.state.tasks_of_service(web.id)) == {TaskId("t1")}
     assert set(writer.state.tasks_of_node(NodeId("n1"))) == {TaskId("t1")}
     moved = msgspec.structs.replace(stored_task(writer.state), node_id=NodeId("n2"))
-    writer.run(update(moved))
+    writer.run(build_update_op(moved))
     assert not writer.state.tasks_of_node(NodeId("n1"))
     assert set(writer.state.tasks_of_node(NodeId("n2"))) == {TaskId("t1")}
-    writer.run(remove(stored_task(writer.state)))
+    writer.run(build_remove_op(stored_task(writer.state)))
     assert not writer.state.tasks_of_node(NodeId("n2"))
 
 
 def test_result_cache_is_limited_and_evicts_oldest_first() -> None:
-    state = State()
+    state = StoreState()
     for sequence in range(2100):
         state.apply(Transaction(client="c", sequence=sequence, at=0.0, ops=()))
-    assert state.sessions.recall("c", 0) is None
-    assert state.sessions.recall("c", 2099) is not None
+    assert state.sessions.get_stored_result("c", 0) is None
+    assert state.sessions.get_stored_result("c", 2099) is not None
     for client in range(1100):
         state.apply(Transaction(client=f"c{client}", sequence=1, at=0.0, ops=()))
-    assert state.sessions.recall("c", 2099) is None
+    assert state.sessions.get_stored_result("c", 2099) is None

@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator, Iterable
 import pytest
 
 from swarmbus.dispatcher.core.sessions.routes import BACKENDS_MAX, split_large_routes
-from swarmbus.gateway.core.route_table import Change, RouteReplica
+from swarmbus.gateway.core.route_table import RouteTableChange, RouteTableReplica
 from swarmbus.kit.bus.api import Limits
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.wire.chunking import PART_BYTES, join_stream_parts, stream_parts
+from swarmbus.kit.wire.chunking import PART_BYTES, join_stream_parts, split_stream_message
 from swarmbus.kit.wire.codec import decode, encode
 from tests.support.running import run_async
 
@@ -29,7 +29,7 @@ def table(routes: int, backends: int) -> RouteTable:
 
 def round_trip(tables: Iterable[RouteTable]) -> tuple[list[bytes], list[RouteTable]]:
     """Return the encoded chunks and the reassembled tables."""
-    sent = [encode(part) for table in tables for part in stream_parts(split_large_routes(table))]
+    sent = [encode(part) for table in tables for part in split_stream_message(split_large_routes(table))]
 
     async def parts() -> AsyncIterator[RouteTable]:
         for data in sent:
@@ -56,6 +56,6 @@ def test_route_with_more_backends_than_one_frame_is_delivered() -> None:
     sent, (arrived,) = round_trip((original,))
     assert sum(map(len, sent)) > Limits().frame_bytes_max
     assert all(len(data) < 4 * PART_BYTES for data in sent)
-    change = RouteReplica().apply(arrived)
-    assert isinstance(change, Change)
+    change = RouteTableReplica().apply(arrived)
+    assert isinstance(change, RouteTableChange)
     assert change.routes == original.routes

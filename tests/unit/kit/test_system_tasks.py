@@ -17,7 +17,7 @@ from swarmbus.kit.model.workloads.system_tasks import (
     MoveSend,
     Restore,
     SystemTask,
-    system_task,
+    classify_system_task,
 )
 
 DATA = VolumeKey(engine="", name="data")
@@ -59,14 +59,14 @@ KINDS = [
 
 @pytest.mark.parametrize(("spec", "kind"), KINDS)
 def test_system_task_recognizes_each_kind(spec: ServiceSpec, kind: SystemTask) -> None:
-    assert system_task(spec) == system_task(spec.task) == kind
+    assert classify_system_task(spec) == classify_system_task(spec.task) == kind
     assert task_host_access(spec.task), "the gateway must deny this task to operators"
 
 
 def test_system_task_distinguishes_restore_test_from_restore() -> None:
     task = service("swarmctl volume fill old /srv", VolumeCopy(name="data", is_new=True)).task
     task = replace(task, container=replace(task.container, env=("SWARMBUS_RESTORE_TEST=old",)))
-    assert system_task(task) == Restore(volume=DATA, tested="old")
+    assert classify_system_task(task) == Restore(volume=DATA, tested="old")
 
 
 @pytest.mark.parametrize("driver", ["docker", "fake"])
@@ -74,10 +74,10 @@ def test_system_task_distinguishes_restore_test_from_restore() -> None:
 def test_system_task_ignores_imitation_that_operator_can_create(spec: ServiceSpec, driver: str) -> None:
     imitation = replace(spec.task, driver=driver, copies=None)
     assert not task_host_access(imitation)
-    assert system_task(imitation) is None
+    assert classify_system_task(imitation) is None
 
 
 @pytest.mark.parametrize("name", ["images", "backup-data", "restore-data", "move-data", "backups-n2-srv"])
 def test_system_task_ignores_names_and_labels(name: str) -> None:
     annotations = Annotations(name=name, labels={"swarmbus.backups": "n2:/srv"})
-    assert system_task(replace(service("sleep 60"), annotations=annotations)) is None
+    assert classify_system_task(replace(service("sleep 60"), annotations=annotations)) is None

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.data_mounts import data_mounts, filled_in
+from swarmbus.kit.model.data_mounts import expand_slot_hostname, list_slot_volume_mounts
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.specs import (
@@ -24,7 +24,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.validation.validate import config_problems, secret_problems, service_problems
+from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec, validate_service_spec
 from swarmbus.kit.state.transaction import create
 from tests.support.agents import NODE, make_spec, make_task
 from tests.support.convergence import Swarm, a_service_spec
@@ -90,7 +90,9 @@ OVERSIZED = {
 def test_oversized_template_is_rejected_by_validation_and_agent(
     container: ContainerSpec, path: str, reason: str
 ) -> None:
-    reasons = [each.reason for each in service_problems(service(container)) if each.path == f"task.container.{path}"]
+    reasons = [
+        each.reason for each in validate_service_spec(service(container)) if each.path == f"task.container.{path}"
+    ]
     assert any(reason in each for each in reasons), reasons
     with pytest.raises(TemplateError, match=reason) as raised:
         bundle(container)
@@ -100,27 +102,29 @@ def test_oversized_template_is_rejected_by_validation_and_agent(
 def test_template_below_limits_is_expanded() -> None:
     mounts = tuple(volume(f"data{number}-{{{{.Task.Slot}}}}", f"/{number}") for number in range(100))
     container = ContainerSpec(env=(f"A={ALL_LABELS * 10}", f"PLAIN={'x' * 500_000}"), mounts=mounts)
-    assert service_problems(service(container)) == ()
+    assert validate_service_spec(service(container)) == ()
     expanded = bundle(container).container
     assert expanded.env[0].count("x") == 1_000_000
-    assert [each.key.name for each in data_mounts(service(container), "s", 1)] == [m.source for m in expanded.mounts]
+    assert [each.key.name for each in list_slot_volume_mounts(service(container), "s", 1)] == [
+        m.source for m in expanded.mounts
+    ]
 
 
 def test_template_limit_fails_only_slot_that_exceeds_it() -> None:
     text = '{{if eq .Task.Slot "2"}}' + ALL_LABELS + "{{else}}small{{end}}"
     container = ContainerSpec(hostname=text, mounts=(volume(text),))
     spec = service(container)
-    assert service_problems(spec) == ()
+    assert validate_service_spec(spec) == ()
     assert bundle(container, slot=1).container.hostname == "small"
     with pytest.raises(TemplateError, match="expands to more than"):
         bundle(container, slot=2)
-    assert [filled_in(text, spec, "s", slot) for slot in (1, 2)] == ["small", None]
-    assert [len(list(data_mounts(spec, "s", slot))) for slot in (1, 2)] == [1, 0]
+    assert [expand_slot_hostname(text, spec, "s", slot) for slot in (1, 2)] == ["small", None]
+    assert [len(list(list_slot_volume_mounts(spec, "s", slot))) for slot in (1, 2)] == [1, 0]
 
 
 @pytest.mark.parametrize("text", [ALL_LABELS * 20, "{{" + "1" * 400 + "}}", "{{" + "1" * 5000 + "}}", '{{"\\ud800"}}'])
 def test_leader_ignores_stored_hostname_that_cannot_be_expanded(text: str) -> None:
-    assert filled_in(text, service(ContainerSpec(hostname=text)), "s", 1) is None
+    assert expand_slot_hostname(text, service(ContainerSpec(hostname=text)), "s", 1) is None
 
 
 def test_update_is_rejected_when_label_makes_template_too_large() -> None:
@@ -132,7 +136,7 @@ def test_update_is_rejected_when_label_makes_template_too_large() -> None:
 
 def test_templated_payload_with_too_many_actions_is_rejected() -> None:
     fields = {"annotations": Annotations(name="a"), "data": b"{{1}}" * 20_000}
-    for kind, check in ((ConfigSpec, config_problems), (SecretSpec, secret_problems)):
+    for kind, check in ((ConfigSpec, validate_config_spec), (SecretSpec, validate_secret_spec)):
         assert check(kind(**fields)) == ()  # type: ignore[arg-type, operator]
         (problem,) = check(kind(**fields, templating="golang"))  # type: ignore[arg-type, operator]
         assert (problem.path, problem.value) == ("data", "")

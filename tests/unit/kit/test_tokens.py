@@ -10,33 +10,33 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.security.tokens import (
     DIGEST_DIGITS,
     SECRET_DIGITS,
-    make_token,
-    matches,
+    build_join_token,
+    compute_root_ca_digest,
     parse_token,
-    root_digest,
+    tokens_match,
 )
 
 BUNDLE = b"-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----\n"
 
 
 def test_join_token_has_swarmkit_format() -> None:
-    prefix, version, digest, secret = make_token(root_digest(BUNDLE), bytes(range(16))).split("-")
+    prefix, version, digest, secret = build_join_token(compute_root_ca_digest(BUNDLE), bytes(range(16))).split("-")
     assert (prefix, version) == ("SWMTKN", "1")
     assert (len(digest), len(secret)) == (DIGEST_DIGITS, SECRET_DIGITS)
 
 
 def test_token_digest_covers_entire_ca_bundle() -> None:
-    assert int(root_digest(BUNDLE), 36) == int.from_bytes(hashlib.sha256(BUNDLE).digest(), "big")
-    assert root_digest(BUNDLE) != root_digest(BUNDLE + BUNDLE)
+    assert int(compute_root_ca_digest(BUNDLE), 36) == int.from_bytes(hashlib.sha256(BUNDLE).digest(), "big")
+    assert compute_root_ca_digest(BUNDLE) != compute_root_ca_digest(BUNDLE + BUNDLE)
 
 
 def test_token_secret_is_zero_padded() -> None:
-    token = parse_token(make_token(root_digest(BUNDLE), bytes(16)))
+    token = parse_token(build_join_token(compute_root_ca_digest(BUNDLE), bytes(16)))
     assert token.secret == "0" * SECRET_DIGITS
 
 
 def test_join_token_round_trips() -> None:
-    text = make_token(root_digest(BUNDLE), b"\xff" * 16)
+    text = build_join_token(compute_root_ca_digest(BUNDLE), b"\xff" * 16)
     assert str(parse_token(f"  {text}\n")) == text
 
 
@@ -61,6 +61,6 @@ def test_malformed_token_error_gives_reason_and_hides_secret(text: str, reason: 
 
 
 def test_empty_token_never_matches() -> None:
-    assert not matches("", "")
-    assert matches("x", "x")
-    assert not matches("x", "y")
+    assert not tokens_match("", "")
+    assert tokens_match("x", "x")
+    assert not tokens_match("x", "y")

@@ -36,12 +36,12 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import EndpointMode, PublishMode
 from swarmbus.kit.model.validation.spec_size_limits import SPEC_BYTES_MAX
 from swarmbus.kit.model.validation.validate import (
-    cluster_problems,
-    service_errors,
-    service_problems,
-    service_warnings,
+    find_service_errors,
+    find_service_warnings,
+    validate_cluster_spec,
+    validate_service_spec,
 )
-from swarmbus.kit.model.validation.validate_ingress import is_address
+from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.state.transaction import BYTES_MAX
 
 _replace = msgspec.structs.replace
@@ -52,7 +52,7 @@ GOOD = ServiceSpec(
 
 
 def paths(spec: ServiceSpec) -> list[str]:
-    return [problem.path for problem in service_problems(spec)]
+    return [problem.path for problem in validate_service_spec(spec)]
 
 
 def with_task(**fields: object) -> ServiceSpec:
@@ -68,7 +68,7 @@ def with_container(**fields: object) -> ServiceSpec:
 
 
 def test_valid_spec_has_no_problems() -> None:
-    assert service_problems(GOOD) == ()
+    assert validate_service_spec(GOOD) == ()
 
 
 def test_multiple_errors_are_reported_with_path_value_and_reason() -> None:
@@ -82,7 +82,7 @@ def test_multiple_errors_are_reported_with_path_value_and_reason() -> None:
             placement=Placement(constraints=("node.role=manager",)),
         ),
     )
-    problems = service_problems(spec)
+    problems = validate_service_spec(spec)
     assert [problem.path for problem in problems] == [
         "annotations.name",
         "task.container.command",
@@ -295,7 +295,7 @@ def test_non_ascii_host_error_suggests_punycode() -> None:
     spec = ServiceSpec(
         annotations=Annotations(name="web"), task=TaskSpec(driver="fake"), endpoint=EndpointSpec(ports=(port,))
     )
-    (problem,) = service_problems(spec)
+    (problem,) = validate_service_spec(spec)
     assert problem.hint == "use a name such as xn--bcher-kva.example"
 
 
@@ -307,10 +307,10 @@ def test_host_mode_ports_are_allowed_with_dnsrr() -> None:
 def test_cluster_settings_are_validated() -> None:
     spec = ClusterSpec(annotations=Annotations(name="mine"), dispatcher=DispatcherConfig(heartbeat_period_s=0))
     spec = _replace(spec, ca=_replace(spec.ca, node_cert_expiry_s=60))
-    found = [problem.path for problem in cluster_problems(spec)]
+    found = [problem.path for problem in validate_cluster_spec(spec)]
     assert found == ["annotations.name", "ca.node_cert_expiry_s", "dispatcher.heartbeat_period_s"]
-    assert cluster_problems(ClusterSpec()) == ()
-    (problem,) = cluster_problems(ClusterSpec(log_driver=DriverConfig(options={"tag": "x"})))
+    assert validate_cluster_spec(ClusterSpec()) == ()
+    (problem,) = validate_cluster_spec(ClusterSpec(log_driver=DriverConfig(options={"tag": "x"})))
     assert problem.path == "log_driver.options"
 
 
@@ -329,20 +329,20 @@ def test_plain_text_and_valid_templates_are_accepted(text: str) -> None:
 
 
 def test_template_error_names_unknown_field() -> None:
-    (problem,) = service_problems(with_container(env=("A={{.Names}}",)))
+    (problem,) = validate_service_spec(with_container(env=("A={{.Names}}",)))
     assert ".Names" in problem.reason
     assert ".Node.Hostname" in problem.hint
 
 
 def test_oversized_spec_is_rejected_and_limit_fits_in_message() -> None:
-    (problem,) = service_problems(with_container(env=("A=b", "BIG=" + "x" * SPEC_BYTES_MAX)))
+    (problem,) = validate_service_spec(with_container(env=("A=b", "BIG=" + "x" * SPEC_BYTES_MAX)))
     assert "'web'" in problem.reason
     assert 2 * SPEC_BYTES_MAX < BYTES_MAX
 
 
 @pytest.mark.parametrize("text", ["fe80::1%eth0", "fe80::1%a\nb", "fe80::%x/64"])
 def test_ipv6_address_with_zone_is_rejected(text: str) -> None:
-    assert not is_address(text)
+    assert not is_ip_address(text)
     ingress = IngressConfig(addresses=(text,), proxy_from=(text,))
     ports = (PortConfig(target_port=80, ingress=ingress),)
     found = paths(_replace(GOOD, endpoint=EndpointSpec(ports=ports)))
@@ -359,6 +359,6 @@ def test_unsatisfiable_placement_is_reported_by_cli_but_accepted_by_api() -> Non
         "task.placement.preferences[0].descriptor",
         "task.resources.reservations.generic[0]",
     ]
-    assert [problem.path for problem in service_warnings(spec)] == doubts
-    assert [problem.path for problem in service_errors(spec)] == ["task.placement.constraints[1]"]
-    assert len(service_problems(spec)) == 4
+    assert [problem.path for problem in find_service_warnings(spec)] == doubts
+    assert [problem.path for problem in find_service_errors(spec)] == ["task.placement.constraints[1]"]
+    assert len(validate_service_spec(spec)) == 4

@@ -15,7 +15,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmbus.kit.model.validation.validate import cluster_problems, service_problems
+from swarmbus.kit.model.validation.validate import validate_cluster_spec, validate_service_spec
 
 
 def problems_of(ingress: IngressConfig) -> list[str]:
@@ -24,7 +24,7 @@ def problems_of(ingress: IngressConfig) -> list[str]:
         task=TaskSpec(driver="fake", container=ContainerSpec(image="v1")),
         endpoint=EndpointSpec(ports=(PortConfig(target_port=80, ingress=ingress),)),
     )
-    return [problem.path for problem in service_problems(spec)]
+    return [problem.path for problem in validate_service_spec(spec)]
 
 
 def test_all_ingress_options_together_are_valid() -> None:
@@ -84,4 +84,4 @@ def test_ingress_option_error_reports_field_path(ingress: IngressConfig, path: s
     ],
 )
 def test_acme_directory_and_contact_are_validated(acme: AcmeConfig, paths: list[str]) -> None:
-    assert [problem.path for problem in cluster_problems(ClusterSpec(acme=acme))] == paths
+    assert [problem.path for problem in validate_cluster_spec(ClusterSpec(acme=acme))] == paths

@@ -6,12 +6,12 @@ import pytest
 
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import TaskSpec, VolumeCopy
-from swarmbus.kit.model.storage.volume_backups import copy_problems
+from swarmbus.kit.model.storage.volume_backups import check_volume_copy_settings
 
 
 def error_paths(driver: str, copied: VolumeCopy) -> list[str]:
     problems = Problems()
-    copy_problems(problems, "task", TaskSpec(driver=driver, copies=copied))
+    check_volume_copy_settings(problems, "task", TaskSpec(driver=driver, copies=copied))
     return [problem.path for problem in problems.found]
 
 

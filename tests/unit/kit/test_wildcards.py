@@ -19,14 +19,19 @@ import swarmbus
 from swarmbus.client.parsing import pair
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ConfigId
-from swarmbus.kit.model.languages.value_parsing import duration_s
-from swarmbus.kit.model.languages.wildcards import NameSet, find_slot, matches_parts, matches_wildcards
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s
+from swarmbus.kit.model.languages.wildcards import (
+    NameSet,
+    extract_slot_number,
+    matches_literal_parts,
+    matches_wildcards,
+)
 from swarmbus.kit.model.objects import Config
-from swarmbus.kit.model.security.certificates import certificate_problem
+from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ContainerSpec, Mount, TaskSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, may_mount
-from swarmbus.kit.model.validation.validate import config_problems, relabel_problems
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume
+from swarmbus.kit.model.validation.validate import validate_config_spec, validate_label_update
 from swarmbus.kit.model.workloads.stack_expiry import (
     VOLUMES,
     VOLUMES_MAX,
@@ -54,7 +59,7 @@ SERVER_PACKAGES = (
 def test_wildcards_match_like_fnmatch(pattern: str, name: str) -> None:
     assert matches_wildcards(pattern, name) == fnmatchcase(name, pattern)
     literal = pattern.replace("?", "a")
-    assert matches_parts(literal.split("*"), name) == fnmatchcase(name, literal)
+    assert matches_literal_parts(literal.split("*"), name) == fnmatchcase(name, literal)
 
 
 @given(st.sets(st.text("a.-", min_size=1, max_size=3), min_size=1), st.text("a.- ", max_size=12))
@@ -78,20 +83,20 @@ def test_word_set_replaces_longest_whole_words(words: set[str], text: str) -> No
     ],
 )
 def test_find_slot_uses_one_number_for_all_placeholders(pattern: str, name: str, slot: int | None) -> None:
-    assert find_slot(pattern, "*", name) == slot
+    assert extract_slot_number(pattern, "*", name) == slot
 
 
 def test_stack_expiry_does_not_backtrack_on_many_wildcards() -> None:
     end = StackEnd(stack="site", at=0.0, volumes=(f"node/site_{'*' * 12}x",))
-    assert not end.takes(VolumeKey(engine="", name=f"site_{'1' * 60}"))
-    assert end.takes(VolumeKey(engine="", name=f"site_{'1' * 60}x"))
+    assert not end.includes_volume(VolumeKey(engine="", name=f"site_{'1' * 60}"))
+    assert end.includes_volume(VolumeKey(engine="", name=f"site_{'1' * 60}x"))
 
 
 def test_may_mount_does_not_backtrack_on_many_templates() -> None:
     mount = Mount(type=MountType.VOLUME, source="{{.Task.Slot}}1" * 20 + "x", target="/data")
     task = TaskSpec(driver="fake", container=ContainerSpec(mounts=(mount,)))
-    assert not may_mount(task, VolumeKey(engine="", name="1" * 100))
-    assert may_mount(task, VolumeKey(engine="", name="1" * 100 + "x"))
+    assert not can_mount_volume(task, VolumeKey(engine="", name="1" * 100))
+    assert can_mount_volume(task, VolumeKey(engine="", name="1" * 100 + "x"))
 
 
 @pytest.mark.parametrize(
@@ -100,7 +105,7 @@ def test_may_mount_does_not_backtrack_on_many_templates() -> None:
 def test_stack_expiry_label_is_limited(volumes: tuple[str, ...], expected_count: int) -> None:
     labels = StackEnd(stack="site", at=0.0, volumes=volumes).labels
     spec = ConfigSpec(annotations=Annotations(name=expiry_record_name("site"), labels=labels), data=b"x")
-    for problems in (config_problems(spec), relabel_problems(labels)):
+    for problems in (validate_config_spec(spec), validate_label_update(labels)):
         assert [each.path for each in problems] == [f"annotations.labels.{VOLUMES}"]
     stored = parse_expiry_record(Config(id=ConfigId("c"), spec=spec))
     assert stored is not None
@@ -108,12 +113,12 @@ def test_stack_expiry_label_is_limited(volumes: tuple[str, ...], expected_count:
 
 
 def test_certificate_check_is_linear_in_unclosed_blocks() -> None:
-    assert certificate_problem(b"-----BEGIN A-----\n" * 28_000) == "it contains no certificate"
+    assert find_certificate_problem(b"-----BEGIN A-----\n" * 28_000) == "it contains no certificate"
 
 
 def test_duration_and_pair_parsing_are_linear() -> None:
     with pytest.raises(InvalidArgument, match="is not a duration"):
-        duration_s("1" * 200_000 + "x", "delay")
+        parse_duration_s("1" * 200_000 + "x", "delay")
     assert pair("a" + " " * 500_000 + "b", "label")[1] == ""
 
 

@@ -20,7 +20,7 @@ from swarmbus.kit.messages.overlay import (
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import NetworkAddresses
 from swarmbus.overlay.core.known_networks import KnownNetworks
-from swarmbus.overlay.shell.dns_server import NameServer, _has_capacity, _release
+from swarmbus.overlay.shell.dns_server import NameServer, _is_within_client_quota, _release_client_quota
 
 ME = NodeId("me")
 INNER = OverlayNetwork(
@@ -47,17 +47,17 @@ def resolve(server: NameServer, name: str, client_address: str) -> list[bytes]:
     """Send a query, and return the list that receives immediate and later responses."""
     query = struct.pack("!6H", 7, 0x0100, 1, 0, 0, 0) + dns.pack_name((name,)) + struct.pack("!HH", dns.A, 1)
     responses: list[bytes] = []
-    server.receive(query, client_address, responses.append)
+    server.handle_udp_query(query, client_address, responses.append)
     return responses
 
 
 def test_one_task_cannot_exhaust_dns_capacity() -> None:
     taken: Counter[str] = Counter({"a": 64, "b": 3})
-    assert not _has_capacity(taken, "a", 512)
-    assert _has_capacity(taken, "b", 512)
-    _release(taken, "a")
-    assert _has_capacity(taken, "a", 512)
-    assert not _has_capacity(Counter({"a": 60, "b": 4}), "c", 64), "all capacity is in use"
+    assert not _is_within_client_quota(taken, "a", 512)
+    assert _is_within_client_quota(taken, "b", 512)
+    _release_client_quota(taken, "a")
+    assert _is_within_client_quota(taken, "a", 512)
+    assert not _is_within_client_quota(Counter({"a": 60, "b": 4}), "c", 64), "all capacity is in use"
 
 
 def response_code(server: NameServer, name: str, client_address: str) -> int:
@@ -66,8 +66,10 @@ def response_code(server: NameServer, name: str, client_address: str) -> int:
 
 
 def test_dns_query_waits_for_first_table_from_leader(known: KnownNetworks) -> None:
-    server, joined_only = NameServer(known.task_at, random.Random(1)), KnownNetworks(ME)
-    joined_only.join(JoinNetworks(task_id=TASK.id, networks=(JoinedNetwork(network=INNER, addresses=("10.0.0.10",)),)))
+    server, joined_only = NameServer(known.find_task_by_address, random.Random(1)), KnownNetworks(ME)
+    joined_only.add_local_task(
+        JoinNetworks(task_id=TASK.id, networks=(JoinedNetwork(network=INNER, addresses=("10.0.0.10",)),))
+    )
     early, unknown_client = resolve(server, "web", "10.0.0.10"), resolve(server, "web", "10.0.0.77")
     server.apply(joined_only.names())
     assert not early, "the query must wait, because only the querying task is known"
@@ -79,18 +81,18 @@ def test_dns_query_waits_for_first_table_from_leader(known: KnownNetworks) -> No
 
 
 def test_external_names_are_not_forwarded_for_internal_networks(known: KnownNetworks) -> None:
-    server = NameServer(known.task_at, random.Random(1))
+    server = NameServer(known.find_task_by_address, random.Random(1))
     server.apply(known.names())
     assert response_code(server, "example", "10.0.0.10") == dns.NXDOMAIN
 
 
 def test_agent_task_info_takes_precedence_over_leader_table(known: KnownNetworks) -> None:
-    client = known.task_at("10.0.0.10")
+    client = known.find_task_by_address("10.0.0.10")
     assert client is not None
     assert (client.task_id, client.name_servers) == (TASK.id, ())
     joined = JoinNetworks(
         task_id=TASK.id, networks=(JoinedNetwork(network=INNER, addresses=("10.0.0.10",)),), name_servers=("192.0.2.1",)
     )
-    known.join(joined)
-    assert known.task_at("10.0.0.10") == joined
-    assert known.task_at("10.0.0.11") is None
+    known.add_local_task(joined)
+    assert known.find_task_by_address("10.0.0.10") == joined
+    assert known.find_task_by_address("10.0.0.11") is None

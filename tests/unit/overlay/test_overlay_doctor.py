@@ -7,14 +7,14 @@ import subprocess
 
 import pytest
 
-from swarmbus.cli.doctor.findings import Level
+from swarmbus.cli.doctor.findings import FindingSeverity
 from swarmbus.cli.doctor.firewall import blocked_forwarding_findings
 from swarmbus.cli.doctor.overlay import (
     PEER_TIMEOUT_S,
-    peer_findings,
-    status_findings,
-    support_findings,
-    unreachable_task_finding,
+    build_unreachable_task_finding,
+    check_overlay_status,
+    check_overlay_support,
+    check_peer_connectivity,
 )
 from swarmbus.cli.doctor.ping import ping
 from swarmbus.kit.messages.overlay import OverlayPeer, OverlayStatus
@@ -41,10 +41,10 @@ table inet harmless {
 
 
 def test_missing_overlay_requirement_is_reported_with_remedy() -> None:
-    found = next(support_findings("overlay networks need the commands nft: install nftables"))
-    assert (found.level, found.mend) == (Level.WARNING, "install nftables")
-    assert next(support_findings("overlay networks need a node that runs as root")).level is Level.FINE
-    assert next(support_findings("")).level is Level.FINE
+    found = next(check_overlay_support("overlay networks need the commands nft: install nftables"))
+    assert (found.level, found.mend) == (FindingSeverity.WARNING, "install nftables")
+    assert next(check_overlay_support("overlay networks need a node that runs as root")).level is FindingSeverity.FINE
+    assert next(check_overlay_support("")).level is FindingSeverity.FINE
 
 
 def test_silent_overlay_peer_is_reported_with_its_port() -> None:
@@ -53,24 +53,28 @@ def test_silent_overlay_peer_is_reported_with_its_port() -> None:
         OverlayPeer(addr="10.0.0.2", port=4245, heard_at=NOW - PEER_TIMEOUT_S - 1),
         OverlayPeer(addr="10.0.0.3", port=4246),
     )
-    found = list(peer_findings(peers, NOW))
-    assert [each.level for each in found] == [Level.WARNING, Level.WARNING, Level.FINE]
+    found = list(check_peer_connectivity(peers, NOW))
+    assert [each.level for each in found] == [FindingSeverity.WARNING, FindingSeverity.WARNING, FindingSeverity.FINE]
     assert "10.0.0.3" in found[1].what
     assert "port 4246" in found[1].mend
     assert "1 of 3" in found[2].what
 
 
 def test_userspace_tunnel_and_overlay_problems_are_reported() -> None:
-    levels = [each.level for each in status_findings(OverlayStatus(epoch=1, carrier="wireguard-go", problem="no nft"))]
-    assert levels[:2] == [Level.PROBLEM, Level.WARNING]
-    assert any("not encrypted" in each.what for each in status_findings(OverlayStatus(epoch=1, carrier="vxlan")))
-    first = next(status_findings(OverlayStatus(epoch=1, carrier="wireguard", networks=("back",), tasks=3, nodes=2)))
-    assert (first.level, first.what) == (Level.FINE, "attached to back: 3 tasks, 2 other nodes")
+    levels = [
+        each.level for each in check_overlay_status(OverlayStatus(epoch=1, carrier="wireguard-go", problem="no nft"))
+    ]
+    assert levels[:2] == [FindingSeverity.PROBLEM, FindingSeverity.WARNING]
+    assert any("not encrypted" in each.what for each in check_overlay_status(OverlayStatus(epoch=1, carrier="vxlan")))
+    first = next(
+        check_overlay_status(OverlayStatus(epoch=1, carrier="wireguard", networks=("back",), tasks=3, nodes=2))
+    )
+    assert (first.level, first.what) == (FindingSeverity.FINE, "attached to back: 3 tasks, 2 other nodes")
 
 
 def test_remedy_mentions_bridge_netfilter_when_it_is_enabled() -> None:
-    assert "bridge-nf-call-iptables" in unreachable_task_finding("10.0.0.1", is_bridged=True).mend
-    assert "bridge-nf-call-iptables" not in unreachable_task_finding("10.0.0.1", is_bridged=False).mend
+    assert "bridge-nf-call-iptables" in build_unreachable_task_finding("10.0.0.1", is_bridged=True).mend
+    assert "bridge-nf-call-iptables" not in build_unreachable_task_finding("10.0.0.1", is_bridged=False).mend
 
 
 @pytest.mark.netns

@@ -22,14 +22,14 @@ from swarmbus.kit.model.objects import NetworkAddresses
 from swarmbus.overlay.core.forwarded_ports import ForwardedPort
 from swarmbus.overlay.core.kernel_state import (
     TUNNEL,
-    Change,
     KernelState,
-    change,
-    is_remote,
-    port_of,
-    unencrypted_route,
+    KernelStateDiff,
+    diff_kernel_states,
+    format_unencrypted_route,
+    is_remote_route,
+    network_device_name,
 )
-from swarmbus.overlay.core.known_networks import KnownNetworks, without_removals
+from swarmbus.overlay.core.known_networks import KnownNetworks, merge_without_removals
 
 ME, NEAR, FAR = NodeId("me"), NodeId("near"), NodeId("far")
 NAMESPACE_ADDRESSES = {ME: "240.0.0.1", NEAR: "240.0.0.2", FAR: "240.0.0.3"}
@@ -114,7 +114,7 @@ class DryKernel:
         found: dict[str, object] = {}
         for address, device in self.routes.items():
             key = self.allowed.get(address)
-            if not is_remote(device):
+            if not is_remote_route(device):
                 found[address] = device
             elif device != TUNNEL:
                 assert self.is_open, "the route uses a device that isn't open"
@@ -123,8 +123,8 @@ class DryKernel:
                 found[address] = (key, self.ends[key])
         return found
 
-    def apply(self, step: Change, unchanged: dict[str, object], namespace_address: str) -> None:
-        for part in fields(Change):
+    def apply(self, step: KernelStateDiff, unchanged: dict[str, object], namespace_address: str) -> None:
+        for part in fields(KernelStateDiff):
             self._do(part.name, getattr(step, part.name))
             self.current_namespace_address = namespace_address
             now = self.reached()
@@ -152,13 +152,13 @@ class DryKernel:
                 collections.pop(getattr(each, "id", each), None)
             # Removing a peer removes its allowed addresses, and removing a network removes its device.
             self.allowed = {each: key for each, key in self.allowed.items() if key in self.ends}
-            ports = {port_of(each.id) for each in value} if name == "gone_networks" else set()
+            ports = {network_device_name(each.id) for each in value} if name == "gone_networks" else set()
             assert not ports & set(self.routes.values())
 
     def kernel_state(self) -> KernelState:
         # The tunnel retains allowed addresses that have no route. Nothing is sent to them, and their packets are
         # rejected.
-        allowed = {each: key for each, key in self.allowed.items() if is_remote(self.routes.get(each, ""))}
+        allowed = {each: key for each, key in self.allowed.items() if is_remote_route(self.routes.get(each, ""))}
         return KernelState(
             networks=self.networks,
             routes=self.routes,
@@ -189,7 +189,7 @@ class RandomCluster:
                 self._start_task,
                 self._start_task,
                 self._stop_task,
-                self.known.leader_changed,
+                self.known.on_leader_changed,
                 self._join,
                 self._leave,
                 self._apply_leader_table,
@@ -212,11 +212,11 @@ class RandomCluster:
     def _join(self) -> None:
         for each in self.tasks.values():
             if each.node_id == ME:
-                self.known.join(joined(each), {each.networks[0].addresses[0]: f"veth{each.id}"})
+                self.known.add_local_task(joined(each), {each.networks[0].addresses[0]: f"veth{each.id}"})
 
     def _leave(self) -> None:
         for each in set(self.known.joined) - set(self.tasks):
-            self.known.leave(each)
+            self.known.remove_local_task(each)
 
     def _apply_leader_table(self) -> None:
         """Apply a table from the leader. A node may have a new key, and some nodes may not have registered yet."""
@@ -245,18 +245,18 @@ def test_kernel_state_converges_without_interrupting_unchanged_tasks(seed: int) 
     cluster, held = RandomCluster(seed), KernelState()
     for _ in range(50):
         cluster.step()
-        wanted = cluster.known.wanted(held)
+        wanted = cluster.known.compute_desired_kernel_state(held)
         if cluster.known.epoch < 0:
-            wanted = without_removals(wanted, held)
+            wanted = merge_without_removals(wanted, held)
         kernel = DryKernel(held)
         before, after = kernel.reached(), DryKernel(wanted).reached()
         unchanged = {each: how for each, how in before.items() if after.get(each) == how}
-        step = change(held, wanted)
+        step = diff_kernel_states(held, wanted)
         kernel.apply(step, unchanged, wanted.namespace_address)
         assert kernel.kernel_state() == wanted
         kernel.apply(step, unchanged, wanted.namespace_address)
         assert kernel.kernel_state() == wanted, "applying a change twice must be harmless"
-        assert not change(wanted, wanted)
+        assert not diff_kernel_states(wanted, wanted)
         held = wanted
 
 
@@ -264,7 +264,7 @@ def test_virtual_ip_excludes_unreachable_tasks() -> None:
     near, unknown = task("t1", NEAR, 11, 0), task("t2", FAR, 12, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, node(NEAR), near, unknown, service("web", 2, near, unknown)))
-    assert known.wanted(KernelState()).balanced == {"10.0.0.2": ("10.0.0.11",)}
+    assert known.compute_desired_kernel_state(KernelState()).balanced == {"10.0.0.2": ("10.0.0.11",)}
 
 
 def test_routes_survive_new_leader_that_lacks_node_info() -> None:
@@ -273,22 +273,22 @@ def test_routes_survive_new_leader_that_lacks_node_info() -> None:
     known = KnownNetworks(ME)
     rows = (*NETWORKS, mine, far, service("web", 2, far))
     known.apply(table(*rows, node(ME), node(FAR)))
-    held = known.wanted(KernelState())
+    held = known.compute_desired_kernel_state(KernelState())
     assert held.routes["10.0.0.12"] == TUNNEL
-    known.leader_changed()
+    known.on_leader_changed()
     known.apply(table(*rows, fresh, node(ME)))
-    wanted = known.wanted(held)
+    wanted = known.compute_desired_kernel_state(held)
     assert (wanted.ends, wanted.balanced) == (held.ends, held.balanced)
     assert wanted.allowed["10.0.0.13"] == node(FAR).public_key, (
         "a node's new tasks must use the same route as its other tasks"
     )
 
     reborn = KnownNetworks(ME)
-    assert without_removals(reborn.wanted(held), held) == held, (
+    assert merge_without_removals(reborn.compute_desired_kernel_state(held), held) == held, (
         "a restarted process must keep the state before any update arrives"
     )
     reborn.apply(table(*rows, node(ME)))
-    wanted = reborn.wanted(replace_networks(held))
+    wanted = reborn.compute_desired_kernel_state(replace_networks(held))
     assert (wanted.ends, wanted.routes) == (held.ends, held.routes), "a restarted process must read the kernel state"
 
 
@@ -303,9 +303,9 @@ def test_tasks_follow_node_when_its_key_changes() -> None:
     far = task("t1", FAR, 12, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, node(FAR), far))
-    held = known.wanted(KernelState())
+    held = known.compute_desired_kernel_state(KernelState())
     known.apply(table(node(FAR, key=1), full=False, epoch=2))
-    step = change(held, known.wanted(held))
+    step = diff_kernel_states(held, known.compute_desired_kernel_state(held))
     assert step.allowed == {"10.0.0.12": node(FAR, key=1).public_key}
     assert step.gone_ends == (node(FAR).public_key,)
 
@@ -314,24 +314,28 @@ def test_local_task_keeps_route_until_agent_reports_it() -> None:
     mine = task("t1", ME, 10, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, mine))
-    assert known.wanted(KernelState()).routes == {"10.0.0.10": port_of(NETWORKS[0].id)}
+    assert known.compute_desired_kernel_state(KernelState()).routes == {
+        "10.0.0.10": network_device_name(NETWORKS[0].id)
+    }
     alone = KernelState(routes={"10.0.0.10": "t1device"})
-    assert known.wanted(alone).routes == alone.routes, "the task must keep the route to its own device"
+    assert known.compute_desired_kernel_state(alone).routes == alone.routes, (
+        "the task must keep the route to its own device"
+    )
 
 
 def test_task_reported_by_agent_is_routed_without_leader() -> None:
     mine = task("t1", ME, 10, 0)
     known = KnownNetworks(ME)
-    known.join(joined(mine))
-    wanted = known.wanted(KernelState())
-    assert wanted.routes == {"10.0.0.10": port_of(NETWORKS[0].id)}
+    known.add_local_task(joined(mine))
+    wanted = known.compute_desired_kernel_state(KernelState())
+    assert wanted.routes == {"10.0.0.10": network_device_name(NETWORKS[0].id)}
     assert set(wanted.networks) == {NETWORKS[0].id}
     assert not known.has_task_in_table(mine.id)
     known.apply(table(*NETWORKS, mine))
     assert known.has_task_in_table(mine.id)
     known.apply(table(removed=(mine.id,), full=False, epoch=2))
     assert known.has_tasks, "the task must remain until the agent removes it too"
-    known.leave(mine.id)
+    known.remove_local_task(mine.id)
     assert not known.has_tasks
 
 
@@ -339,12 +343,15 @@ def test_udp_flows_are_redirected_when_backends_change() -> None:
     one, other = task("t1", NEAR, 11, 0), task("t2", NEAR, 12, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, node(NEAR), node(FAR), one, other, service("web", 2, one, other), service("db", 3)))
-    held = known.wanted(KernelState())
+    held = known.compute_desired_kernel_state(KernelState())
     rows = (*NETWORKS, node(NEAR), node(FAR), one, service("web", 2, one))
     known.apply(table(*rows, service("db", 3, one)))
-    assert set(change(held, known.wanted(held)).redirected) == {"10.0.0.12", "10.0.0.3"}
+    assert set(diff_kernel_states(held, known.compute_desired_kernel_state(held)).redirected) == {
+        "10.0.0.12",
+        "10.0.0.3",
+    }
     known.apply(table(*rows, replace(other, node_id=FAR), service("db", 3)))
-    assert change(held, known.wanted(held)).redirected == ("10.0.0.12",)
+    assert diff_kernel_states(held, known.compute_desired_kernel_state(held)).redirected == ("10.0.0.12",)
 
 
 def test_unencrypted_path_is_used_only_when_both_nodes_accept_it() -> None:
@@ -352,33 +359,33 @@ def test_unencrypted_path_is_used_only_when_both_nodes_accept_it() -> None:
     rows = (near, far, service("web", 2, near, far))
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, node(ME), node(NEAR), node(FAR), *rows))
-    held = known.wanted(KernelState())
+    held = known.compute_desired_kernel_state(KernelState())
     plain = tuple(replace(each, encrypted=False) for each in NETWORKS)
     known.apply(table(*plain, node(ME), node(NEAR, plain_port=4246), node(FAR), *rows))
-    step = change(held, held := known.wanted(held))
+    step = diff_kernel_states(held, held := known.compute_desired_kernel_state(held))
     assert (step.opens, step.routes) == (True, {}), "the node must accept unencrypted packets before advertising that"
     known.apply(table(*plain, node(ME, plain_port=4246), node(NEAR, plain_port=4246), node(FAR), *rows))
-    step = change(held, held := known.wanted(held))
-    assert step.routes == {"10.0.0.11": unencrypted_route("addr-near")}, (
+    step = diff_kernel_states(held, held := known.compute_desired_kernel_state(held))
+    assert step.routes == {"10.0.0.11": format_unencrypted_route("addr-near")}, (
         "the route to a node with an older release must stay encrypted"
     )
     assert not step.redirected, "UDP clients must stay with their task"
     reborn = KnownNetworks(ME)
-    assert without_removals(reborn.wanted(held), held) == held
+    assert merge_without_removals(reborn.compute_desired_kernel_state(held), held) == held
     known.apply(table(*NETWORKS, node(ME), node(NEAR), node(FAR), *rows))
-    step = change(held, known.wanted(held))
+    step = diff_kernel_states(held, known.compute_desired_kernel_state(held))
     assert (step.closes, step.routes) == (True, {"10.0.0.11": TUNNEL})
 
 
 def test_reallocated_address_waits_for_its_new_interface() -> None:
     old, new = task("t1", ME, 10, 0), task("t2", ME, 10, 0)
     known = KnownNetworks(ME)
-    known.join(joined(old), {"10.0.0.10": "veth1"})
-    assert known.wanted(KernelState()).ports == {"10.0.0.10": "veth1"}
-    known.join(joined(new))
-    assert known.wanted(KernelState()).ports == {}
-    known.join(joined(new), {"10.0.0.10": "veth2"})
-    assert known.wanted(KernelState()).ports == {"10.0.0.10": "veth2"}
+    known.add_local_task(joined(old), {"10.0.0.10": "veth1"})
+    assert known.compute_desired_kernel_state(KernelState()).ports == {"10.0.0.10": "veth1"}
+    known.add_local_task(joined(new))
+    assert known.compute_desired_kernel_state(KernelState()).ports == {}
+    known.add_local_task(joined(new), {"10.0.0.10": "veth2"})
+    assert known.compute_desired_kernel_state(KernelState()).ports == {"10.0.0.10": "veth2"}
 
 
 def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
@@ -394,7 +401,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
             ),
         )
     )
-    held = known.wanted(KernelState())
+    held = known.compute_desired_kernel_state(KernelState())
     assert held.forwarded_ports == {2000: ForwardedPort(address="10.0.0.11", port=80, router="10.0.0.254")}
     assert {
         address: held.routes[address] for address in (NAMESPACE_ADDRESSES[NEAR], NAMESPACE_ADDRESSES[FAR])
@@ -403,7 +410,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
     )
     assert held.allowed[NAMESPACE_ADDRESSES[NEAR]] == node(NEAR).public_key
 
-    known.leader_changed()
+    known.on_leader_changed()
     known.apply(
         table(
             *rows,
@@ -411,7 +418,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
             node(FAR, namespace_address=NAMESPACE_ADDRESSES[FAR]),
         )
     )
-    assert known.wanted(held) == held, "routes must be kept until nodes report to the new leader"
+    assert known.compute_desired_kernel_state(held) == held, "routes must be kept until nodes report to the new leader"
     known.apply(
         table(
             *rows,
@@ -419,9 +426,9 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
             node(FAR, namespace_address=NAMESPACE_ADDRESSES[FAR]),
         )
     )
-    wanted = known.wanted(held)
+    wanted = known.compute_desired_kernel_state(held)
     assert NAMESPACE_ADDRESSES[NEAR] not in wanted.routes, "a removed node must have no route"
-    assert not change(held, wanted).gone_networks
+    assert not diff_kernel_states(held, wanted).gone_networks
 
 
 def test_colliding_namespace_addresses_are_not_routed() -> None:
@@ -432,7 +439,7 @@ def test_colliding_namespace_addresses_are_not_routed() -> None:
         node(FAR, namespace_address=NAMESPACE_ADDRESSES[NEAR]),
     )
     known.apply(table(*NETWORKS, mine, other, node(ME, namespace_address=NAMESPACE_ADDRESSES[ME]), *both))
-    wanted = known.wanted(KernelState())
+    wanted = known.compute_desired_kernel_state(KernelState())
     assert NAMESPACE_ADDRESSES[NEAR] not in wanted.routes
     assert not wanted.forwarded_ports, "a port that two tasks claim must not be forwarded"
     taken = OverlayNetwork(id=NetworkId("taken"), subnets=(replace(NETWORKS[0].subnets[0], subnet="240.0.0.0/24"),))
@@ -445,7 +452,7 @@ def test_colliding_namespace_addresses_are_not_routed() -> None:
             node(FAR, namespace_address=NAMESPACE_ADDRESSES[FAR]),
         )
     )
-    wanted = known.wanted(KernelState())
+    wanted = known.compute_desired_kernel_state(KernelState())
     assert (wanted.namespace_address, wanted.forwarded_ports) == ("", {})
     assert NAMESPACE_ADDRESSES[FAR] not in wanted.routes
 
@@ -458,10 +465,12 @@ def test_gateway_traffic_stays_encrypted_when_task_networks_are_not() -> None:
         for name, namespace_address in NAMESPACE_ADDRESSES.items()
     ]
     known.apply(table(*NETWORKS, far, *(replace(each, is_room_plain=False) for each in nodes)))
-    routes = known.wanted(KernelState()).routes
-    assert (routes["10.0.0.11"], routes[NAMESPACE_ADDRESSES[FAR]]) == (unencrypted_route("addr-far"), TUNNEL)
+    routes = known.compute_desired_kernel_state(KernelState()).routes
+    assert (routes["10.0.0.11"], routes[NAMESPACE_ADDRESSES[FAR]]) == (format_unencrypted_route("addr-far"), TUNNEL)
     known.apply(table(*NETWORKS, far, *nodes))
-    assert known.wanted(KernelState()).routes[NAMESPACE_ADDRESSES[FAR]] == unencrypted_route("addr-far")
+    assert known.compute_desired_kernel_state(KernelState()).routes[
+        NAMESPACE_ADDRESSES[FAR]
+    ] == format_unencrypted_route("addr-far")
 
 
 def test_doctor_peers_include_only_nodes_with_tasks() -> None:
@@ -476,4 +485,4 @@ def test_doctor_peers_include_only_nodes_with_tasks() -> None:
             ),
         )
     )
-    assert known.peer_keys() == {node(FAR).public_key}
+    assert known.get_peer_public_keys() == {node(FAR).public_key}

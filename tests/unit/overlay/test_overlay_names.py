@@ -9,7 +9,7 @@ from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayService, OverlayTask, SubnetPlan
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import NetworkAddresses
-from swarmbus.overlay.core.dns_records import Names, may_be_cluster_name
+from swarmbus.overlay.core.dns_records import ClusterDnsRecords, may_be_cluster_name
 
 BACK, FRONT = NetworkId("back"), NetworkId("front")
 NETWORKS = {
@@ -64,7 +64,7 @@ SERVICES = (
     service(FRONT, ("web",), (), "t1"),
     service(FRONT, ("empty",), ()),
 )
-NAMES = Names(NETWORKS, {each.id: each for each in TASKS}, SERVICES, {TaskId("t1"): ("c0ffee",)})
+NAMES = ClusterDnsRecords(NETWORKS, {each.id: each for each in TASKS}, SERVICES, {TaskId("t1"): ("c0ffee",)})
 
 
 def resolve(name: str, kind: int = dns.A, on: tuple[NetworkId, ...] = (BACK,)) -> tuple[int, set[str]] | None:
@@ -72,7 +72,7 @@ def resolve(name: str, kind: int = dns.A, on: tuple[NetworkId, ...] = (BACK,)) -
     query = (
         struct.pack("!6H", 7, 0x0100, 1, 0, 0, 0) + dns.pack_name(tuple(name.split("."))) + struct.pack("!HH", kind, 1)
     )
-    response = NAMES.resolve(dns.parse(query), on, lambda _: None, is_stream=False)
+    response = NAMES.resolve(dns.parse_query(query), on, lambda _: None, is_stream=False)
     if response is None:
         return None
     offset, found = len(query), set()

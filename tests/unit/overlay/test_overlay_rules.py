@@ -55,16 +55,16 @@ def ruleset(space: tuple[str, ...]) -> str:
 
 @pytest.mark.system
 def test_overlay_namespace_rules_reload_and_remove_individually(space: tuple[str, ...]) -> None:
-    load(space, nftables_rules.namespace_rules("tunnel", "plain"), "-c")
-    load(space, nftables_rules.namespace_rules("tunnel", "plain"))
+    load(space, nftables_rules.build_namespace_rules("tunnel", "plain"), "-c")
+    load(space, nftables_rules.build_namespace_rules("tunnel", "plain"))
     empty = ruleset(space)
     balanced = {"10.0.5.2": ("10.0.5.10", "10.0.5.11"), "10.0.5.3": (), "fd05::2": ("fd05::10",)}
     script = "\n".join(
         (
-            nftables_rules.namespace_rules("tunnel", "plain"),
-            nftables_rules.network_rules(NETWORKS),
+            nftables_rules.build_namespace_rules("tunnel", "plain"),
+            nftables_rules.build_network_rules(NETWORKS),
             nftables_rules.local_task_rules(("10.0.5.10", "fd05::10")),
-            nftables_rules.balance_rules(balanced, ("10.0.5.9",)),
+            nftables_rules.build_load_balancing_rules(balanced, ("10.0.5.9",)),
         )
     )
     load(space, script)
@@ -75,9 +75,9 @@ def test_overlay_namespace_rules_reload_and_remove_individually(space: tuple[str
         space,
         "\n".join(
             (
-                nftables_rules.network_rules(()),
+                nftables_rules.build_network_rules(()),
                 nftables_rules.local_task_rules(()),
-                nftables_rules.balance_rules({}, balanced),
+                nftables_rules.build_load_balancing_rules({}, balanced),
             )
         ),
     )
@@ -87,19 +87,21 @@ def test_overlay_namespace_rules_reload_and_remove_individually(space: tuple[str
 @pytest.mark.system
 def test_host_rules_reload_and_remove_individually(space: tuple[str, ...]) -> None:
     for network in NETWORKS:
-        script = nftables_rules.node_rules("swarmbus_n", network, "bridge", "plug")
+        script = nftables_rules.build_bridge_rules("swarmbus_n", network, "bridge", "plug")
         load(space, script, "-c")
         load(space, script)
         load(space, script)
         load(
             space,
-            nftables_rules.port_rules("swarmbus_n", {"10.0.5.10": "veth1", "10.0.5.11": "veth2", "fd05::10": "veth1"}),
+            nftables_rules.build_port_binding_rules(
+                "swarmbus_n", {"10.0.5.10": "veth1", "10.0.5.11": "veth2", "fd05::10": "veth1"}
+            ),
         )
-        load(space, nftables_rules.port_rules("swarmbus_n", {}))
-        assert f"chain {nftables_rules.port_of(network.id)} " in ruleset(space)
+        load(space, nftables_rules.build_port_binding_rules("swarmbus_n", {}))
+        assert f"chain {nftables_rules.network_device_name(network.id)} " in ruleset(space)
         assert ("reject" in ruleset(space)) is network.internal, (
             "traffic that leaves an internal network must be rejected immediately"
         )
-        load(space, nftables_rules.remove_node_rules("swarmbus_n", network))
-        load(space, nftables_rules.remove_node_rules("swarmbus_n", network))
-        assert f"chain {nftables_rules.port_of(network.id)} " not in ruleset(space)
+        load(space, nftables_rules.build_bridge_cleanup_rules("swarmbus_n", network))
+        load(space, nftables_rules.build_bridge_cleanup_rules("swarmbus_n", network))
+        assert f"chain {nftables_rules.network_device_name(network.id)} " not in ruleset(space)

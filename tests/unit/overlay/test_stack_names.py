@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.specs import stored_spec
+from swarmbus.dispatcher.core.specs import get_unstored_spec_version
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinNetworks
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
@@ -26,7 +26,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Op, Transaction, create
 from swarmbus.overlay.core.known_networks import KnownNetworks
 from swarmbus.overlay.shell.dns_server import NameServer
@@ -68,21 +68,21 @@ class Cluster:
             status=TaskStatus(state=TaskState.RUNNING),
             networks=tuple(NetworkAddresses(network_id=NetworkId(k), addresses=(v,)) for k, v in addresses.items()),
         )
-        self._ops += map(create, (service, stored_spec(State(), service), task))
+        self._ops += map(create, (service, get_unstored_spec_version(StoreState(), service), task))
         self._services |= dict.fromkeys(addresses.values(), name)
 
     def resolve(self, client: str, name: str) -> set[str]:
         """Return the services whose addresses a service's task receives for a name."""
-        state = State()
+        state = StoreState()
         state.apply(Transaction(client="test", sequence=1, at=1.0, ops=tuple(self._ops)))
         known = KnownNetworks(NODE)
-        known.apply(OverlayTableBuilder(state).full(frozenset(map(NetworkId, NETWORKS))))
-        server = NameServer(known.task_at, random.Random(1))
+        known.apply(OverlayTableBuilder(state).build_full_table(frozenset(map(NetworkId, NETWORKS))))
+        server = NameServer(known.find_task_by_address, random.Random(1))
         server.apply(known.names())
         query = struct.pack("!6H", 7, 0x0100, 1, 0, 0, 0) + dns.pack_name(tuple(name.split("."))) + b"\0\1\0\1"
         responses: list[bytes] = []
         source = next(address for address, service in self._services.items() if service == client)
-        server.receive(query, source, responses.append)
+        server.handle_udp_query(query, source, responses.append)
         (response,) = responses
         starts = (len(query) + 16 * index + 12 for index in range(struct.unpack_from("!H", response, 6)[0]))
         return {self._services[str(ip_address(response[start : start + 4]))] for start in starts}
@@ -150,7 +150,9 @@ def test_task_cannot_choose_host_loopback_as_dns_server(local: str, tmp_path: Pa
 
     def servers(*chosen: str) -> tuple[str, ...]:
         task = JoinNetworks(task_id=TaskId("t"), networks=(), name_servers=chosen)
-        return NameServer(lambda _: task, random.Random(1), resolv_conf=tmp_path / "resolv.conf")._servers("10.0.0.2")
+        return NameServer(lambda _: task, random.Random(1), resolv_conf=tmp_path / "resolv.conf")._get_upstream_servers(
+            "10.0.0.2"
+        )
 
     assert servers(local, "192.0.2.1") == ("192.0.2.1",)
     assert servers(local) == ("192.0.2.53",)

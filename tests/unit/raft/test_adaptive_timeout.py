@@ -27,16 +27,16 @@ STEP_S = 0.01
 def test_adaptive_timeout_is_twice_observed_delay_within_limits(delays_s: tuple[float, ...], factor: float) -> None:
     timeout = AdaptiveTimeout(0.25)
     for delay_s in delays_s:
-        timeout.note(delay_s, 1.0)
+        timeout.record_scheduling_delay(delay_s, 1.0)
     assert timeout.factor == factor
 
 
 def test_adaptive_timeout_decays_when_host_becomes_idle() -> None:
     timeout = AdaptiveTimeout(0.25)
-    timeout.note(0.9, 0.0)
+    timeout.record_scheduling_delay(0.9, 0.0)
     factors = []
     for second in range(int(3 * DECAY_AFTER_S)):
-        timeout.note(0.06, float(second))
+        timeout.record_scheduling_delay(0.06, float(second))
         factors.append(timeout.factor)
     assert [factors[0], factors[int(DECAY_AFTER_S)], factors[-1]] == [4.0, 2.0, 1.0]
 
@@ -61,7 +61,7 @@ class BusyHost:
                 if until > now:
                     continue
                 if self.asleep.pop(name, None):
-                    member.note_delay(now - since)
+                    member.record_scheduling_delay(now - since)
                 elif self.rng.random() < 0.01:
                     self.asleep[name] = (now, now + self.rng.uniform(0.05, 0.6))
                     continue

@@ -8,16 +8,16 @@ from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Config, Node, Object, Secret, Service, Task
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.audit import BLOCK_BYTES, blocks_of
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.transaction import ANY_VERSION, Op, Transaction, create, remove, update
+from swarmbus.kit.state.audit import BLOCK_BYTES, pack_records_into_blocks
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.transaction import ANY_VERSION, Op, Transaction, build_remove_op, build_update_op, create
 from swarmbus.raft.core.audit_log import LOOSE_MAX, AuditLog, FrozenAuditLog
 from swarmbus.raft.core.commands import encode_transactions
 from swarmbus.raft.core.entries import Entry
-from swarmbus.raft.core.members import Configuration
-from swarmbus.raft.core.snapshot import Assembly, Head, encode_parts
-from swarmbus.raft.core.state_machine import Machine
-from swarmbus.raft.shell.audit import packed, whole
+from swarmbus.raft.core.members import MembershipConfiguration
+from swarmbus.raft.core.snapshot import Head, SnapshotAssembler, encode_parts
+from swarmbus.raft.core.state_machine import ReplicatedStateMachine
+from swarmbus.raft.shell.audit import compress_audit_records, iter_all_audit_blocks
 
 WEB = Service(id=ServiceId("s1"), spec=ServiceSpec(annotations=Annotations(name="Web")))
 
@@ -25,8 +25,8 @@ WEB = Service(id=ServiceId("s1"), spec=ServiceSpec(annotations=Annotations(name=
 class Member:
     """A state machine that applies one transaction per entry."""
 
-    def __init__(self, machine: Machine | None = None) -> None:
-        self.machine = machine or Machine()
+    def __init__(self, machine: ReplicatedStateMachine | None = None) -> None:
+        self.machine = machine or ReplicatedStateMachine()
 
     def do(self, *ops: Op, actor: str = "user ann", cause: str = "control.x") -> None:
         index = self.machine.applied_index + 1
@@ -34,13 +34,15 @@ class Member:
         self.machine.apply(Entry(encode_transactions([transaction]), index, 1))
 
     def stored(self, obj: Object) -> Object:
-        found = next(held for table in self.machine.state.freeze().tables for held in table[1] if held.id == obj.id)
+        found = next(
+            held for table in self.machine.state.take_snapshot().tables for held in table[1] if held.id == obj.id
+        )
         assert found is not None
         return found
 
-    def audit(self) -> list[tuple[int, str, Event]]:
+    def audit(self) -> list[tuple[int, str, ObjectChangeEvent]]:
         """Return every audit event as (version, actor, event)."""
-        blocks = tuple(whole(self.machine.audit_log.freeze()))
+        blocks = tuple(iter_all_audit_blocks(self.machine.audit_log.freeze()))
         records = [record for block in blocks for record in block.records()]
         return [(version, origin.actor, event) for version, origin, events in records for event in events]
 
@@ -53,9 +55,9 @@ def with_label(service: Object, value: str) -> Service:
 def member_with_history() -> Member:
     member = Member()
     member.do(create(WEB), actor="user ann")
-    member.do(update(with_label(WEB, "1"), base=ANY_VERSION), actor="user bob")
-    member.do(update(with_label(WEB, "2"), base=ANY_VERSION), actor="user ann")
-    member.do(remove(member.stored(WEB)), actor="user bob")
+    member.do(build_update_op(with_label(WEB, "1"), base=ANY_VERSION), actor="user bob")
+    member.do(build_update_op(with_label(WEB, "2"), base=ANY_VERSION), actor="user ann")
+    member.do(build_remove_op(member.stored(WEB)), actor="user bob")
     return member
 
 
@@ -80,7 +82,7 @@ def test_audit_log_does_not_retain_config_data() -> None:
     member = Member()
     config = Config(id=ConfigId("c1"), spec=ConfigSpec(annotations=Annotations(name="large"), data=b"x" * 1000))
     member.do(create(config))
-    member.do(remove(member.stored(config)))
+    member.do(build_remove_op(member.stored(config)))
     loose = member.machine.audit_log.freeze().loose
     touched = [obj for record in loose for touched in record.touched for obj in touched if obj is not None]
     assert [obj.spec.data for obj in touched if isinstance(obj, Config)] == [b"", b""]
@@ -88,8 +90,8 @@ def test_audit_log_does_not_retain_config_data() -> None:
 
 def test_audit_log_records_net_effect_of_transaction() -> None:
     member = Member()
-    member.do(create(WEB), update(with_label(WEB, "1"), base=ANY_VERSION))
-    member.do(create(Node(id=NodeId("n1"))), remove(Node(id=NodeId("n1")), base=ANY_VERSION))
+    member.do(create(WEB), build_update_op(with_label(WEB, "1"), base=ANY_VERSION))
+    member.do(create(Node(id=NodeId("n1"))), build_remove_op(Node(id=NodeId("n1")), base=ANY_VERSION))
     assert [(version, labels(event.old), labels(event.new)) for version, _, event in member.audit()] == [(1, None, "1")]
 
 
@@ -103,12 +105,12 @@ def test_rejected_transaction_is_not_audited() -> None:
 def test_audit_log_survives_snapshot_and_continues() -> None:
     member = member_with_history()
     machine = member.machine
-    head = Head(machine.applied_index, 1, machine.state.version, Configuration())
-    assembly = Assembly()
-    for payload in encode_parts(head, machine.state.freeze(), whole(machine.audit_log.freeze())):
-        assembly.add(payload)
-    restarted = Machine()
-    restarted.reset_to(head.index, assembly.state, assembly.audit)
+    head = Head(machine.applied_index, 1, machine.state.version, MembershipConfiguration())
+    assembly = SnapshotAssembler()
+    for payload in encode_parts(head, machine.state.take_snapshot(), iter_all_audit_blocks(machine.audit_log.freeze())):
+        assembly.add_payload(payload)
+    restarted = ReplicatedStateMachine()
+    restarted.reset_to_snapshot(head.index, assembly.state, assembly.audit)
     successor = Member(restarted)
     for each in (member, successor):
         each.do(create(Node(id=NodeId("n1"))))
@@ -129,14 +131,14 @@ def test_audit_blocks_are_searchable_by_id_name_service_and_node() -> None:
     member = Member()
     node = Node(id=NodeId("n1"))
     member.do(create(WEB), create(node))
-    (services,) = whole(FrozenAuditLog((), member.machine.audit_log.freeze().loose))
+    (services,) = iter_all_audit_blocks(FrozenAuditLog((), member.machine.audit_log.freeze().loose))
     assert services.may_contain(["web"])
     assert services.may_contain(["nothing", "S1"])
     assert not services.may_contain(["nothing"])
     assert services.may_contain([])
     task = Task(id=TaskId("t1"), service_id=WEB.id, spec_version=0, node_id=node.id, desired_state=TaskState.RUNNING)
     (record,) = member.machine.audit_log.freeze().loose
-    (tasks,) = blocks_of([replace(record, touched=((None, task),))])
+    (tasks,) = pack_records_into_blocks([replace(record, touched=((None, task),))])
     assert tasks.may_contain([WEB.id])
     assert tasks.may_contain([node.id])
 
@@ -144,7 +146,9 @@ def test_audit_blocks_are_searchable_by_id_name_service_and_node() -> None:
 def test_large_transaction_spans_audit_blocks() -> None:
     large = [replace(with_label(WEB, "x" * (BLOCK_BYTES // 2)), id=ServiceId(f"large{n}")) for n in range(5)]
     (record, *_) = member_with_history().machine.audit_log.freeze().loose
-    blocks = tuple(blocks_of([record, replace(record, version=2, touched=tuple((each, None) for each in large))]))
+    blocks = tuple(
+        pack_records_into_blocks([record, replace(record, version=2, touched=tuple((each, None) for each in large))])
+    )
     changes = [
         (version, event.object.id) for block in blocks for version, _, events in block.records() for event in events
     ]
@@ -158,7 +162,7 @@ def test_oldest_audit_blocks_are_evicted_at_size_limit() -> None:
     audit_log = AuditLog(bytes_max=20_000)  # each block has at least 8 KiB for its search filter
     for record in records:
         audit_log.add(record)
-        audit_log.pack((record,), packed((record,)))
+        audit_log.replace_records_with_blocks((record,), compress_audit_records((record,)))
     assert [block.first for block in audit_log.freeze().blocks] == [3, 4]
     assert not audit_log.freeze().loose
 
@@ -169,6 +173,6 @@ def test_audit_compression_is_due_after_many_changes() -> None:
     audit_log = AuditLog()
     for _ in range(LOOSE_MAX - 1):
         audit_log.add(record)
-    assert not audit_log.is_due
+    assert not audit_log.needs_compression
     audit_log.add(record)
-    assert audit_log.is_due
+    assert audit_log.needs_compression

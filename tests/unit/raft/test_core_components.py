@@ -7,32 +7,32 @@ import pytest
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Change, Transaction, create
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import StoredObjectChange, Transaction, create
 from swarmbus.raft.core import frames, records
-from swarmbus.raft.core.entries import NO_OP, Entries, Entry
-from swarmbus.raft.core.members import Configuration
+from swarmbus.raft.core.entries import NO_OP, Entry, InMemoryLog
+from swarmbus.raft.core.members import MembershipConfiguration
 from swarmbus.raft.core.messages import Append
-from swarmbus.raft.core.outbox import SentWindow
+from swarmbus.raft.core.outbox import InflightEntries
 from swarmbus.raft.core.queue import ProposalQueue
 from swarmbus.raft.core.reads import LeaderState, ReadIndex
-from swarmbus.raft.core.repair import repair, resume_at
-from swarmbus.raft.core.snapshot import Assembly, BrokenSnapshot, Head, encode_parts
-from swarmbus.raft.core.watch_buffer import WatchRing
+from swarmbus.raft.core.repair import compute_resume_index, sanitize_append
+from swarmbus.raft.core.snapshot import CorruptSnapshotError, Head, SnapshotAssembler, encode_parts
+from swarmbus.raft.core.watch_buffer import WatchRingBuffer
 from swarmbus.raft.shell.compaction import is_snapshot_worthwhile
 
 ABC = frozenset(map(NodeId, "abc"))
 
 
-def entries(*terms: int, first: int = 1) -> Entries:
-    log = Entries()
+def entries(*terms: int, first: int = 1) -> InMemoryLog:
+    log = InMemoryLog()
     for index, term in enumerate(terms, start=first):
         log.append(Entry(NO_OP, index, term))
     return log
 
 
-def append(log: Entries, prev: int, last: int, *, term: int = 1, commit: int = 0) -> Append:
-    return Append(term, commit, prev, log.term_at(prev) or 0, list(log.between(prev + 1, last)))
+def append(log: InMemoryLog, prev: int, last: int, *, term: int = 1, commit: int = 0) -> Append:
+    return Append(term, commit, prev, log.term_at(prev) or 0, list(log.get_range(prev + 1, last)))
 
 
 # -- entries
@@ -40,38 +40,38 @@ def append(log: Entries, prev: int, last: int, *, term: int = 1, commit: int = 0
 
 def test_entries_track_terms_and_size() -> None:
     log = entries(1, 1, 2, first=5)
-    assert (log.first, log.last, log.last_term, log.bytes) == (5, 7, 2, 3)
+    assert (log.first_index, log.last_index, log.last_term, log.bytes) == (5, 7, 2, 3)
     assert [log.term_at(index) for index in (4, 5, 7, 8)] == [None, 1, 2, None]
     log.drop_before(6)
-    log.cut_from(7)
-    assert (log.first, log.last, log.bytes) == (6, 6, 1)
+    log.truncate_from(7)
+    assert (log.first_index, log.last_index, log.bytes) == (6, 6, 1)
 
 
 def test_last_entry_is_never_dropped() -> None:
     log = entries(1, 1, 1)
     log.drop_before(99)
-    assert (log.first, log.last) == (3, 3)
+    assert (log.first_index, log.last_index) == (3, 3)
 
 
 def test_retained_tail_is_limited_by_count_and_bytes() -> None:
-    log = Entries()
+    log = InMemoryLog()
     for index in range(1, 101):
         log.append(Entry(bytes(100), index, 1))
-    assert log.tail(90, 10, 1 << 20) == 80
-    assert log.tail(90, 50, 1000) == 80
-    assert log.tail(90, 500, 1 << 20) == 1
+    assert log.find_tail_start_index(90, 10, 1 << 20) == 80
+    assert log.find_tail_start_index(90, 50, 1000) == 80
+    assert log.find_tail_start_index(90, 500, 1 << 20) == 1
 
 
 # -- frames
 
 
 def packed(*payloads: bytes) -> bytes:
-    return b"".join(frames.pack(sequence, payload) for sequence, payload in enumerate(payloads))
+    return b"".join(frames.pack_frame(sequence, payload) for sequence, payload in enumerate(payloads))
 
 
 def test_torn_final_frame_is_not_corruption() -> None:
     data = packed(b"one", b"two")
-    scan = frames.scan(data[:-1], 0, 0)
+    scan = frames.scan_frames(data[:-1], 0, 0)
     assert [bytes(frame.payload) for frame in scan.frames] == [b"one"]
     assert not scan.damaged
 
@@ -79,26 +79,26 @@ def test_torn_final_frame_is_not_corruption() -> None:
 def test_invalid_frame_before_valid_frame_is_corruption() -> None:
     data = bytearray(packed(b"one", b"two", b"three"))
     data[frames.HEADER_BYTES] ^= 1
-    assert frames.scan(bytes(data), 0, 0).damaged
+    assert frames.scan_frames(bytes(data), 0, 0).damaged
 
 
 def test_corrupt_length_does_not_hide_later_frames() -> None:
     data = bytearray(packed(b"one", b"two"))
     data[5] ^= 0xFF
-    assert frames.scan(bytes(data), 0, 0).damaged
+    assert frames.scan_frames(bytes(data), 0, 0).damaged
 
 
 def test_records_are_batched_into_size_limited_frames() -> None:
     items = [bytes(3 << 20)] * 7
-    sizes = [len(payload) for payload in records.gather(items)]
+    sizes = [len(payload) for payload in records.batch_into_frame_payloads(items)]
     assert sum(sizes) == 21 << 20
     assert max(sizes) <= records.PAYLOAD_BYTES
-    assert list(records.gather([])) == []
+    assert list(records.batch_into_frame_payloads([])) == []
 
 
 def test_invalid_record_is_rejected() -> None:
-    with pytest.raises(records.BrokenRecord):
-        records.Recovered().replay(b"\x09\x00\x00\x00\x00")
+    with pytest.raises(records.CorruptRecordError):
+        records.Recovered().replay_frame(b"\x09\x00\x00\x00\x00")
 
 
 # -- repair
@@ -106,32 +106,32 @@ def test_invalid_record_is_rejected() -> None:
 
 def test_repair_skips_known_entries_and_keeps_new_ones() -> None:
     leader, mine = entries(1, 1, 1, 1), entries(1, 1)
-    repaired = repair(mine, 0, append(leader, 1, 4))
+    repaired = sanitize_append(mine, 0, append(leader, 1, 4))
     assert (repaired.prev_index, [entry.index for entry in repaired.entries]) == (2, [3, 4])
 
 
 def test_repair_keeps_unverified_tail_without_acknowledging_it() -> None:
     log = entries(1, 1, 1, 1)
-    repaired = repair(log, 0, append(log, 1, 2, commit=9))
+    repaired = sanitize_append(log, 0, append(log, 1, 2, commit=9))
     assert (repaired.prev_index, repaired.verified, repaired.commit_index) == (4, 2, 2)
 
 
 def test_repair_truncates_from_first_conflicting_entry() -> None:
     leader, mine = entries(1, 1, 2), entries(1, 1, 1, 1)
-    repaired = repair(mine, 2, append(leader, 1, 3, term=2))
+    repaired = sanitize_append(mine, 2, append(leader, 1, 3, term=2))
     assert (repaired.prev_index, [entry.index for entry in repaired.entries]) == (2, [3])
 
 
 def test_repair_rejects_conflict_with_committed_entry() -> None:
     leader, mine = entries(1, 2, 2), entries(1, 1, 1)
     with pytest.raises(DataLoss, match="entry 2 is committed on this manager, but the other managers continued"):
-        repair(mine, 3, append(leader, 1, 3, term=2))
+        sanitize_append(mine, 3, append(leader, 1, 3, term=2))
 
 
 def test_append_rejection_resumes_after_commit_index() -> None:
     log = entries(1, 1, 1, 1, 1)
-    assert resume_at(log, 2, 5) == 3
-    assert resume_at(log, 2, 9) == 9
+    assert compute_resume_index(log, 2, 5) == 3
+    assert compute_resume_index(log, 2, 9) == 9
 
 
 # -- window
@@ -139,26 +139,26 @@ def test_append_rejection_resumes_after_commit_index() -> None:
 
 def test_send_window_skips_in_flight_entries() -> None:
     log = entries(1, 1, 1, 1, 1)
-    window = SentWindow(0.05)
-    assert window.trim(append(log, 1, 3), log, 0.0) == append(log, 1, 3)
-    assert window.trim(append(log, 1, 5), log, 0.0) == append(log, 3, 5)
-    assert window.trim(append(log, 1, 5), log, 0.01) is None
-    assert window.trim(append(log, 1, 5), log, 0.06) == append(log, 5, 5)
+    window = InflightEntries(0.05)
+    assert window.drop_already_sent_entries(append(log, 1, 3), log, 0.0) == append(log, 1, 3)
+    assert window.drop_already_sent_entries(append(log, 1, 5), log, 0.0) == append(log, 3, 5)
+    assert window.drop_already_sent_entries(append(log, 1, 5), log, 0.01) is None
+    assert window.drop_already_sent_entries(append(log, 1, 5), log, 0.06) == append(log, 5, 5)
 
 
 def test_send_window_sends_new_commit_index() -> None:
     log = entries(1, 1, 1)
-    window = SentWindow(0.05)
-    window.trim(append(log, 1, 3), log, 0.0)
-    assert window.trim(append(log, 3, 3, commit=3), log, 0.0) == append(log, 3, 3, commit=3)
+    window = InflightEntries(0.05)
+    window.drop_already_sent_entries(append(log, 1, 3), log, 0.0)
+    assert window.drop_already_sent_entries(append(log, 3, 3, commit=3), log, 0.0) == append(log, 3, 3, commit=3)
 
 
 def test_send_window_resends_after_connection_loss() -> None:
     log = entries(1, 1, 1)
-    window = SentWindow(0.05)
-    window.trim(append(log, 1, 3), log, 0.0)
+    window = InflightEntries(0.05)
+    window.drop_already_sent_entries(append(log, 1, 3), log, 0.0)
     window.reset()
-    assert window.trim(append(log, 1, 3), log, 0.0) == append(log, 1, 3)
+    assert window.drop_already_sent_entries(append(log, 1, 3), log, 0.0) == append(log, 1, 3)
 
 
 # -- reads
@@ -171,30 +171,30 @@ def leading(term: int | None = 3, commit: int = 7, commit_term: int = 3) -> Lead
 def test_read_index_requires_quorum_in_current_term() -> None:
     reads = ReadIndex(NodeId("a"), timeout_s=2, retry_s=0.06)
     results: list[int | None] = []
-    reads.add(results.append)
+    reads.enqueue_read(results.append)
     number = reads.start_round(leading(), 0.0)
     assert number is not None
-    reads.settle(leading(), ABC, 0.0)
-    reads.confirm(NodeId("b"), 2, number)
-    reads.confirm(NodeId("x"), 3, number)
-    reads.settle(leading(), ABC, 0.0)
+    reads.complete_finished_rounds(leading(), ABC, 0.0)
+    reads.record_ping_response(NodeId("b"), 2, number)
+    reads.record_ping_response(NodeId("x"), 3, number)
+    reads.complete_finished_rounds(leading(), ABC, 0.0)
     assert results == []
-    reads.confirm(NodeId("b"), 3, number)
-    reads.settle(leading(), ABC, 0.0)
+    reads.record_ping_response(NodeId("b"), 3, number)
+    reads.complete_finished_rounds(leading(), ABC, 0.0)
     assert results == [7]
 
 
 def test_read_index_retries_pings_and_one_ack_confirms_earlier_rounds() -> None:
     reads = ReadIndex(NodeId("a"), timeout_s=2, retry_s=0.06)
     results: list[int | None] = []
-    reads.add(results.append)
+    reads.enqueue_read(results.append)
     assert reads.start_round(leading(), 0.0) == 1
     assert reads.start_round(leading(), 0.05) is None
     assert reads.start_round(leading(), 0.06) == 1
-    reads.add(results.append)
+    reads.enqueue_read(results.append)
     assert reads.start_round(leading(), 0.07) == 2
-    reads.confirm(NodeId("b"), 3, 2)
-    reads.settle(leading(), ABC, 0.08)
+    reads.record_ping_response(NodeId("b"), 3, 2)
+    reads.complete_finished_rounds(leading(), ABC, 0.08)
     assert results == [7, 7]
     assert reads.start_round(leading(), 9.0) is None
 
@@ -202,24 +202,24 @@ def test_read_index_retries_pings_and_one_ack_confirms_earlier_rounds() -> None:
 def test_ack_of_earlier_ping_does_not_confirm_later_read() -> None:
     reads = ReadIndex(NodeId("a"), timeout_s=2, retry_s=0.06)
     results: list[int | None] = []
-    reads.add(lambda _: None)
+    reads.enqueue_read(lambda _: None)
     first = reads.start_round(leading(), 0.0)
-    reads.add(results.append)
+    reads.enqueue_read(results.append)
     reads.start_round(leading(), 0.01)
     assert first is not None
-    reads.confirm(NodeId("b"), 3, first)
-    reads.settle(leading(), ABC, 0.02)
+    reads.record_ping_response(NodeId("b"), 3, first)
+    reads.complete_finished_rounds(leading(), ABC, 0.02)
     assert results == []
 
 
 def test_read_index_waits_for_commit_in_leader_term() -> None:
     reads = ReadIndex(NodeId("a"), timeout_s=2, retry_s=0.06)
     results: list[int | None] = []
-    reads.add(results.append)
+    reads.enqueue_read(results.append)
     reads.start_round(leading(commit_term=2), 0.0)
-    reads.settle(leading(commit_term=2), frozenset({NodeId("a")}), 0.0)
+    reads.complete_finished_rounds(leading(commit_term=2), frozenset({NodeId("a")}), 0.0)
     assert results == []
-    reads.settle(leading(), frozenset({NodeId("a")}), 0.0)
+    reads.complete_finished_rounds(leading(), frozenset({NodeId("a")}), 0.0)
     assert results == [7]
 
 
@@ -227,9 +227,9 @@ def test_read_index_fails_on_lost_leadership_or_timeout() -> None:
     for later, now in ((leading(term=4), 0.0), (leading(term=None), 0.0), (leading(), 3.0)):
         reads = ReadIndex(NodeId("a"), timeout_s=2, retry_s=0.06)
         results: list[int | None] = []
-        reads.add(results.append)
+        reads.enqueue_read(results.append)
         reads.start_round(leading(), 0.0)
-        reads.settle(later, ABC, now)
+        reads.complete_finished_rounds(later, ABC, now)
         assert results == [None]
 
 
@@ -260,22 +260,22 @@ def test_full_proposal_queue_rejects_proposals() -> None:
 
 
 def test_watch_ring_is_size_limited_and_tracks_resumable_versions() -> None:
-    ring = WatchRing(bytes_max=3000)
+    ring = WatchRingBuffer(bytes_max=3000)
     for version in range(1, 11):
-        ring.append(version, (Change(action=create(Node(id=NodeId("n"))).action, table="node", id="n"),))  # type: ignore[arg-type]
-    assert (ring.oldest, ring.newest) == (5, 10)
-    assert [ring.resumable(version) for version in (4, 5, 10, 11)] == [False, True, True, False]
-    assert ring.after(5)[0] == 6
+        ring.append(version, (StoredObjectChange(action=create(Node(id=NodeId("n"))).action, table="node", id="n"),))  # type: ignore[arg-type]
+    assert (ring.oldest_resumable_version, ring.newest_version) == (5, 10)
+    assert [ring.can_resume_from(version) for version in (4, 5, 10, 11)] == [False, True, True, False]
+    assert ring.get_transaction_after(5)[0] == 6
 
 
 def test_watch_ring_shrinks_gradually_to_target_size() -> None:
-    ring = WatchRing(bytes_max=60_000)
+    ring = WatchRingBuffer(bytes_max=60_000)
     sizes = []
     for version in range(1, 131):
         if version == 101:
             ring.set_target_size(6000)
-        ring.append(version, (Change(action=create(Node(id=NodeId("n"))).action, table="node", id="n"),))  # type: ignore[arg-type]
-        sizes.append(ring.newest - ring.oldest)
+        ring.append(version, (StoredObjectChange(action=create(Node(id=NodeId("n"))).action, table="node", id="n"),))  # type: ignore[arg-type]
+        sizes.append(ring.newest_version - ring.oldest_resumable_version)
     assert sizes[99:103] == [100, 97, 94, 91]
     assert sizes[-1] == 10
 
@@ -290,20 +290,20 @@ def test_snapshot_is_due_when_log_outgrows_state_at_most_once_per_minute() -> No
 # -- snapshots
 
 
-def snapshot() -> tuple[list[bytes], State]:
-    state = State()
+def snapshot() -> tuple[list[bytes], StoreState]:
+    state = StoreState()
     for sequence in range(500):
         state.apply(proposal(sequence, 1000))
-    return list(encode_parts(Head(9, 2, state.version, Configuration()), state.freeze())), state
+    return list(encode_parts(Head(9, 2, state.version, MembershipConfiguration()), state.take_snapshot())), state
 
 
 def test_snapshot_round_trips_state_and_sessions() -> None:
     payloads, state = snapshot()
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     for payload in payloads:
-        assembly.add(payload)
+        assembly.add_payload(payload)
     assert assembly.whole
-    assert list(assembly.state.full()) == list(state.full())
+    assert list(assembly.state.iter_objects_as_creates()) == list(state.iter_objects_as_creates())
     assert assembly.state.version == state.version
     assert assembly.state.apply(proposal(3, 1000)) == state.apply(proposal(3, 1000))
 
@@ -312,10 +312,10 @@ def test_snapshot_round_trips_state_and_sessions() -> None:
 def test_snapshot_with_missing_chunk_is_incomplete(missing: int) -> None:
     payloads, _ = snapshot()
     del payloads[missing]
-    assembly = Assembly()
+    assembly = SnapshotAssembler()
     try:
         for payload in payloads:
-            assembly.add(payload)
-    except BrokenSnapshot:
+            assembly.add_payload(payload)
+    except CorruptSnapshotError:
         return
     assert not assembly.whole

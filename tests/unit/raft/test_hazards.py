@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import DataLoss, InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.states import Role
@@ -21,12 +21,12 @@ from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Action, ConflictR
 from swarmbus.raft.core import messages
 from swarmbus.raft.core.commands import encode_transactions
 from swarmbus.raft.core.entries import NO_OP, Entry
-from swarmbus.raft.core.members import ChangeKind, MembershipChange
+from swarmbus.raft.core.members import MembershipChange, MembershipChangeKind
 from swarmbus.raft.member.log import Log
 from swarmbus.raft.member.member import Member
-from swarmbus.raft.shell.keys import FileKey
-from swarmbus.raft.shell.recovery import recover
-from swarmbus.raft.shell.snapshots import Snapshots
+from swarmbus.raft.shell.keys import DataKeyFile
+from swarmbus.raft.shell.recovery import recover_raft_state
+from swarmbus.raft.shell.snapshots import RaftSnapshotStore
 from tests.support.raft_group import KEY, TIMING, Group, bootstrapped_log, names, record, transaction, use_clock
 from tests.support.replay import ManualClock
 from tests.support.waiting import scaled
@@ -75,18 +75,18 @@ def start_and_write(group: Group, writes: int = 10) -> Member:
 
 def delayed_append(leader: Member, last: int) -> messages.Append:
     """Return a delayed append of entries 2 to ``last``, which arrives after later entries were acknowledged."""
-    return messages.Append(leader.term, leader.commit_index, 1, 0, list(leader.log.entries.between(2, last)))
+    return messages.Append(leader.term, leader.commit_index, 1, 0, list(leader.log.entries.get_range(2, last)))
 
 
 def test_h1_repeated_append_does_not_truncate_acknowledged_entries(group: Group) -> None:
     leader = start_and_write(group)
     follower = follower_of(group, leader)
-    before = follower.log.entries.last
+    before = follower.log.entries.last_index
     acks: list[messages.AnyMessage] = []
     group.on_send = lambda source, _target, data: acks.append(messages.decode(data)) if source == follower.me else None
     follower.receive(leader.me, messages.encode(delayed_append(leader, 4)))
     follower.turn()
-    assert follower.log.entries.last == before
+    assert follower.log.entries.last_index == before
     assert [ack.next_index for ack in acks if isinstance(ack, messages.Ack)] == [5]
 
 
@@ -110,8 +110,8 @@ def test_h1_unpatched_library_truncates_acknowledged_entries(group: Group) -> No
 
 
 def test_h2_log_after_snapshot_survives_restart(tmp_path: Path) -> None:
-    key = FileKey(tmp_path / "key", bytes)
-    recovered = recover(tmp_path, key, bytes)
+    key = DataKeyFile(tmp_path / "key", bytes)
+    recovered = recover_raft_state(tmp_path, key, bytes)
     log, machine = recovered.log, recovered.machine
     log.append(Entry(NO_OP, 1, 0))
     machine.applied_index = 1
@@ -122,12 +122,12 @@ def test_h2_log_after_snapshot_survives_restart(tmp_path: Path) -> None:
     log.set_commit_index(100)
     log.sync()
     member_head = _head(machine, log, 50)
-    recovered.snapshots.write(member_head, machine.state.freeze())
+    recovered.snapshots.write(member_head, machine.state.take_snapshot())
     log.close()
-    again = recover(tmp_path, key, bytes)
+    again = recover_raft_state(tmp_path, key, bytes)
     assert (again.machine.applied_index, again.machine.state.version) == (50, 49)
-    assert (again.log.entries.first, again.log.entries.last, again.log.commit_index) == (1, 100, 100)
-    for entry in again.log.entries.between(51, 100):
+    assert (again.log.entries.first_index, again.log.entries.last_index, again.log.commit_index) == (1, 100, 100)
+    for entry in again.log.entries.get_range(51, 100):
         again.machine.apply(entry)
     assert again.machine.state.version == 99
     again.log.close()
@@ -144,7 +144,7 @@ def _head(machine: object, log: Log, index: int):  # type: ignore[no-untyped-def
 
 def acknowledged_by_two(group: Group, leader: Member, term: int) -> bool:
     """Deliver acknowledgments in ``term`` from two followers. Return whether the last entry is then committed."""
-    last = leader.log.entries.last
+    last = leader.log.entries.last_index
     for name in [name for name in FIVE if name != leader.me][:2]:
         leader.receive(NodeId(name), messages.encode(messages.Ack(term, last + 1, False, True)))
     leader.turn()
@@ -167,11 +167,11 @@ def test_h5_new_leader_serves_reads_only_after_own_term_commit(group: Group) -> 
     leader = start_and_write(group)
     written = leader.commit_index
     group.kill(leader.me)
-    group.until(lambda: any(member.leads for member in group.members.values()))
-    second = next(member for member in group.members.values() if member.leads)
+    group.until(lambda: any(member.is_leader for member in group.members.values()))
+    second = next(member for member in group.members.values() if member.is_leader)
     other = follower_of(group, second)
     results: list[int | None] = []
-    second.reading.find_index(results.append)
+    second.reading.request_read_index(results.append)
     in_flight = group.links[(second.me, other.me)]
     (ping,) = [data for data in in_flight if isinstance(messages.decode(data), messages.ReadPing)]
     other.receive(second.me, ping)
@@ -185,7 +185,7 @@ def test_h5_new_leader_serves_reads_only_after_own_term_commit(group: Group) -> 
 def test_h5_read_completes_quickly_after_lost_pings(group: Group) -> None:
     leader = start_and_write(group)
     results: list[int | None] = []
-    leader.reading.find_index(results.append)
+    leader.reading.request_read_index(results.append)
     leader.turn()
     for (source, _), queue in group.links.items():
         if source == leader.me:
@@ -210,7 +210,7 @@ def test_h6_acks_and_votes_are_sent_only_after_sync(group: Group, tmp_path: Path
         message = messages.decode(data)
         match message:
             case messages.Ack(success=True):
-                assert on_disk(source).entries.last >= message.next_index - 1
+                assert on_disk(source).entries.last_index >= message.next_index - 1
             case messages.Vote():
                 log = on_disk(source)
                 assert (log.term, log.vote) == (message.term, target)
@@ -244,12 +244,12 @@ def test_h7_largest_transaction_fits_in_one_message(group: Group) -> None:
     leader.proposing.propose(big, results.append)
     group.run(0.3)
     assert isinstance(results[0], TxResult)
-    assert {member.log.entries.last for member in group.members.values()} == {leader.log.entries.last}
+    assert {member.log.entries.last_index for member in group.members.values()} == {leader.log.entries.last_index}
 
 
 def test_h7_oversized_transaction_is_rejected_before_append(group: Group) -> None:
     leader = start_and_write(group, writes=1)
-    last = leader.log.entries.last
+    last = leader.log.entries.last_index
     many = tuple(create(Node(id=NodeId(f"n{number}"))) for number in range(OPS_MAX + 1))
     large = (Op(action=Action.CREATE, table=Table.NODE, id="n", object=bytes(BYTES_MAX)),)
     for ops, why in ((many, f"ops: more than {OPS_MAX} operations"), (large, f"ops: more than {BYTES_MAX} bytes")):
@@ -258,7 +258,7 @@ def test_h7_oversized_transaction_is_rejected_before_append(group: Group) -> Non
         assert isinstance(results[0], InvalidArgument)
         assert why in results[0].message
     group.run(0.1)
-    assert leader.log.entries.last == last
+    assert leader.log.entries.last_index == last
 
 
 # -- H8
@@ -278,7 +278,7 @@ def test_h8_restarted_member_uses_membership_from_log(group: Group) -> None:
         group.start(name)
         assert len(group.members[name].consensus.otherNodes) == 4
     group.run(5)
-    assert not any(group.members[name].leads for name in pair)
+    assert not any(group.members[name].is_leader for name in pair)
     assert group.leader().me not in pair
 
 
@@ -291,7 +291,7 @@ def test_joiner_is_not_admitted_when_desired_role_is_worker(group: Group) -> Non
     group.until(lambda: results)
     outcomes: list[SwarmError | None] = []
     for joiner in ("d", "removed"):
-        change = MembershipChange(kind=ChangeKind.ADD, member=record(joiner))
+        change = MembershipChange(kind=MembershipChangeKind.ADD, member=record(joiner))
         leader.proposing.change_members(change, outcomes.append)
     assert [
         isinstance(outcome, Unavailable) and "desired role is not manager" in str(outcome) for outcome in outcomes
@@ -313,8 +313,8 @@ def test_joiner_with_higher_term_receives_log(group: Group) -> None:
     def has_log() -> bool:
         leader = group.leader()
         if not leader.observers:
-            leader.observe(record("d"))
-        return leader.term > 5 and joiner.log.entries.last == leader.log.entries.last
+            leader.add_observer(record("d"))
+        return leader.term > 5 and joiner.log.entries.last_index == leader.log.entries.last_index
 
     group.until(has_log)
 
@@ -345,7 +345,7 @@ def test_member_with_lost_log_does_not_count_toward_removal_quorum(group: Group)
     group.start(lost, initial_members=[], incarnation="2")
     group.run(0.5)
     outcomes: list[SwarmError | None] = []
-    change = MembershipChange(kind=ChangeKind.REMOVE, member=record(other))
+    change = MembershipChange(kind=MembershipChangeKind.REMOVE, member=record(other))
     leader.proposing.change_members(change, outcomes.append)
     group.run(2)
     assert [str(outcome) for outcome in outcomes] == [
@@ -357,9 +357,9 @@ def test_member_with_lost_log_does_not_count_toward_removal_quorum(group: Group)
 
 def add(group: Group, leader: Member, joiner: str) -> None:
     outcomes: list[SwarmError | None] = []
-    leader.observe(record(joiner))
-    group.until(lambda: leader.lag(NodeId(joiner)) == 0)
-    change = MembershipChange(kind=ChangeKind.ADD, member=record(joiner))
+    leader.add_observer(record(joiner))
+    group.until(lambda: leader.get_replication_lag(NodeId(joiner)) == 0)
+    change = MembershipChange(kind=MembershipChangeKind.ADD, member=record(joiner))
     leader.proposing.change_members(change, outcomes.append)
     group.until(lambda: outcomes)
     assert outcomes == [None]
@@ -387,7 +387,10 @@ def test_h9_long_divergent_tail_is_repaired_within_few_heartbeats(group: Group, 
     group.start("b")
     leader = group.leader()
     group.start("c")
-    group.until(lambda: group.members["c"].log.entries.last == leader.log.entries.last, seconds=10 * TIMING.heartbeat_s)
+    group.until(
+        lambda: group.members["c"].log.entries.last_index == leader.log.entries.last_index,
+        seconds=10 * TIMING.heartbeat_s,
+    )
 
 
 # -- H10
@@ -404,48 +407,48 @@ def test_h10_duplicate_vote_counts_once(five: Group) -> None:
     for _ in range(3):
         one.receive(NodeId("b"), messages.encode(messages.Vote(one.term)))
         one.turn()
-    assert not one.leads
+    assert not one.is_leader
     one.receive(NodeId("c"), messages.encode(messages.Vote(one.term)))
     one.turn()
-    assert one.leads
+    assert one.is_leader
 
 
 # -- H11
 
 
 def test_h11_late_snapshot_does_not_replace_covering_log(group: Group) -> None:
-    from swarmbus.raft.core.snapshot import Assembly, encode_parts
+    from swarmbus.raft.core.snapshot import SnapshotAssembler, encode_parts
 
     leader = start_and_write(group)
     follower = follower_of(group, leader)
-    assembly = Assembly()
-    for payload in encode_parts(leader.head(), leader.machine.state.freeze()):
-        assembly.add(payload)
+    assembly = SnapshotAssembler()
+    for payload in encode_parts(leader.build_snapshot_header(), leader.machine.state.take_snapshot()):
+        assembly.add_payload(payload)
     for _ in range(5):
         group.write(leader)
     group.run(0.2)
-    last = follower.log.entries.last
+    last = follower.log.entries.last_index
     assert not follower.install(assembly)
-    assert follower.log.entries.last == last
+    assert follower.log.entries.last_index == last
 
 
 # -- H12
 
 
 def test_h12_corrupt_snapshot_exits_instead_of_starting_empty(tmp_path: Path) -> None:
-    key = FileKey(tmp_path / "key", bytes)
-    recovered = recover(tmp_path, key, bytes)
+    key = DataKeyFile(tmp_path / "key", bytes)
+    recovered = recover_raft_state(tmp_path, key, bytes)
     recovered.machine.applied_index = 7
     recovered.log.append(Entry(NO_OP, 7, 1))
-    recovered.snapshots.write(_head(recovered.machine, recovered.log, 7), recovered.machine.state.freeze())
+    recovered.snapshots.write(_head(recovered.machine, recovered.log, 7), recovered.machine.state.take_snapshot())
     recovered.log.close()
     (path,) = (tmp_path / "snapshots").glob("*.snapshot")
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
     path.write_bytes(data)
     with pytest.raises(DataLoss) as damage:
-        recover(tmp_path, key, bytes)
-    assert exit_code_of(damage.value) is ExitCode.STORE_DAMAGED
+        recover_raft_state(tmp_path, key, bytes)
+    assert exit_code_from_error(damage.value) is ExitCode.STORE_DAMAGED
 
 
 # -- H13
@@ -465,7 +468,7 @@ def test_h13_leader_does_not_spin_when_follower_needs_snapshot(group: Group) -> 
     snapshot_requests: list[int] = []
     group.members[behind.me].receiving.on_behind = lambda _leader, index: snapshot_requests.append(index)
     group.run(0.6)
-    assert snapshot_requests[0] == leader.log.entries.first
+    assert snapshot_requests[0] == leader.log.entries.first_index
     assert len(sent) <= 3 * 0.6 / TIMING.heartbeat_s
 
 
@@ -481,13 +484,18 @@ def test_h13_leader_survives_former_leader_with_longer_log_needing_snapshot(grou
     for name in others:
         member = group.members[name]
         member.log.compact(member.machine.applied_index, keep=0, keep_bytes=0)
-    assert former.commit_index < leader.log.entries.first <= leader.log.entries.last < former.log.entries.last
+    assert (
+        former.commit_index
+        < leader.log.entries.first_index
+        <= leader.log.entries.last_index
+        < former.log.entries.last_index
+    )
     snapshot_requests: list[int] = []
     former.receiving.on_behind = lambda _leader, index: snapshot_requests.append(index)
     group.heal()
     group.run(1)
-    assert leader.leads
-    assert snapshot_requests[0] == leader.log.entries.first
+    assert leader.is_leader
+    assert snapshot_requests[0] == leader.log.entries.first_index
 
 
 # -- H14
@@ -501,7 +509,7 @@ def test_h14_returning_member_does_not_depose_leader(group: Group) -> None:
     assert offline.term == leader.term
     group.heal()
     group.run(3)
-    assert leader.leads
+    assert leader.is_leader
     assert {member.term for member in group.members.values()} == {1}
 
 
@@ -514,12 +522,12 @@ def test_h14_former_transfer_target_does_not_depose_leader(group: Group) -> None
     leader, term = group.leader(), group.leader().term
     group.heal()
     group.run(3)
-    assert (leader.leads, leader.term) == (True, term)
+    assert (leader.is_leader, leader.term) == (True, term)
 
 
 def test_h14_only_electable_member_learns_higher_term(group: Group) -> None:
     longer = bootstrapped_log(group.directory / "a", THREE, entropy=bytes)
-    longer.append(Entry(NO_OP, longer.entries.last + 1, 1))
+    longer.append(Entry(NO_OP, longer.entries.last_index + 1, 1))
     longer.set_term(1, "a")
     longer.close()
     later = bootstrapped_log(group.directory / "b", THREE, entropy=bytes)
@@ -535,7 +543,7 @@ def test_h14_simultaneous_candidates_elect_leader_in_first_election(group: Group
     group.kill(leader.me)
     group.run(0.24)
     for member in group.members.values():
-        member.consensus.campaign_soon()
+        member.consensus.expire_election_timer()
     group.until(lambda: any(member.ready for member in group.members.values()), seconds=0.15)
     assert {member.term for member in group.members.values()} == {2}
 
@@ -571,7 +579,7 @@ def test_h16_unknown_peer_is_ignored_and_reported(group: Group) -> None:
     leader.receive(NodeId("x"), messages.encode(messages.VoteRequest(99, 999, 99, True)))
     leader.turn()
     assert unknown_peers == [("x", "it is not a member")]
-    assert leader.leads
+    assert leader.is_leader
     assert leader.term == 1
 
 
@@ -590,7 +598,7 @@ def test_h16_member_with_lost_log_is_treated_as_new_incarnation(group: Group) ->
     assert leader.consensus.match_index(NodeId(lost)) == before
 
 
-def commit_membership_change(group: Group, kind: ChangeKind, name: str, incarnation: str = "1") -> None:
+def commit_membership_change(group: Group, kind: MembershipChangeKind, name: str, incarnation: str = "1") -> None:
     """Change the members and wait until that is committed."""
     outcomes: list[object] = []
     change = MembershipChange(kind=kind, member=record(name, incarnation))
@@ -603,21 +611,21 @@ def admit_member(group: Group, name: str, incarnation: str = "1") -> None:
     """Start a joiner and make it a member."""
     group.start(name, initial_members=[], incarnation=incarnation)
     leader = group.leader()
-    leader.observe(record(name, incarnation))
+    leader.add_observer(record(name, incarnation))
     group.until(lambda: leader.consensus.match_index(NodeId(name)) >= leader.commit_index)
-    commit_membership_change(group, ChangeKind.ADD, name, incarnation)
+    commit_membership_change(group, MembershipChangeKind.ADD, name, incarnation)
     leader.drop_observer(NodeId(name))
 
 
 def test_h16_removed_member_with_new_incarnation_is_joining(group: Group) -> None:
     start_and_write(group)
     gone = follower_of(group, group.leader()).me
-    commit_membership_change(group, ChangeKind.REMOVE, gone)
+    commit_membership_change(group, MembershipChangeKind.REMOVE, gone)
     group.kill(gone)
     shutil.rmtree(group.directory / gone)
     joiner = group.start(gone, initial_members=[], incarnation="2")
     leader = group.leader()
-    leader.observe(record(gone, "2"))
+    leader.add_observer(record(gone, "2"))
     group.until(lambda: gone in joiner.log.membership.latest.removed)
     assert joiner.state_name == "joining"
 
@@ -645,7 +653,7 @@ def test_h16_returning_member_follows_rejoined_leader(five: Group) -> None:
     five.kill(offline)
     five.kill(wiped)
     shutil.rmtree(five.directory / wiped)
-    commit_membership_change(five, ChangeKind.REMOVE, wiped)
+    commit_membership_change(five, MembershipChangeKind.REMOVE, wiped)
     admit_member(five, wiped, "2")
     assert_follows_after_restart(five, offline, wiped)
 
@@ -653,18 +661,18 @@ def test_h16_returning_member_follows_rejoined_leader(five: Group) -> None:
 def test_h16_removed_member_with_higher_term_cannot_become_leader(group: Group) -> None:
     leader = start_and_write(group)
     removed, left = [name for name in THREE if name != leader.me]
-    commit_membership_change(group, ChangeKind.REMOVE, removed)
+    commit_membership_change(group, MembershipChangeKind.REMOVE, removed)
     group.run(0.1)
     group.split(leader.me, left)
     group.run(TIMING.election_timeout_max_s)
     member = group.members[left]
     rejected: list[str] = []
     member.receiving.on_unknown_peer = lambda node_id, _reason: rejected.append(node_id)
-    term, last = member.term, member.log.entries.last
+    term, last = member.term, member.log.entries.last_index
     append = messages.Append(term + 9, last, last, term, [(NO_OP, last + 1, term + 9)])
     member.receive(NodeId(removed), messages.encode(append))
     member.turn()
-    assert (member.term, member.log.entries.last) == (term, last)
+    assert (member.term, member.log.entries.last_index) == (term, last)
     assert rejected == [removed]
 
 
@@ -682,8 +690,8 @@ def test_h17_snapshot_is_written_during_writes_without_forking(
     leader = start_and_write(group)
     directory = tmp_path / "snapshots"
     directory.mkdir()
-    snapshots = Snapshots(directory, KEY, entropy=bytes)
-    head, frozen = leader.head(), leader.machine.state.freeze()
+    snapshots = RaftSnapshotStore(directory, KEY, entropy=bytes)
+    head, frozen = leader.build_snapshot_header(), leader.machine.state.take_snapshot()
     writing = threading.Thread(target=snapshots.write, args=(head, frozen))
     writing.start()
     for _ in range(20):
@@ -725,9 +733,9 @@ def test_h19_full_disk_stops_member_without_losing_synced_entries(tmp_path: Path
     with pytest.raises(OSError, match="No space") as full:
         log.sync()
     assert full.value.errno == errno.ENOSPC
-    assert exit_code_of(full.value) is ExitCode.DISK_FULL
+    assert exit_code_from_error(full.value) is ExitCode.DISK_FULL
     log._close_segment()
-    assert Log(tmp_path, KEY, entropy=bytes).entries.last == 1
+    assert Log(tmp_path, KEY, entropy=bytes).entries.last_index == 1
 
 
 # -- H20
@@ -740,7 +748,7 @@ def test_h20_library_journal_pipe_queue_and_callbacks_are_unused(group: Group) -
     group.split(leader.me, "".join(sorted(set(THREE) - {leader.me})))
     leader.proposing.propose(transaction("c", 2, "m"), lambda _: None)
     group.run(2)
-    assert not leader.leads
+    assert not leader.is_leader
     for member in group.members.values():
         held = vars(member.consensus)
         assert "_SyncObj__pipeNotifier" not in held

@@ -38,7 +38,7 @@ def count_idle_messages(group: Group) -> Counter[str]:
 def test_idle_group_sends_few_messages_and_keeps_leader(group: Group) -> None:
     leader, term = group.leader(), group.leader().term
     sent = count_idle_messages(group)
-    assert sent[leader.me] <= 2 * SECONDS / TIMING.rest_s + 2
+    assert sent[leader.me] <= 2 * SECONDS / TIMING.idle_heartbeat_interval_s + 2
     assert (group.leader(), leader.term) == (leader, term)
 
 
@@ -54,7 +54,7 @@ def test_idle_leader_is_replaced_quickly_after_host_failure(group: Group) -> Non
         group.heal()
         group.run(2)
     assert sorted(took_s)[len(took_s) // 2] < 0.8
-    assert max(took_s) < TIMING.rest_s + 2 * TIMING.election_timeout_max_s
+    assert max(took_s) < TIMING.idle_heartbeat_interval_s + 2 * TIMING.election_timeout_max_s
 
 
 def test_leader_does_not_idle_when_member_lacks_support(group: Group) -> None:
@@ -79,7 +79,7 @@ def test_idle_leader_survives_reconnection_of_all_links(group: Group) -> None:
     followers = [member for member in group.members.values() if member is not leader]
     for _ in range(10):
         for member in followers:
-            member.link_down(leader.me)
+            member.on_peer_disconnected(leader.me)
         group.run(0.1)
         for member in followers:
             group._open(member.me, leader.me)

@@ -60,11 +60,11 @@ class Scenario:
         elif kind == 3 and len(group.members) > 1:
             group.kill(name)
             self.back_at[name] = self.at + 1 + round(chance * LIVE_AGAIN_S / STEP_S)
-        elif kind == 4 and member.leads and any(member.reachable(other) for other in member.others):
+        elif kind == 4 and member.is_leader and any(member.is_reachable(other) for other in member.other_member_ids):
             member.proposing.transfer_leadership(None)
             group.woken.add(name)
         elif kind < 7:
-            member.reading.find_index(lambda index: self.seen.append((self.at, name, index)))
+            member.reading.request_read_index(lambda index: self.seen.append((self.at, name, index)))
         else:
             group.propose(member)
 
@@ -91,7 +91,7 @@ def test_single_member_is_never_due(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     group = Group(tmp_path, ["a"], clock=clock)
     group.start("a")
     group.write(group.leader())
-    assert group.members["a"].due == inf
+    assert group.members["a"].next_deadline == inf
     group.close()
 
 
@@ -151,7 +151,7 @@ def test_idle_member_runs_once_per_heartbeat_and_single_member_rarely(
         await asyncio.sleep(12)
         return driven.turns
 
-    heartbeats = 12 / TIMING.rest_s
+    heartbeats = 12 / TIMING.idle_heartbeat_interval_s
     assert run_virtual(lambda loop: idle("a", loop))["a"] <= 13
     assert max(run_virtual(lambda loop: idle("abc", loop)).values()) <= heartbeats * 1.05
 

@@ -11,15 +11,15 @@ import pytest
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.raft.core.members import ChangeKind, MembershipChange
+from swarmbus.raft.core.members import MembershipChange, MembershipChangeKind
 from swarmbus.raft.member import pysyncobj_adapter
-from swarmbus.raft.member.pysyncobj_adapter import LibraryMismatch, check_library
+from swarmbus.raft.member.pysyncobj_adapter import PysyncobjVersionError, check_pysyncobj_version
 from tests.support.raft_group import Group, record, use_clock
 from tests.support.replay import ManualClock
 
 
 def test_installed_pysyncobj_matches_pinned_version() -> None:
-    check_library()
+    check_pysyncobj_version()
 
 
 def test_inet_ntop_works_after_importing_pysyncobj() -> None:
@@ -32,8 +32,8 @@ def test_pysyncobj_uses_same_monotonic_clock() -> None:
 
 
 def test_other_pysyncobj_version_is_rejected() -> None:
-    with pytest.raises(LibraryMismatch, match=r"0\.3\.18"):
-        check_library("0.3.18")
+    with pytest.raises(PysyncobjVersionError, match=r"0\.3\.18"):
+        check_pysyncobj_version("0.3.18")
 
 
 def test_every_used_pysyncobj_private_name_is_checked_at_startup() -> None:
@@ -58,10 +58,12 @@ def test_pickle_is_unused_during_writes_joins_and_restarts(tmp_path: Path, monke
     leader = group.leader()
     group.write(leader)
     group.start("d", initial_members=[])
-    leader.observe(record("d"))
-    group.until(lambda: leader.lag(NodeId("d")) == 0)
+    leader.add_observer(record("d"))
+    group.until(lambda: leader.get_replication_lag(NodeId("d")) == 0)
     outcomes: list[object] = []
-    leader.proposing.change_members(MembershipChange(kind=ChangeKind.ADD, member=record("d")), outcomes.append)
+    leader.proposing.change_members(
+        MembershipChange(kind=MembershipChangeKind.ADD, member=record("d")), outcomes.append
+    )
     group.until(lambda: outcomes)
     group.kill(leader.me)
     group.write(group.leader())

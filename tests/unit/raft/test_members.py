@@ -5,17 +5,17 @@ from __future__ import annotations
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.core.members import (
     REMOVED_MAX,
-    ChangeKind,
-    Configuration,
-    Membership,
     MembershipChange,
-    majority,
-    may_remove,
+    MembershipChangeKind,
+    MembershipConfiguration,
+    MembershipHistory,
+    can_remove_member,
+    quorum_size,
 )
 from tests.support.raft_group import record
 
 
-def change(kind: ChangeKind, name: str) -> MembershipChange:
+def change(kind: MembershipChangeKind, name: str) -> MembershipChange:
     return MembershipChange(kind=kind, member=record(name))
 
 
@@ -24,59 +24,63 @@ def ids(*names: str) -> frozenset[NodeId]:
 
 
 def test_membership_change_applies_on_append_and_reverts_on_truncation() -> None:
-    membership = Membership(Configuration(), 0)
-    membership.append(2, change(ChangeKind.ADD, "a"))
-    membership.append(5, change(ChangeKind.ADD, "b"))
+    membership = MembershipHistory(MembershipConfiguration(), 0)
+    membership.append(2, change(MembershipChangeKind.ADD, "a"))
+    membership.append(5, change(MembershipChangeKind.ADD, "b"))
     assert membership.latest.ids == ids("a", "b")
-    membership.cut_from(5)
+    membership.truncate_from(5)
     assert membership.latest.ids == ids("a")
 
 
 def test_configuration_at_index_ignores_later_changes() -> None:
-    membership = Membership(Configuration(), 0)
+    membership = MembershipHistory(MembershipConfiguration(), 0)
     for index, name in enumerate("abc", start=2):
-        membership.append(index, change(ChangeKind.ADD, name))
+        membership.append(index, change(MembershipChangeKind.ADD, name))
     assert membership.at(3).ids == ids("a", "b")
 
 
 def test_compaction_preserves_membership() -> None:
-    membership = Membership(Configuration(), 0)
+    membership = MembershipHistory(MembershipConfiguration(), 0)
     for index, name in enumerate("abc", start=2):
-        membership.append(index, change(ChangeKind.ADD, name))
-    membership.rebase(3)
+        membership.append(index, change(MembershipChangeKind.ADD, name))
+    membership.compact_through(3)
     assert membership.latest.ids == ids("a", "b", "c")
-    membership.cut_from(4)
+    membership.truncate_from(4)
     assert membership.latest.ids == ids("a", "b")
 
 
 def test_membership_ignores_entries_covered_by_snapshot() -> None:
-    base = Configuration().after(change(ChangeKind.ADD, "a"))
-    membership = Membership(base, 10)
-    membership.append(4, change(ChangeKind.REMOVE, "a"))
+    base = MembershipConfiguration().with_change(change(MembershipChangeKind.ADD, "a"))
+    membership = MembershipHistory(base, 10)
+    membership.append(4, change(MembershipChangeKind.REMOVE, "a"))
     assert membership.latest.ids == ids("a")
 
 
 def test_removed_member_is_recorded_until_readded() -> None:
-    configuration = Configuration().after(change(ChangeKind.ADD, "a")).after(change(ChangeKind.REMOVE, "a"))
+    configuration = (
+        MembershipConfiguration()
+        .with_change(change(MembershipChangeKind.ADD, "a"))
+        .with_change(change(MembershipChangeKind.REMOVE, "a"))
+    )
     assert list(configuration.removed) == ["a"]
     assert configuration.removed[NodeId("a")].may_return
-    assert configuration.after(change(ChangeKind.ADD, "a")).removed == {}
+    assert configuration.with_change(change(MembershipChangeKind.ADD, "a")).removed == {}
 
 
 def test_removed_member_list_is_limited() -> None:
-    configuration = Configuration()
+    configuration = MembershipConfiguration()
     for number in range(REMOVED_MAX + 10):
-        configuration = configuration.after(change(ChangeKind.ADD, f"n{number}"))
-        configuration = configuration.after(change(ChangeKind.REMOVE, f"n{number}"))
+        configuration = configuration.with_change(change(MembershipChangeKind.ADD, f"n{number}"))
+        configuration = configuration.with_change(change(MembershipChangeKind.REMOVE, f"n{number}"))
     assert len(configuration.removed) == REMOVED_MAX
     assert "n0" not in configuration.removed
 
 
 def test_forced_cluster_has_one_member_and_marks_others_removed() -> None:
-    configuration = Configuration()
+    configuration = MembershipConfiguration()
     for name in "abc":
-        configuration = configuration.after(change(ChangeKind.ADD, name))
-    alone = configuration.after(change(ChangeKind.ONLY, "b"))
+        configuration = configuration.with_change(change(MembershipChangeKind.ADD, name))
+    alone = configuration.with_change(change(MembershipChangeKind.ONLY, "b"))
     assert alone.ids == ids("b")
     assert set(alone.removed) == {"a", "c"}
     assert not any(gone.may_return for gone in alone.removed.values()), (
@@ -86,11 +90,11 @@ def test_forced_cluster_has_one_member_and_marks_others_removed() -> None:
 
 def test_removal_requires_reachable_quorum_of_remaining_members() -> None:
     three = ids("a", "b", "c")
-    assert may_remove(three, ids("a", "b"), NodeId("c"))
-    assert not may_remove(three, ids("a", "c"), NodeId("c"))
-    assert may_remove(ids("a", "b"), ids("a"), NodeId("b"))
-    assert not may_remove(ids("a"), ids("a"), NodeId("a"))
+    assert can_remove_member(three, ids("a", "b"), NodeId("c"))
+    assert not can_remove_member(three, ids("a", "c"), NodeId("c"))
+    assert can_remove_member(ids("a", "b"), ids("a"), NodeId("b"))
+    assert not can_remove_member(ids("a"), ids("a"), NodeId("a"))
 
 
 def test_quorum_is_more_than_half() -> None:
-    assert [majority(members) for members in range(1, 6)] == [1, 2, 2, 3, 3]
+    assert [quorum_size(members) for members in range(1, 6)] == [1, 2, 2, 3, 3]

@@ -12,8 +12,8 @@ import pytest
 
 from swarmbus.raft.core.entries import NO_OP, Entry
 from swarmbus.raft.member.log import Log
-from swarmbus.raft.shell.keys import FileKey
-from swarmbus.raft.shell.recovery import recover
+from swarmbus.raft.shell.keys import DataKeyFile
+from swarmbus.raft.shell.recovery import recover_raft_state
 from tests.sim.disk import ProcessDied, SimDisk
 
 KEY = bytes(32)
@@ -57,11 +57,11 @@ def test_entry_recovered_after_kill_survives_power_failure(tmp_path: Path) -> No
     with pytest.raises(ProcessDied):
         log.sync()
     restarted = _open(tmp_path, disk)
-    assert restarted.entries.last == 2, "the page cache must still have the written entry"
+    assert restarted.entries.last_index == 2, "the page cache must still have the written entry"
     restarted.append(Entry(NO_OP, 3, 0))
     restarted.sync()
     disk.lose_power()
-    assert _open(tmp_path, disk).entries.last == 3
+    assert _open(tmp_path, disk).entries.last_index == 3
 
 
 def test_recovered_entries_are_rewritten_in_case_sync_failed(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_recovered_entries_are_rewritten_in_case_sync_failed(tmp_path: Path) -> 
     (path,) = tmp_path.iterdir()
     content = path.read_bytes()
     os.utime(path, (0, 0))
-    assert Log(tmp_path, KEY, entropy=bytes).entries.last == 1
+    assert Log(tmp_path, KEY, entropy=bytes).entries.last_index == 1
     assert path.stat().st_mtime > 0
     assert path.read_bytes() == content
 
@@ -85,7 +85,7 @@ def test_power_failure_loses_only_unsynced_entries(tmp_path: Path) -> None:
     disk.schedule_power_loss(2, disk.lose_power)
     with pytest.raises(ProcessDied):
         log.sync()
-    assert _open(tmp_path, disk).entries.last == 1
+    assert _open(tmp_path, disk).entries.last_index == 1
 
 
 def test_segment_under_removed_key_stays_deleted_after_power_failure(tmp_path: Path) -> None:
@@ -93,13 +93,13 @@ def test_segment_under_removed_key_stays_deleted_after_power_failure(tmp_path: P
     log = _open(tmp_path, disk)
     log.append(Entry(NO_OP, 1, 0))
     log.sync()
-    log.use_key(key)
+    log.set_encryption_key(key)
     log.append(Entry(NO_OP, 2, 0))
     log.sync()
-    log.discard(log.compact(2, keep=0, keep_bytes=0))
+    log.delete_segment_files(log.compact(2, keep=0, keep_bytes=0))
     assert not log.uses_older_keys
     disk.lose_power()
-    assert Log(tmp_path, key, entropy=bytes, disk=disk.mount()).entries.first == 2
+    assert Log(tmp_path, key, entropy=bytes, disk=disk.mount()).entries.first_index == 2
 
 
 @pytest.mark.parametrize("operations", range(1, 14))
@@ -109,7 +109,7 @@ def test_data_key_created_by_killed_process_is_durable(operations: int, tmp_path
 
     def start() -> Log:
         mount = disk.mount()
-        return recover(tmp_path, FileKey(tmp_path / "data.key", entropy, mount), entropy, mount).log
+        return recover_raft_state(tmp_path, DataKeyFile(tmp_path / "data.key", entropy, mount), entropy, mount).log
 
     disk.schedule_power_loss(operations, _never)
     with contextlib.suppress(ProcessDied):
@@ -119,4 +119,4 @@ def test_data_key_created_by_killed_process_is_durable(operations: int, tmp_path
     log.append(Entry(NO_OP, 1, 0))
     log.sync()
     disk.lose_power()
-    assert start().entries.last == 1
+    assert start().entries.last_index == 1

@@ -10,24 +10,24 @@ import pytest
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.runtime.files import Disk
-from swarmbus.kit.state.state import State
+from swarmbus.kit.runtime.files import DurableFileSystem
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
-from swarmbus.raft.core.members import Configuration
+from swarmbus.raft.core.members import MembershipConfiguration
 from swarmbus.raft.core.snapshot import Head
-from swarmbus.raft.shell.snapshots import UNSYNCED_BYTES_MAX, Snapshots
+from swarmbus.raft.shell.snapshots import UNSYNCED_BYTES_MAX, RaftSnapshotStore
 from tests.support.waiting import scaled
 
 
-class WatchedDisk(Disk):
+class WatchedDisk(DurableFileSystem):
     """Records the largest amount of space that was freed in one operation."""
 
     def __init__(self) -> None:
         self.max_freed_bytes = 0
 
-    def cut(self, path: Path, size: int) -> None:
+    def truncate(self, path: Path, size: int) -> None:
         self._note(path.stat().st_size - size)
-        super().cut(path, size)
+        super().truncate(path, size)
 
     def remove(self, path: Path) -> None:
         self._note(path.stat().st_size)
@@ -37,32 +37,32 @@ class WatchedDisk(Disk):
         self.max_freed_bytes = max(self.max_freed_bytes, size)
 
 
-def filled(objects: int) -> State:
-    state = State()
+def filled(objects: int) -> StoreState:
+    state = StoreState()
     for number in range(objects):
         node = Node(id=NodeId(f"n{number}"), remote_addr="x" * (1 << 20))
         state.apply(Transaction(client="c", sequence=number, at=1.0, ops=(create(node),)))
     return state
 
 
-def write(snapshots: Snapshots, state: State, *indexes: int) -> None:
+def write(snapshots: RaftSnapshotStore, state: StoreState, *indexes: int) -> None:
     for index in indexes:
-        snapshots.write(Head(index, 1, state.version, Configuration()), state.freeze())
+        snapshots.write(Head(index, 1, state.version, MembershipConfiguration()), state.take_snapshot())
 
 
 def test_large_snapshot_is_deleted_incrementally(tmp_path: Path) -> None:
     disk = WatchedDisk()
-    snapshots = Snapshots(tmp_path, bytes(32), entropy=bytes, disk=disk)
+    snapshots = RaftSnapshotStore(tmp_path, bytes(32), entropy=bytes, disk=disk)
     write(snapshots, filled(10), 5, 6)
     assert [path.stem for path in tmp_path.iterdir()] == [f"{6:020d}"]
     assert 0 < disk.max_freed_bytes <= UNSYNCED_BYTES_MAX
 
 
 def test_snapshot_in_transfer_is_retained_until_later_snapshot(tmp_path: Path) -> None:
-    snapshots = Snapshots(tmp_path, bytes(32), entropy=bytes)
+    snapshots = RaftSnapshotStore(tmp_path, bytes(32), entropy=bytes)
     state = filled(10)
     write(snapshots, state, 5)
-    chunks = snapshots.payloads(5, 0)
+    chunks = snapshots.read_chunks(5, 0)
     first = next(chunks)
     write(snapshots, state, 6)
     sent = [first, *chunks]
@@ -73,7 +73,7 @@ def test_snapshot_in_transfer_is_retained_until_later_snapshot(tmp_path: Path) -
 
 
 def test_snapshot_deleted_during_read_is_missing_not_corrupt(tmp_path: Path) -> None:
-    snapshots = Snapshots(tmp_path, bytes(32), entropy=bytes)
+    snapshots = RaftSnapshotStore(tmp_path, bytes(32), entropy=bytes)
     write(snapshots, filled(1), 5)
     (path,) = tmp_path.iterdir()
     content = path.read_bytes()

@@ -9,7 +9,7 @@ import pytest
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.raft.core.messages import Ack, Hello, VoteRequest, encode
-from swarmbus.raft.core.peers import DUPLICATE_TIMEOUT_S, Peers
+from swarmbus.raft.core.peers import DUPLICATE_TIMEOUT_S, PeerTracker
 from swarmbus.raft.core.stale_state_detection import (
     HANDSHAKE_INTERVAL_S,
     PEERS_MAX,
@@ -51,7 +51,7 @@ def restart(group: Group, *members: str) -> None:
 
 def stays_leaderless(group: Group) -> bool:
     group.run(ELECTION_WAIT_S)
-    return not any(member.leads for member in group.members.values())
+    return not any(member.is_leader for member in group.members.values())
 
 
 def test_stale_member_cannot_form_quorum_without_member_that_has_lost_writes(
@@ -220,14 +220,14 @@ def test_stale_leader_steps_down(tmp_path: Path, clock: ManualClock) -> None:
     leader.receive(
         NodeId(other), hello_with_higher_counter(leader.me, other)
     )  # as if the VM resumed from a memory snapshot
-    assert not leader.leads
+    assert not leader.is_leader
 
 
 def test_entry_from_leader_resumed_from_memory_snapshot_is_discarded(tmp_path: Path, clock: ManualClock) -> None:
     """Its entry has the same index and term as the one that the others committed."""
     group = group_of("abc", tmp_path, clock)
     leader = group.leader()
-    pictured, others = leader.log.entries.last, "".join(name for name in group.members if name != leader.me)
+    pictured, others = leader.log.entries.last_index, "".join(name for name in group.members if name != leader.me)
     group.cut |= {(other, leader.me) for other in others}
     group.propose(leader, "acknowledged")
     leader.turn()
@@ -235,7 +235,7 @@ def test_entry_from_leader_resumed_from_memory_snapshot_is_discarded(tmp_path: P
         group.deliver(leader.me, other)
         group.turn(other)
     group.split(leader.me, others)
-    leader.log.cut_from(pictured + 1)
+    leader.log.truncate_from(pictured + 1)
     leader.counter_file.counters = HandshakeCounters(leader.record.incarnation)
     group.propose(leader, "of another life")
     leader.turn()
@@ -245,7 +245,7 @@ def test_entry_from_leader_resumed_from_memory_snapshot_is_discarded(tmp_path: P
     group.run(1)
     assert leader.state_name == "older"
     restart(group, successor.me)  # every member votes
-    assert not leader.is_older
+    assert not leader.is_stale
     assert names(leader) == names(group.leader()) == {"before", "acknowledged"}
 
 
@@ -267,20 +267,20 @@ def test_outdated_hello_is_rechecked_before_marking_member_stale(tmp_path: Path,
     group = group_of("abc", tmp_path, clock)
     restart(group, "b")
     group.members["a"].receive(NodeId("b"), encode(Hello(record("b").incarnation, "1", memory=ReportedState())))
-    assert group.members["a"].peers.is_doubted(NodeId("b"))
+    assert group.members["a"].peers.is_suspected_stale(NodeId("b"))
     group.run(0.1)
-    assert not group.members["a"].peers.is_doubted(NodeId("b"))
+    assert not group.members["a"].peers.is_suspected_stale(NodeId("b"))
     assert group.members["b"].state_name != "older"
 
 
 def test_stale_member_does_not_vote_for_older_version_candidate(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abc", tmp_path, clock)
-    voter = next(member for member in group.members.values() if not member.leads)
+    voter = next(member for member in group.members.values() if not member.is_leader)
     voter.receive(
         NodeId("a" if voter.me != "a" else "b"), hello_with_higher_counter(voter.me, "a" if voter.me != "a" else "b")
     )
     group.run(0.01)
-    assert voter.is_older
+    assert voter.is_stale
     group.run(1, only=voter.me)
     term = voter.term
     for weighs in (False, True):
@@ -294,19 +294,19 @@ def test_duplicate_member_is_distinguished_from_restart(tmp_path: Path, clock: M
     group = group_of("abc", tmp_path, clock)
     restart(group, "b")
     peers = group.members["a"].peers
-    assert not peers.has_duplicate(NodeId("b"), clock.monotonic())
+    assert not peers.has_duplicate_member(NodeId("b"), clock.monotonic())
     group.members["a"].receive(NodeId("b"), encode(Hello(record("b").incarnation, "of its copy")))
     group.run(0.1)  # the original responds to the probe
-    assert peers.has_duplicate(NodeId("b"), clock.monotonic())
-    assert not peers.has_duplicate(NodeId("b"), clock.monotonic() + DUPLICATE_TIMEOUT_S)
+    assert peers.has_duplicate_member(NodeId("b"), clock.monotonic())
+    assert not peers.has_duplicate_member(NodeId("b"), clock.monotonic() + DUPLICATE_TIMEOUT_S)
 
 
 def test_delayed_hello_from_dead_process_is_not_treated_as_duplicate() -> None:
-    peers, b = Peers(silent_after_s=3), NodeId("b")
+    peers, b = PeerTracker(silent_after_s=3), NodeId("b")
 
     def receive_hello(run: str, now: float, *, late_s: float = 0.0, paused_s: float = 0.0) -> bool:
-        peers.note_hello(b, Hello("x", run, sent_at=now + 1000 - late_s - paused_s), now)
-        return peers.has_duplicate(b, now)
+        peers.record_hello(b, Hello("x", run, sent_at=now + 1000 - late_s - paused_s), now)
+        return peers.has_duplicate_member(b, now)
 
     assert not receive_hello("first", 1)
     assert not receive_hello("second", 10)
@@ -335,7 +335,7 @@ def test_handshake_counter_is_sent_only_after_sync() -> None:
     counters = HandshakeCounters("me")
     counters.count_handshake("them", ReportedState(), (1, 1), 0.0)
     assert counters.memory((1, 1), (1, 1)).meetings["them"].written == 0
-    counters.note_written()
+    counters.mark_persisted()
     assert counters.memory((1, 1), (1, 1)).meetings["them"].written == 1
 
 

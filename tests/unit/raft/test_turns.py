@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from swarmbus.kit.runtime.files import Disk
+from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.raft.core import messages
 from swarmbus.raft.core.commands import encode_transactions
 from swarmbus.raft.core.entries import Entry
@@ -43,8 +43,8 @@ def test_long_log_is_replayed_in_batches(tmp_path: Path, monkeypatch: pytest.Mon
     log = bootstrapped_log(tmp_path / "a", ["a"], entropy=bytes)
     for number in range(ENTRIES):
         command = encode_transactions([transaction("c", number + 1, f"n{number}")])
-        log.append(Entry(command, log.entries.last + 1, 0))
-    log.set_commit_index(log.entries.last)
+        log.append(Entry(command, log.entries.last_index + 1, 0))
+    log.set_commit_index(log.entries.last_index)
     log.close()
     group = Group(tmp_path, ["a"], clock=clock)
     member = group.start("a")
@@ -74,7 +74,7 @@ def test_response_does_not_wait_for_sync_of_later_writes(tmp_path: Path, monkeyp
     syncs = CallSpy(leader.log.sync)
     monkeypatch.setattr(leader.log, "sync", syncs)
     second = group.propose(leader)
-    syncs.probe = lambda: (leader.log.dirty, len(first), len(second))
+    syncs.probe = lambda: (leader.log.has_unsynced_records, len(first), len(second))
     leader.turn()
     assert syncs.seen[-1] == (True, 1, 0), "the first write must be acknowledged before the second is synced"
     assert not second
@@ -93,7 +93,9 @@ def test_follower_acknowledges_before_applying(tmp_path: Path, monkeypatch: pyte
     leader.turn()
     group.deliver(leader.me, follower.me)
     acknowledged: list[tuple[bool, int]] = []
-    group.on_send = lambda source, target, data: acknowledged.append((follower.log.dirty, follower.log.syncs))
+    group.on_send = lambda source, target, data: acknowledged.append(
+        (follower.log.has_unsynced_records, follower.log.syncs)
+    )
     apply = CallSpy(follower.machine.apply)
     apply.probe = lambda: len(acknowledged)
     monkeypatch.setattr(follower.machine, "apply", apply)
@@ -124,7 +126,7 @@ def test_exception_in_turn_or_condition_stops_process(tmp_path: Path, monkeypatc
     group.close()
 
 
-class FullDisk(Disk):
+class FullDisk(DurableFileSystem):
     """A full disk."""
 
     def write(self, descriptor: int, data: bytes) -> None:

@@ -9,23 +9,28 @@ import msgspec
 import pytest
 
 from swarmbus.kit.errors import DataLoss, Outdated
-from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_of
+from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.model.extensions import ExtensionSpec
 from swarmbus.kit.model.ids import ExtensionId, NodeId
 from swarmbus.kit.model.objects import Extension, Node
 from swarmbus.kit.model.specs import Annotations, NodeSpec
 from swarmbus.kit.model.states import Availability
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Change, ConflictReason, Op, Transaction, TxResult, create
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import ConflictReason, Op, StoredObjectChange, Transaction, TxResult, create
 from swarmbus.raft.core.commands import TRANSACTIONS, encode_transactions
-from swarmbus.raft.core.members import ChangeKind, Configuration, MembershipChange
-from swarmbus.raft.core.schema_compatibility import Versions, own_vocabulary, pack, unpack
-from swarmbus.raft.core.snapshot import Assembly, Head, encode_parts
+from swarmbus.raft.core.members import MembershipChange, MembershipChangeKind, MembershipConfiguration
+from swarmbus.raft.core.schema_compatibility import (
+    SchemaCompatibility,
+    collect_supported_schema_names,
+    compress_schema_names,
+    decompress_schema_names,
+)
+from swarmbus.raft.core.snapshot import Head, SnapshotAssembler, encode_parts
 from swarmbus.raft.member.member import Member
 from tests.support.raft_group import Group, record, transaction, use_clock
 from tests.support.replay import ManualClock
 
-NEWER = own_vocabulary() | {"Node.colour"}
+NEWER = collect_supported_schema_names() | {"Node.colour"}
 """The vocabulary of a simulated next version."""
 SAMPLES = Path(__file__).parents[2] / "samples"
 
@@ -43,7 +48,7 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
 @pytest.mark.parametrize("release", sorted(SAMPLES.glob("*/words.txt")), ids=lambda path: path.parent.name)
 def test_stored_names_from_earlier_releases_are_preserved(release: Path) -> None:
     """Otherwise, a partially upgraded cluster couldn't write anything."""
-    lost = set(release.read_text().split("\n")) - {""} - own_vocabulary()
+    lost = set(release.read_text().split("\n")) - {""} - collect_supported_schema_names()
     assert not lost, "add the original names of these classes to raft/core/schema_compatibility.py"
 
 
@@ -51,8 +56,8 @@ def set_vocabulary(group: Group, name: str, vocabulary: frozenset[str]) -> None:
     """Register a member as running a version with this vocabulary."""
     leader = group.leader()
     results: list[object] = []
-    member = msgspec.structs.replace(record(name), vocabulary=pack(vocabulary))
-    leader.proposing.change_members(MembershipChange(kind=ChangeKind.UPDATE, member=member), results.append)
+    member = msgspec.structs.replace(record(name), vocabulary=compress_schema_names(vocabulary))
+    leader.proposing.change_members(MembershipChange(kind=MembershipChangeKind.UPDATE, member=member), results.append)
     group.until(lambda: results)
     assert results == [None]
     group.run(0.2)
@@ -82,7 +87,7 @@ def writes(*ops: Op) -> Transaction:
 
 
 def test_vocabulary_lists_all_storable_types_fields_and_values() -> None:
-    vocabulary = own_vocabulary()
+    vocabulary = collect_supported_schema_names()
     assert {
         "Table extension",
         "Action tasks",
@@ -91,39 +96,39 @@ def test_vocabulary_lists_all_storable_types_fields_and_values() -> None:
         "NodeSpec.availability",
         "Births.like",
     } <= vocabulary
-    assert unpack(pack(vocabulary)) == vocabulary
+    assert decompress_schema_names(compress_schema_names(vocabulary)) == vocabulary
 
 
 # -- Checks on the leader
 
 
 def test_leader_rejects_write_unknown_to_member_and_names_it(group: Group) -> None:
-    older = frozenset(term for term in own_vocabulary() if "xtension" not in term)
+    older = frozenset(term for term in collect_supported_schema_names() if "xtension" not in term)
     set_vocabulary(group, "b", older)
     versions = group.leader().versions
-    rejection = versions.find_conflict(writes(create(Node(id=NodeId("n"))), extension()))
+    rejection = versions.check_members_support(writes(create(Node(id=NodeId("n"))), extension()))
     assert rejection is not None
     assert rejection.reason is ConflictReason.TOO_NEW
     assert "manager b runs an older version, which does not know" in rejection.message
-    assert versions.find_conflict(writes(create(Node(id=NodeId("n"))))) is None
-    set_vocabulary(group, "b", own_vocabulary())
-    assert group.leader().versions.find_conflict(writes(extension())) is None
+    assert versions.check_members_support(writes(create(Node(id=NodeId("n"))))) is None
+    set_vocabulary(group, "b", collect_supported_schema_names())
+    assert group.leader().versions.check_members_support(writes(extension())) is None
 
 
 def test_retry_returns_cached_result_after_older_manager_joins(group: Group) -> None:
     leader = group.leader()
     written = proposed(leader, extension())
     group.until(lambda: written)
-    set_vocabulary(group, "b", frozenset(term for term in own_vocabulary() if "xtension" not in term))
+    set_vocabulary(group, "b", frozenset(term for term in collect_supported_schema_names() if "xtension" not in term))
     assert proposed(leader, extension()) == written
 
 
 def test_new_field_is_allowed_with_default_value(group: Group) -> None:
-    set_vocabulary(group, "b", own_vocabulary() - {"NodeSpec.availability"})
+    set_vocabulary(group, "b", collect_supported_schema_names() - {"NodeSpec.availability"})
     versions = group.leader().versions
-    assert versions.find_conflict(writes(create(Node(id=NodeId("n"), spec=NodeSpec())))) is None
+    assert versions.check_members_support(writes(create(Node(id=NodeId("n"), spec=NodeSpec())))) is None
     drained = create(Node(id=NodeId("n"), spec=NodeSpec(availability=Availability.DRAIN)))
-    assert "NodeSpec.availability" in str(versions.find_conflict(writes(drained)))
+    assert "NodeSpec.availability" in str(versions.check_members_support(writes(drained)))
 
 
 # -- Checks on an older member
@@ -136,7 +141,7 @@ def test_member_exits_on_unknown_field(group: Group) -> None:
         Outdated, match=r"node n in entry \d+ of the Raft log was written by a newer version.*no field colour"
     ) as ended:
         group.until(lambda: result)
-    assert exit_code_of(ended.value) is ExitCode.OUTDATED
+    assert exit_code_from_error(ended.value) is ExitCode.OUTDATED
 
 
 def test_unknown_field_with_default_value_is_tolerated(group: Group) -> None:
@@ -163,35 +168,35 @@ def test_member_exits_on_undecodable_object_when_peer_is_newer(group: Group) -> 
     ids=["kind", "table"],
 )
 def test_member_exits_on_undecodable_entry(group: Group, command: bytes) -> None:
-    group.leader().consensus.put(command)
+    group.leader().consensus.enqueue_command(command)
     with pytest.raises(Outdated, match=r"entry \d+ of the Raft log was written by a newer version"):
         group.run(1)
 
 
 def test_snapshot_with_unknown_content_is_rejected() -> None:
-    state = State()
+    state = StoreState()
     state.apply(transaction("c", 1, "n"))
     configuration = group_of(NEWER)
-    head, *parts = encode_parts(Head(5, 1, 1, configuration), state.freeze())
-    assembly = Assembly()
-    assembly.add(head)
+    head, *parts = encode_parts(Head(5, 1, 1, configuration), state.take_snapshot())
+    assembly = SnapshotAssembler()
+    assembly.add_payload(head)
     raw = msgspec.msgpack.decode(parts[0])
     raw[1][0]["object"] = with_extra_fields(create(Node(id=NodeId("n"))), colour="blue").object
     with pytest.raises(Outdated, match=r"node n in the snapshot.*colour"):
-        assembly.add(msgspec.msgpack.encode(raw))
+        assembly.add_payload(msgspec.msgpack.encode(raw))
 
 
-def group_of(vocabulary: frozenset[str]) -> Configuration:
-    member = msgspec.structs.replace(record("a"), vocabulary=pack(vocabulary))
-    return Configuration().after(MembershipChange(kind=ChangeKind.ADD, member=member))
+def group_of(vocabulary: frozenset[str]) -> MembershipConfiguration:
+    member = msgspec.structs.replace(record("a"), vocabulary=compress_schema_names(vocabulary))
+    return MembershipConfiguration().with_change(MembershipChange(kind=MembershipChangeKind.ADD, member=member))
 
 
 def test_compatibility_checks_are_skipped_when_versions_match() -> None:
-    versions = Versions()
-    versions.update_members(group_of(own_vocabulary()))
-    assert not versions.is_behind
+    versions = SchemaCompatibility()
+    versions.update_members(group_of(collect_supported_schema_names()))
+    assert not versions.is_local_schema_outdated
     versions.update_members(group_of(NEWER))
-    assert versions.is_behind
+    assert versions.is_local_schema_outdated
 
 
 # -- Divergence detection
@@ -207,11 +212,11 @@ def test_diverged_follower_exits(group: Group) -> None:
         DataLoss,
         match=r"state differs from that of the other managers: entry \d+ produced version 0 on this member but version 1 on",
     ) as ended:
-        diverged.check_agreement()
-    assert exit_code_of(ended.value) is ExitCode.STORE_DAMAGED
+        diverged.check_state_divergence()
+    assert exit_code_from_error(ended.value) is ExitCode.STORE_DAMAGED
     for member in group.members.values():
         if member is not diverged:
-            member.check_agreement()
+            member.check_state_divergence()
 
 
 def test_diverged_leader_exits_and_followers_continue(group: Group) -> None:
@@ -220,17 +225,17 @@ def test_diverged_leader_exits_and_followers_continue(group: Group) -> None:
     group.write(leader, "disputed")
     greet_all(group)
     with pytest.raises(DataLoss):
-        leader.check_agreement()
+        leader.check_state_divergence()
     for member in group.members.values():
         if member is not leader:
-            member.check_agreement()
+            member.check_state_divergence()
 
 
 def make_diverge(member: Member) -> None:
     """Make only this member reject the next write."""
     disputed = create(Node(id=NodeId("disputed")))
-    change = Change(action=disputed.action, table=disputed.table, id=disputed.id, object=disputed.object)
-    member.machine.state.absorb(0, (change,), 1.0)
+    change = StoredObjectChange(action=disputed.action, table=disputed.table, id=disputed.id, object=disputed.object)
+    member.machine.state.apply_committed_changes(0, (change,), 1.0)
 
 
 def greet_all(group: Group) -> None:

@@ -11,15 +11,15 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.parser import Parser
-from swarmbus.cli.subcommands.service_flags import create_arguments
-from swarmbus.kit.model.languages.hostname import hosts_line
+from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.subcommands.service_flags import add_service_create_flags
+from swarmbus.kit.model.languages.hostname import format_hosts_entry
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
-from swarmbus.spec.docker.from_docker import read_service
+from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.docker.to_docker import service_spec
-from swarmbus.spec.flags.service import created_spec
-from swarmbus.spec.stack.file import read_stack
+from swarmbus.spec.flags.service import build_spec_from_create_flags
+from swarmbus.spec.stack.file import parse_stack_files
 from tests.support.docker_calls import EVERYTHING
 
 FLAGS = (
@@ -181,19 +181,19 @@ IMAGE = EVERYTHING["TaskTemplate"]["ContainerSpec"]["Image"]
 
 
 def in_docker() -> ServiceSpec:
-    return read_service(EVERYTHING, None)
+    return parse_service_spec(EVERYTHING, None)
 
 
 def in_flags() -> ServiceSpec:
-    parser = Parser("create", "")
-    create_arguments(parser)
+    parser = CommandParser("create", "")
+    add_service_create_flags(parser)
     flags = parser.read(["--name", "everything", *FLAGS])
     flags.words, flags.dashed = [IMAGE, "-x"], None
-    return created_spec(flags)
+    return build_spec_from_create_flags(flags)
 
 
 def in_a_stack_file() -> ServiceSpec:
-    (spec,) = read_stack([("stack.yaml", STACK.format(image=IMAGE))], "s", {}).services
+    (spec,) = parse_stack_files([("stack.yaml", STACK.format(image=IMAGE))], "s", {}).services
     return spec
 
 
@@ -205,7 +205,7 @@ def normalized(spec: ServiceSpec) -> ServiceSpec:
     placement, container = replace(spec.task.placement, platforms=()), spec.task.container
     assert container.health_check is not None
     check = replace(with_default_timings(container.health_check), test=("CMD", container.health_check.test[-1]))
-    container = replace(container, hosts=tuple(map(hosts_line, container.hosts)), health_check=check)
+    container = replace(container, hosts=tuple(map(format_hosts_entry, container.hosts)), health_check=check)
     task = replace(spec.task, container=container, networks=(), placement=placement, force_update=0)
     return replace(spec, annotations=Annotations(name="everything", labels=labels), task=task, spelled_out=())
 
@@ -220,6 +220,6 @@ def test_full_spec_round_trips_through_docker_json_without_replacing_tasks(
     build_spec: Callable[[], ServiceSpec],
 ) -> None:
     spec = build_spec()
-    back = read_service(json.loads(json.dumps(service_spec(spec, defaults=False))), None)
+    back = parse_service_spec(json.loads(json.dumps(service_spec(spec, defaults=False))), None)
     assert is_same_work(spec, back)
     assert normalized(back) == normalized(spec)

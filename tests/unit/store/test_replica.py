@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import Action, Op, Transaction, create, remove, update
-from swarmbus.kit.store.replica import difference
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Action, Op, Transaction, build_remove_op, build_update_op, create
+from swarmbus.kit.store.replica import diff_against_snapshot
 
 
-def state_of(*steps: Op) -> State:
-    state = State()
+def state_of(*steps: Op) -> StoreState:
+    state = StoreState()
     for sequence, step in enumerate(steps):
         result, _ = state.apply(Transaction(client="c", sequence=sequence, at=1.0, ops=(step,)))
         assert result.conflict is None
@@ -27,21 +27,23 @@ def test_difference_yields_creates_updates_and_removes() -> None:
         create(node("gone")),
         create(node("same")),
         create(node("changed")),
-        remove(node("gone"), base=1),
-        update(node("changed", "elsewhere"), base=3),
+        build_remove_op(node("gone"), base=1),
+        build_update_op(node("changed", "elsewhere"), base=3),
         create(node("fresh")),
     )
-    changes = difference(old, list(new.full()))
+    changes = diff_against_snapshot(old, list(new.iter_objects_as_creates()))
     assert {(change.action, change.id) for change in changes} == {
         (Action.REMOVE, "gone"),
         (Action.UPDATE, "changed"),
         (Action.CREATE, "fresh"),
     }
-    events = old.absorb(new.version, tuple(changes), 0.0)
-    assert sorted(old.full(), key=lambda c: c.id) == sorted(new.full(), key=lambda c: c.id)
+    events = old.apply_committed_changes(new.version, tuple(changes), 0.0)
+    assert sorted(old.iter_objects_as_creates(), key=lambda c: c.id) == sorted(
+        new.iter_objects_as_creates(), key=lambda c: c.id
+    )
     assert {event.action for event in events} == {Action.REMOVE, Action.UPDATE, Action.CREATE}
 
 
 def test_difference_of_equal_states_is_empty() -> None:
     state = state_of(create(node("a")))
-    assert difference(state, list(state.full())) == []
+    assert diff_against_snapshot(state, list(state.iter_objects_as_creates())) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.kit.bus.ports import parse_address
-from swarmbus.supervisor.shell.addresses import advertised
+from swarmbus.supervisor.shell.addresses import resolve_advertise_address
 
 
 @pytest.mark.parametrize(
@@ -23,9 +23,9 @@ from swarmbus.supervisor.shell.addresses import advertised
 def test_advertised_address_is_explicit_or_listen_or_outbound_address(
     listen: str, advertise: str, join: tuple[str, ...], expected: str
 ) -> None:
-    assert advertised(parse_address(listen), advertise, join) == expected
+    assert resolve_advertise_address(parse_address(listen), advertise, join) == expected
 
 
 def test_localhost_join_address_does_not_affect_advertised_address() -> None:
     listen = parse_address("0.0.0.0:4242")
-    assert advertised(listen, "", ("localhost:9",)) == advertised(listen, "", ())
+    assert resolve_advertise_address(listen, "", ("localhost:9",)) == resolve_advertise_address(listen, "", ())

@@ -7,34 +7,34 @@ from itertools import product
 import pytest
 
 from swarmbus.supervisor.core.identity import (
-    Bootstrap,
+    BootstrapClusterPlan,
+    ExistingStateFiles,
     IdentityPlan,
-    Join,
-    Load,
-    Reject,
-    RequireToken,
-    StateFiles,
+    JoinClusterPlan,
+    LoadIdentityPlan,
+    RejectStartupPlan,
+    RequireJoinTokenPlan,
+    choose_identity_source,
     force_new_cluster_error,
     lost_store_error,
-    plan_identity,
 )
 
-COMPLETE = StateFiles(root_certificate=True, node_certificate=True, node_key=True, root_digest="ours")
+COMPLETE = ExistingStateFiles(root_certificate=True, node_certificate=True, node_key=True, root_digest="ours")
 
 
-def plan(found: StateFiles, token_digest: str = "", *, names_manager: bool = False) -> IdentityPlan:
-    return plan_identity(found, token_digest=token_digest, has_join_addr=names_manager or bool(token_digest))
+def plan(found: ExistingStateFiles, token_digest: str = "", *, names_manager: bool = False) -> IdentityPlan:
+    return choose_identity_source(found, token_digest=token_digest, has_join_addr=names_manager or bool(token_digest))
 
 
 def test_empty_state_directory_bootstraps_or_joins() -> None:
-    assert plan(StateFiles()) == Bootstrap()
-    assert plan(StateFiles(), "ours") == Join()
+    assert plan(ExistingStateFiles()) == BootstrapClusterPlan()
+    assert plan(ExistingStateFiles(), "ours") == JoinClusterPlan()
 
 
 def test_node_with_join_address_never_bootstraps() -> None:
     for flags in product((False, True), repeat=5):
         root, root_key, certificate, key, store = flags
-        found = StateFiles(
+        found = ExistingStateFiles(
             root_certificate=root,
             root_key=root_key,
             node_certificate=certificate,
@@ -42,54 +42,54 @@ def test_node_with_join_address_never_bootstraps() -> None:
             store=store,
             root_digest="ours" if root else "",
         )
-        assert plan(found, names_manager=True) != Bootstrap()
-    assert plan(StateFiles(), names_manager=True) == RequireToken()
+        assert plan(found, names_manager=True) != BootstrapClusterPlan()
+    assert plan(ExistingStateFiles(), names_manager=True) == RequireJoinTokenPlan()
 
 
 def test_existing_identity_is_loaded_despite_join_address() -> None:
-    assert plan(COMPLETE, names_manager=True) == Load()
+    assert plan(COMPLETE, names_manager=True) == LoadIdentityPlan()
 
 
 def test_identity_is_loaded_with_or_without_matching_token() -> None:
-    assert plan(COMPLETE) == plan(COMPLETE, "ours") == Load()
+    assert plan(COMPLETE) == plan(COMPLETE, "ours") == LoadIdentityPlan()
 
 
 def test_token_for_other_cluster_is_rejected() -> None:
     rejection = plan(COMPLETE, "theirs")
-    assert isinstance(rejection, Reject)
+    assert isinstance(rejection, RejectStartupPlan)
     assert "different clusters" in rejection.reason
 
 
 def test_interrupted_bootstrap_is_resumed() -> None:
-    assert plan(StateFiles(root_key=True)) == Bootstrap()
-    assert plan(StateFiles(root_key=True, root_certificate=True, root_digest="ours")) == Bootstrap()
+    assert plan(ExistingStateFiles(root_key=True)) == BootstrapClusterPlan()
+    assert plan(ExistingStateFiles(root_key=True, root_certificate=True, root_digest="ours")) == BootstrapClusterPlan()
 
 
 def test_interrupted_join_is_resumed_only_with_token() -> None:
-    half = StateFiles(root_certificate=True, root_digest="ours")
-    assert plan(half, "ours") == Join()
-    assert isinstance(plan(half), Reject)
+    half = ExistingStateFiles(root_certificate=True, root_digest="ours")
+    assert plan(half, "ours") == JoinClusterPlan()
+    assert isinstance(plan(half), RejectStartupPlan)
 
 
 @pytest.mark.parametrize(
     "found",
     [
-        StateFiles(root_certificate=True, node_certificate=True, root_digest="ours"),
-        StateFiles(node_certificate=True, node_key=True),
-        StateFiles(store=True),
-        StateFiles(root_certificate=True, root_key=True, store=True, root_digest="ours"),
+        ExistingStateFiles(root_certificate=True, node_certificate=True, root_digest="ours"),
+        ExistingStateFiles(node_certificate=True, node_key=True),
+        ExistingStateFiles(store=True),
+        ExistingStateFiles(root_certificate=True, root_key=True, store=True, root_digest="ours"),
     ],
 )
-def test_incomplete_identity_is_rejected(found: StateFiles) -> None:
+def test_incomplete_identity_is_rejected(found: ExistingStateFiles) -> None:
     rejection = plan(found)
-    assert isinstance(rejection, Reject)
+    assert isinstance(rejection, RejectStartupPlan)
     assert "missing" in rejection.reason or "without" in rejection.reason
 
 
 def test_existing_store_never_gets_new_identity() -> None:
     for flags in product((False, True), repeat=4):
         root, root_key, certificate, key = flags
-        found = StateFiles(
+        found = ExistingStateFiles(
             root_certificate=root,
             root_key=root_key,
             node_certificate=certificate,
@@ -98,33 +98,33 @@ def test_existing_store_never_gets_new_identity() -> None:
             root_digest="ours" if root else "",
         )
         for token in ("", "ours", "theirs"):
-            assert isinstance(plan(found, token), Load | Reject)
+            assert isinstance(plan(found, token), LoadIdentityPlan | RejectStartupPlan)
 
 
 def test_manager_requires_store_unless_it_can_obtain_one() -> None:
     whole = {"root_certificate": True, "node_certificate": True, "node_key": True}
-    lost = StateFiles(**whole)  # type: ignore[arg-type]
+    lost = ExistingStateFiles(**whole)  # type: ignore[arg-type]
     assert "raft/ is empty" in lost_store_error(lost, is_manager=True, knows_others=False)
     assert not lost_store_error(lost, is_manager=False, knows_others=False)
     assert not lost_store_error(lost, is_manager=True, knows_others=True)
-    assert not lost_store_error(StateFiles(**whole, root_key=True), is_manager=True, knows_others=False)  # type: ignore[arg-type]
-    assert not lost_store_error(StateFiles(**whole, store=True), is_manager=True, knows_others=False)  # type: ignore[arg-type]
+    assert not lost_store_error(ExistingStateFiles(**whole, root_key=True), is_manager=True, knows_others=False)  # type: ignore[arg-type]
+    assert not lost_store_error(ExistingStateFiles(**whole, store=True), is_manager=True, knows_others=False)  # type: ignore[arg-type]
 
 
 def test_force_new_cluster_requires_manager_directory() -> None:
-    assert not force_new_cluster_error(Load(), is_manager=True)
-    assert not force_new_cluster_error(Bootstrap(), is_manager=False)
-    assert "worker" in force_new_cluster_error(Load(), is_manager=False)
-    assert "requires an existing cluster" in force_new_cluster_error(Join(), is_manager=False)
+    assert not force_new_cluster_error(LoadIdentityPlan(), is_manager=True)
+    assert not force_new_cluster_error(BootstrapClusterPlan(), is_manager=False)
+    assert "worker" in force_new_cluster_error(LoadIdentityPlan(), is_manager=False)
+    assert "requires an existing cluster" in force_new_cluster_error(JoinClusterPlan(), is_manager=False)
 
 
 def test_token_from_before_root_rotation_matches_same_cluster() -> None:
-    found = StateFiles(
+    found = ExistingStateFiles(
         root_certificate=True,
         node_certificate=True,
         node_key=True,
         root_digest="ours",
         former_digests=frozenset({"former"}),
     )
-    assert plan(found, "former") == Load()
-    assert isinstance(plan(found, "another"), Reject)
+    assert plan(found, "former") == LoadIdentityPlan()
+    assert isinstance(plan(found, "another"), RejectStartupPlan)

@@ -13,7 +13,7 @@ import pytest
 from swarmbus.cli.supervisor import run
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
-from swarmbus.kit.runtime.log import Event, send_to
+from swarmbus.kit.runtime.log import LogEvent, set_log_sink
 from swarmbus.supervisor import settings_reader  # noqa: F401 - imported early, because the user `nobody` may be unable to read the libraries
 from swarmbus.supervisor.shell.layout import Layout
 from tests.support.netns import unavailable_reason
@@ -67,12 +67,12 @@ def test_world_writable_parent_is_allowed_only_for_existing_node(
     claim(above / "n1")
     (above / "n1" / "certificates" / "swarm-node.crt").touch()
     above.chmod(0o777)
-    events: list[Event] = []
-    send_to(events.append)
+    events: list[LogEvent] = []
+    set_log_sink(events.append)
     try:
         claim(above / "n1")
     finally:
-        send_to(None)
+        set_log_sink(None)
     assert "other users can replace this node's files" in [event.message for event in events]
 
 

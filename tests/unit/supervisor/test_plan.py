@@ -3,23 +3,31 @@
 from __future__ import annotations
 
 from swarmbus.kit.model.states import Role
-from swarmbus.supervisor.core.plan import CHILDREN, DEPENDENCIES, OPTIONAL, STOP_STAGES, may_start, optional, wanted
+from swarmbus.supervisor.core.plan import (
+    CHILDREN,
+    DEPENDENCIES,
+    OPTIONAL,
+    STOP_STAGES,
+    can_start_process,
+    list_optional_processes,
+    list_processes_for_role,
+)
 
 NONE_READY: frozenset[str] = frozenset()
 
 
 def can_start(child: str, *ready: str, has_identity: bool = True, bootstrapping: bool = False) -> bool:
-    return may_start(child, has_identity=has_identity, bootstrapping=bootstrapping, ready=frozenset(ready))
+    return can_start_process(child, has_identity=has_identity, bootstrapping=bootstrapping, ready=frozenset(ready))
 
 
 def test_worker_runs_gateway_and_agent_and_manager_runs_all() -> None:
-    assert wanted(Role.WORKER) == wanted(None) == ("gateway", "agent")
-    assert set(wanted(Role.MANAGER)) == set(CHILDREN)
+    assert list_processes_for_role(Role.WORKER) == list_processes_for_role(None) == ("gateway", "agent")
+    assert set(list_processes_for_role(Role.MANAGER)) == set(CHILDREN)
 
 
 def test_web_process_runs_only_with_listen_http() -> None:
-    assert optional(listen_http=()) == ()
-    assert optional(listen_http=("unix:///run/docker.sock",)) == ("web",)
+    assert list_optional_processes(listen_http=()) == ()
+    assert list_optional_processes(listen_http=("unix:///run/docker.sock",)) == ("web",)
 
 
 def test_only_bootstrapping_ca_starts_without_identity() -> None:

@@ -9,14 +9,14 @@ import pytest
 
 from swarmbus.agent.config import AgentSettings
 from swarmbus.cli.node.secret_arguments import remove_flags
-from swarmbus.cli.supervisor import command_line
+from swarmbus.cli.supervisor import build_argument_parser
 from swarmbus.gateway.config import GatewaySettings
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.lifecycle.settings import load_settings
 from swarmbus.kit.model.states import Availability
 from swarmbus.raft.config import RaftSettings
 from swarmbus.supervisor.config import MESH_PORT, NodeSettings
-from swarmbus.supervisor.settings_reader import settings_from, with_secrets
+from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files
 from swarmbus.supervisor.shell.children import child_environment
 from swarmbus.supervisor.shell.children_settings import children_settings
 from swarmbus.supervisor.shell.known_managers import default_mesh_port, save_managers
@@ -38,42 +38,42 @@ def test_settings_precedence_is_flags_then_environment_then_file(
     file.write_text('hostname = "file"\navailability = "drain"\nlog_level = "warn"\n')
     monkeypatch.setenv("SWARMBUS_HOSTNAME", "environment")
     monkeypatch.setenv("SWARMBUS_LOG_LEVEL", "error")
-    settings = settings_from({"log_level": "debug"}, file)
+    settings = load_node_settings({"log_level": "debug"}, file)
     assert (settings.log_level, settings.hostname) == ("debug", "environment")
     assert settings.availability is Availability.DRAIN
 
 
 def test_join_addr_variable_accepts_multiple_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SWARMBUS_JOIN_ADDR", "10.0.0.1:4242, 10.0.0.2:4242")
-    assert settings_from({}, None).join_addr == ("10.0.0.1:4242", "10.0.0.2:4242")
+    assert load_node_settings({}, None).join_addr == ("10.0.0.1:4242", "10.0.0.2:4242")
 
 
 def test_listen_http_is_repeatable() -> None:
     addresses = ("unix:///run/docker.sock", "127.0.0.1:4280")
-    parsed = command_line().parse_args(
+    parsed = build_argument_parser().parse_args(
         ["up", *(argument for each in addresses for argument in ("--listen-http", each))]
     )
     assert parsed.set_listen_http == list(addresses)
-    assert settings_from({"listen_http": addresses}, None).listen_http == addresses
+    assert load_node_settings({"listen_http": addresses}, None).listen_http == addresses
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_settings_file_accepts_common_encodings(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes('hostname = "n1"\r\nlog_level = "warn"\r\n'.encode(encoding))
-    assert settings_from({}, file).hostname == "n1"
+    assert load_node_settings({}, file).hostname == "n1"
 
 
 def test_unknown_settings_file_key_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('hostnam = "x"\n')
     with pytest.raises(InvalidArgument):
-        settings_from({}, file)
+        load_node_settings({}, file)
 
 
 def test_missing_settings_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match=r"file .* does not exist"):
-        settings_from({}, tmp_path / "nothing.toml")
+        load_node_settings({}, tmp_path / "nothing.toml")
 
 
 @pytest.mark.parametrize(
@@ -96,13 +96,13 @@ def test_missing_settings_file_is_rejected(tmp_path: Path) -> None:
 )
 def test_invalid_settings_error_does_not_reveal_token(flags: dict[str, object]) -> None:
     with pytest.raises(InvalidArgument) as caught:
-        settings_from(flags, None)
+        load_node_settings(flags, None)
     assert all(problem.reason for problem in caught.value.problems)
     assert "SWMTKN" not in str(caught.value)
 
 
 def test_existing_node_keeps_original_default_mesh_port(tmp_path: Path) -> None:
-    settings = settings_from({"state_dir": str(tmp_path)}, None)
+    settings = load_node_settings({"state_dir": str(tmp_path)}, None)
     assert default_mesh_port(settings) == MESH_PORT
     (tmp_path / "certificates").mkdir()
     (tmp_path / "certificates" / "swarm-node.crt").touch()
@@ -118,14 +118,14 @@ def test_external_ca_files_are_read_only_for_new_cluster(tmp_path: Path) -> None
     (tmp_path / "certificates" / "swarm-root-ca.key").touch()
     (tmp_path / "certificates" / "swarm-node.crt").touch()
     with pytest.raises(InvalidArgument, match="cannot be read"):
-        settings_from(flags, None)
+        load_node_settings(flags, None)
     (tmp_path / "certificates" / "swarm-root-ca.key").unlink()
-    assert settings_from(flags, None).external_ca == ()
+    assert load_node_settings(flags, None).external_ca == ()
 
 
 def test_heartbeat_and_election_ticks_accept_fractions(tmp_path: Path) -> None:
     flags: dict[str, object] = {"state_dir": str(tmp_path), "heartbeat_tick": "0.5", "election_tick": "2.5"}
-    environment = child_environment(children_settings(settings_from(flags, None)))
+    environment = child_environment(children_settings(load_node_settings(flags, None)))
     raft = load_settings(RaftSettings, environment)
     assert (raft.heartbeat_interval_s, raft.election_timeout_s) == (0.03, 0.15)
 
@@ -151,7 +151,7 @@ def test_setting_values_are_parsed_or_rejected_with_expected_format(
 ) -> None:
     monkeypatch.setenv(name, text)
     try:
-        found = getattr(settings_from({}, None), name.lower().removeprefix("swarmbus_"))
+        found = getattr(load_node_settings({}, None), name.lower().removeprefix("swarmbus_"))
     except InvalidArgument as error:
         found = str(error.problems[0])
     assert str(found).startswith(str(read))
@@ -165,7 +165,7 @@ def test_child_process_settings_use_same_sources_and_are_forwarded(
     monkeypatch.setenv("SWARMBUS_REQUEST_TIMEOUT_S", " 2.5 ")
     monkeypatch.setenv("SWARMBUS_CLAIM_WELL_KNOWN_SOCKET", "No")
     monkeypatch.setenv("SWARMBUS_RESOURCE_DEVICES", '["GPU=/dev/a,b"]')
-    environment = child_environment(children_settings(settings_from({"state_dir": str(tmp_path)}, file)))
+    environment = child_environment(children_settings(load_node_settings({"state_dir": str(tmp_path)}, file)))
     gateway, agent = load_settings(GatewaySettings, environment), load_settings(AgentSettings, environment)
     assert (gateway.plane_workers, gateway.request_timeout_s, gateway.claim_well_known_socket) == (3, 2.5, False)
     assert gateway.plane_drain_s == GatewaySettings(state_dir=tmp_path, listen_remote_api="").plane_drain_s
@@ -179,7 +179,7 @@ def test_child_setting_errors_are_reported_with_node_setting_errors(
     monkeypatch.setenv("SWARMBUS_PLANE_WORKERS", "many")
     monkeypatch.setenv("SWARMBUS_AUTOLOCK", "perhaps")
     with pytest.raises(InvalidArgument) as caught:
-        settings_from({}, None)
+        load_node_settings({}, None)
     assert {str(each) for each in caught.value.problems} == {
         "autolock: must be true or false (got perhaps)",
         "plane_workers: must be a whole number (got many)",
@@ -189,7 +189,7 @@ def test_child_setting_errors_are_reported_with_node_setting_errors(
     file = tmp_path / "node.toml"
     file.write_text("plane_worker = 3")
     with pytest.raises(InvalidArgument, match=r"plane_worker: is not a known setting.*did you mean plane_workers\?"):
-        settings_from({}, file)
+        load_node_settings({}, file)
 
 
 def secrets_of(settings: NodeSettings) -> tuple[str, str]:
@@ -201,14 +201,14 @@ def test_secrets_are_read_from_files_and_stdin(tmp_path: Path, monkeypatch: pyte
     file.write_text("of-the-file\n")
     monkeypatch.setattr("sys.stdin", io.StringIO("of-the-pipe\n"))
     flags = {"join_token_file": str(file), "unlock_key_file": "-", "join_addr": "m:1", "state_dir": tmp_path}
-    assert secrets_of(with_secrets(settings_from(flags, None), flags)) == ("of-the-file", "of-the-pipe")
+    assert secrets_of(load_secret_files(load_node_settings(flags, None), flags)) == ("of-the-file", "of-the-pipe")
 
 
 @pytest.mark.parametrize(
     "pasted", ["“SWMTKN–1—ab‑c”", " SWMTKN-1\n-ab-c\r\n", "\u200bSWMTKN-1-ab-c\ufeff", "'SWMTKN-1-ab-c'"]
 )
 def test_pasted_secret_is_normalized(tmp_path: Path, pasted: str) -> None:
-    settings = settings_from({"join_token": pasted, "join_addr": "m:1"}, None)
+    settings = load_node_settings({"join_token": pasted, "join_addr": "m:1"}, None)
     assert secrets_of(settings)[0] == "SWMTKN-1-ab-c"
 
 
@@ -220,19 +220,19 @@ def test_secret_precedence_is_file_flag_then_variable_then_file_variable(
     monkeypatch.setenv("SWARMBUS_JOIN_TOKEN", "of-the-environment")
     monkeypatch.setenv("SWARMBUS_JOIN_TOKEN_FILE", str(file))
     monkeypatch.setenv("SWARMBUS_JOIN_ADDR", "m:1")
-    assert secrets_of(with_secrets(settings_from({}, None), {}))[0] == "of-the-environment"
+    assert secrets_of(load_secret_files(load_node_settings({}, None), {}))[0] == "of-the-environment"
     flags = {"join_token_file": str(file)}
-    assert secrets_of(with_secrets(settings_from(flags, None), flags))[0] == "of-the-file"
+    assert secrets_of(load_secret_files(load_node_settings(flags, None), flags))[0] == "of-the-file"
 
 
 def test_missing_token_file_is_allowed_only_after_joining(tmp_path: Path) -> None:
     flags = {"join_token_file": str(tmp_path / "gone"), "join_addr": "m:1", "state_dir": tmp_path}
-    settings = settings_from(flags, None)
+    settings = load_node_settings(flags, None)
     with pytest.raises(InvalidArgument, match="cannot be read: No such file"):
-        with_secrets(settings, flags)
+        load_secret_files(settings, flags)
     (tmp_path / "certificates").mkdir()
     (tmp_path / "certificates" / "swarm-node.crt").touch()
-    assert secrets_of(with_secrets(settings, flags))[0] == ""
+    assert secrets_of(load_secret_files(settings, flags))[0] == ""
 
 
 def test_child_environment_excludes_supervisor_secrets(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,13 +7,15 @@ import pytest
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.supervise import StopRequest
 from swarmbus.supervisor.config import parse_grace_period_s
-from swarmbus.supervisor.core.shutdown_notice import shutdown_notice
+from swarmbus.supervisor.core.shutdown_notice import build_shutdown_notice
 
 
 def test_announced_downtime_comes_from_request_or_settings() -> None:
-    assert shutdown_notice(StopRequest(), grace_s=300, tasks_keep_running=True, failed=False).back_within_s == 300
+    assert build_shutdown_notice(StopRequest(), grace_s=300, tasks_keep_running=True, failed=False).back_within_s == 300
     assert (
-        shutdown_notice(StopRequest(back_within_s=60), grace_s=300, tasks_keep_running=True, failed=False).back_within_s
+        build_shutdown_notice(
+            StopRequest(back_within_s=60), grace_s=300, tasks_keep_running=True, failed=False
+        ).back_within_s
         == 60
     )
 
@@ -26,7 +28,8 @@ def test_no_return_is_announced_when_tasks_stop_or_node_fails(
     request_: StopRequest, tasks_keep_running: bool, failed: bool
 ) -> None:
     assert (
-        shutdown_notice(request_, grace_s=300, tasks_keep_running=tasks_keep_running, failed=failed).back_within_s == 0
+        build_shutdown_notice(request_, grace_s=300, tasks_keep_running=tasks_keep_running, failed=failed).back_within_s
+        == 0
     )
 
 

@@ -7,7 +7,7 @@ import pytest
 from swarmbus.kit.model.states import Role
 from swarmbus.supervisor.core import startup_status
 from swarmbus.supervisor.core.plan import AGENT_HALF, CHILDREN
-from swarmbus.supervisor.core.startup_status import waits_for
+from swarmbus.supervisor.core.startup_status import describe_startup_wait
 
 ALL, BUT_AGENT = frozenset(CHILDREN), frozenset(CHILDREN) - {"agent"}
 
@@ -27,4 +27,4 @@ ALL, BUT_AGENT = frozenset(CHILDREN), frozenset(CHILDREN) - {"agent"}
 )
 def test_startup_status_names_pending_condition(state: dict[str, object], expected: str) -> None:
     defaults = {"is_locked": False, "is_joining": False, "was_ready": False, "role": None, "serving": ALL}
-    assert waits_for(**{**defaults, **state}) == expected
+    assert describe_startup_wait(**{**defaults, **state}) == expected

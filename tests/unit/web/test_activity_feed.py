@@ -43,10 +43,10 @@ def texts(lines: list[dict[str, Any]]) -> list[str]:
 
 def test_repeated_task_failures_are_grouped_in_one_line() -> None:
     feed = ActivityFeed()
-    feed.history(dashboard_state(), 0.0)
+    feed.update_and_list_entries(dashboard_state(), 0.0)
     for number in range(30):
-        feed.history(dashboard_state(task(1, "starting", number=number)), 5.0 * number)
-        lines = feed.history(
+        feed.update_and_list_entries(dashboard_state(task(1, "starting", number=number)), 5.0 * number)
+        lines = feed.update_and_list_entries(
             dashboard_state(task(1, "failed", attempt=number, why="exit code 1", number=number)), 5.0 * number
         )
     assert texts(lines) == ["web.1 failed 30 times, last on alpha: exit code 1"]
@@ -54,10 +54,12 @@ def test_repeated_task_failures_are_grouped_in_one_line() -> None:
 
 def test_task_starts_are_grouped_by_time() -> None:
     feed = ActivityFeed()
-    feed.history(dashboard_state(), 0.0)
-    feed.history(dashboard_state(task(1, "running")), 1.0)
-    assert texts(feed.history(dashboard_state(task(1, "running"), task(2, "running")), 2.0)) == ["web: 2 tasks started"]
-    later = feed.history(
+    feed.update_and_list_entries(dashboard_state(), 0.0)
+    feed.update_and_list_entries(dashboard_state(task(1, "running")), 1.0)
+    assert texts(feed.update_and_list_entries(dashboard_state(task(1, "running"), task(2, "running")), 2.0)) == [
+        "web: 2 tasks started"
+    ]
+    later = feed.update_and_list_entries(
         dashboard_state(task(1, "running"), task(2, "running"), task(3, "running")), 3.0 + MERGE_WINDOW_S
     )
     assert texts(later) == ["web.3 started on alpha", "web: 2 tasks started"]
@@ -65,20 +67,20 @@ def test_task_starts_are_grouped_by_time() -> None:
 
 def test_briefly_running_task_is_not_reported_until_stable() -> None:
     feed = ActivityFeed()
-    feed.history(dashboard_state(), 0.0)
-    feed.history(dashboard_state(task(1, "failed", attempt=3, status="bad", number=1)), 1.0)
-    lines = feed.history(dashboard_state(task(1, "running", attempt=4, status="bad", number=2)), 2.0)
+    feed.update_and_list_entries(dashboard_state(), 0.0)
+    feed.update_and_list_entries(dashboard_state(task(1, "failed", attempt=3, status="bad", number=1)), 1.0)
+    lines = feed.update_and_list_entries(dashboard_state(task(1, "running", attempt=4, status="bad", number=2)), 2.0)
     assert texts(lines) == ["web.1 failed 4 times, last on alpha"]
-    lines = feed.history(dashboard_state(task(1, "running", attempt=4, number=2)), 20.0)
+    lines = feed.update_and_list_entries(dashboard_state(task(1, "running", attempt=4, number=2)), 20.0)
     assert texts(lines)[0] == "web.1 started on alpha"
 
 
 def test_feed_includes_initial_state_and_node_events() -> None:
     feed = ActivityFeed()
     first = dashboard_state(task(1, "running"), nodes=(node("a"), node("b")))
-    assert texts(feed.history(first, 100.0)) == ["web.1 started on alpha"]
+    assert texts(feed.update_and_list_entries(first, 100.0)) == ["web.1 started on alpha"]
     now = dashboard_state(task(1, "running"), nodes=(node("a", "down"), node("c")), leader="")
-    assert set(texts(feed.history(now, 101.0))) == {
+    assert set(texts(feed.update_and_list_entries(now, 101.0))) == {
         "web.1 started on alpha",
         "node a is down",
         "node b was removed",
@@ -89,9 +91,9 @@ def test_feed_includes_initial_state_and_node_events() -> None:
 
 def test_activity_feed_length_is_limited() -> None:
     feed = ActivityFeed()
-    feed.history(dashboard_state(), 0.0)
+    feed.update_and_list_entries(dashboard_state(), 0.0)
     for number in range(3 * LINES_MAX):
-        lines = feed.history(dashboard_state(nodes=(node(f"n{number}"),)), float(number))
+        lines = feed.update_and_list_entries(dashboard_state(nodes=(node(f"n{number}"),)), float(number))
     assert len(lines) == LINES_MAX
 
 
@@ -106,6 +108,6 @@ def test_resource_usage_needs_two_samples_and_is_summed_by_node() -> None:
     use.add(two, Measured(at=12.0, cpu_s=1.5, memory_bytes=300))
     use.record_node_usage(task_nodes)
     assert use.to_json() == {"tasks": {"a": [0.5, 200], "b": [0.25, 300]}, "nodes": {"n": [[0.75, 500]]}}
-    use.retain([one])
+    use.retain_only_tasks([one])
     use.record_node_usage({one: node_id})
     assert use.to_json() == {"tasks": {"a": [0.5, 200]}, "nodes": {"n": [[0.75, 500], [0.5, 200]]}}

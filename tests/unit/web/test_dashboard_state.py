@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import service_spec
-from swarmbus.cli.top.view_model import plain_lines
+from swarmbus.cli.top.view_model import render_as_plain_text
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -17,7 +17,7 @@ from swarmbus.kit.model.objects import ManagerStatus, Node, NodeStatus, Service,
 from swarmbus.kit.model.specs import Annotations, NodeSpec, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import PENDING, STEADY_S
-from swarmbus.web.core.dashboard_state import RUNS_MAX, dashboard_state
+from swarmbus.web.core.dashboard_state import RUNS_MAX, build_dashboard_state
 from swarmbus.web.core.storage_view import StorageObjects
 
 COMMAND = ["sh", "-c", "echo 'two words'; exit 3"]
@@ -44,7 +44,7 @@ def task(
 def drawn(*tasks: Task, service: Service = WEB, desired: int = 1, **counts: int) -> dict[str, Any]:
     running = sum(each.status.state is TaskState.RUNNING for each in tasks)
     status = ServiceStatus(service_id=WEB.id, desired=desired, running=running, **counts)
-    return dashboard_state((), (service,), (status,), tasks, (), now=NOW)
+    return build_dashboard_state((), (service,), (status,), tasks, (), now=NOW)
 
 
 def reasons(*tasks: Task) -> dict[str, str]:
@@ -198,7 +198,7 @@ def test_health_summary_reflects_nodes_and_tasks(
 ) -> None:
     running = sum(each.status.state is TaskState.RUNNING for each in tasks)
     status = ServiceStatus(service_id=WEB.id, desired=1, running=running)
-    verdict = dashboard_state(nodes, (WEB,), (status,), tasks, (), now=NOW)["verdict"]
+    verdict = build_dashboard_state(nodes, (WEB,), (status,), tasks, (), now=NOW)["verdict"]
     assert verdict["standing"] == expected_status
     assert text is None or verdict["text"] == text
 
@@ -208,7 +208,7 @@ def test_services_sort_by_severity_then_natural_order() -> None:
     services = [Service(id=ServiceId(name), spec=service_spec(name, command=["x"])) for name in names]
     failed = replace(SECOND, service_id=ServiceId("broken"))
     statuses = [ServiceStatus(service_id=each.id, desired=1, running=each.id != "broken") for each in services]
-    entries = dashboard_state((), services, statuses, (failed,), (), now=NOW)["services"]
+    entries = build_dashboard_state((), services, statuses, (failed,), (), now=NOW)["services"]
     assert [each["name"] for each in entries] == ["broken", "all", "job-2", "job-10"]
 
 
@@ -222,7 +222,7 @@ def test_command_is_shell_quoted_and_truncated_with_ellipsis() -> None:
 
 
 def test_redacted_state_shows_only_executable() -> None:
-    (entry,) = dashboard_state((), (WEB,), (), (), (), now=NOW, show_arguments=False)["services"]
+    (entry,) = build_dashboard_state((), (WEB,), (), (), (), now=NOW, show_arguments=False)["services"]
     assert re.fullmatch(r"process: sh", entry["runs"])
 
 
@@ -230,7 +230,7 @@ def test_volume_problem_is_failure_only_when_service_waits_for_it() -> None:
     waits = VolumeProblem(volume="data", node="n2", what="web.1 waits", mend="go", service="web", tasks=("web.1",))
     idle = VolumeProblem(volume="old", node="n2", what="volume old is away", mend="look")
     status = ServiceStatus(service_id=WEB.id, desired=1, running=1, unknown=1)
-    seen = dashboard_state(
+    seen = build_dashboard_state(
         (), (WEB,), (status,), (task("c", TaskState.RUNNING),), (), now=NOW, data=StorageObjects(problems=(waits, idle))
     )
     [web] = seen["services"]
@@ -241,4 +241,4 @@ def test_volume_problem_is_failure_only_when_service_waits_for_it() -> None:
         {"what": "web.1 waits", "mend": "go", "waits": True, "volumes": ["data"], "service": "web"},
         {"what": "volume old is away", "mend": "look", "waits": False, "volumes": ["old"], "service": ""},
     ]
-    assert "volume old is away; to fix: look" in plain_lines(seen, width=80)
+    assert "volume old is away; to fix: look" in render_as_plain_text(seen, width=80)

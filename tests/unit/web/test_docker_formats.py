@@ -20,39 +20,39 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.languages.value_parsing import duration_s
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s
 from swarmbus.kit.model.specs import ContainerSpec, DriverConfig, TaskSpec
 from swarmbus.kit.model.states import LogStream
-from swarmbus.spec.json import BadRequest, nanoseconds
+from swarmbus.spec.json import BadRequest, seconds_to_nanoseconds
 from swarmbus.web.core.errors import to_http_error
-from swarmbus.web.core.filters import matches_any, matches_labels, matches_prefix, read_filters, switch
-from swarmbus.web.core.log_frames import details_of, log_bytes
-from swarmbus.web.core.times import ZERO, parse_time, rfc3339
+from swarmbus.web.core.filters import get_bool_filter, matches_any, matches_labels, matches_prefix, parse_filters
+from swarmbus.web.core.log_frames import encode_log_line, get_log_details
+from swarmbus.web.core.times import ZERO, format_rfc3339, parse_time
 from swarmbus.web.core.unsupported_endpoints import unsupported_error
-from swarmbus.web.core.versions import split_path
+from swarmbus.web.core.versions import split_api_version_prefix
 
 
 def test_filters_accept_mappings_and_lists() -> None:
     text = json.dumps({"name": {"web": True, "off": False}, "label": ["a", "b=1"]})
-    wanted = read_filters(text, ("name", "label"))
+    wanted = parse_filters(text, ("name", "label"))
     assert wanted == {"name": ("web",), "label": ("a", "b=1")}
     assert matches_prefix(wanted, "name", "webhook")
     assert not matches_any(wanted, "name", "webhook")
     assert matches_labels(wanted, "label", {"a": "x", "b": "1"})
     assert not matches_labels(wanted, "label", {"a": "x", "b": "2"})
     assert matches_any(wanted, "id", "anything")
-    assert switch(read_filters('{"up": ["true"]}', ("up",)), "up") is True
+    assert get_bool_filter(parse_filters('{"up": ["true"]}', ("up",)), "up") is True
 
 
 @pytest.mark.parametrize("text", ['{"colour": ["red"]}', "[]", "{", '{"name": "web"}', '{"name": [1]}'])
 def test_invalid_filters_are_rejected(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid filter"):
-        read_filters(text, ("name",))
+        parse_filters(text, ("name",))
 
 
 def test_timestamps_round_trip() -> None:
-    assert rfc3339(1_700_000_000.25) == "2023-11-14T22:13:20.250000000Z"
-    assert rfc3339(0) == ZERO
+    assert format_rfc3339(1_700_000_000.25) == "2023-11-14T22:13:20.250000000Z"
+    assert format_rfc3339(0) == ZERO
     assert parse_time("2023-11-14T22:13:20.250000000Z", "since") == 1_700_000_000.25
     assert parse_time("1700000000.5", "since") == 1_700_000_000.5
     assert parse_time("", "since") == 0
@@ -61,19 +61,19 @@ def test_timestamps_round_trip() -> None:
 
 
 def test_huge_duration_fits_in_int64_nanoseconds() -> None:
-    for seconds in (duration_s("9999999999h", "delay"), 1e12, inf):
-        assert nanoseconds(seconds) < 2**63
-    longest = duration_s("9999999999h", "delay")
-    assert nanoseconds(longest) == longest * 1e9, "the longest duration must round-trip"
+    for seconds in (parse_duration_s("9999999999h", "delay"), 1e12, inf):
+        assert seconds_to_nanoseconds(seconds) < 2**63
+    longest = parse_duration_s("9999999999h", "delay")
+    assert seconds_to_nanoseconds(longest) == longest * 1e9, "the longest duration must round-trip"
 
 
 def test_api_version_is_parsed_from_path() -> None:
-    assert split_path("/v1.44/services/web") == ((1, 44), "/services/web")
-    assert split_path("/services")[1] == "/services"
+    assert split_api_version_prefix("/v1.44/services/web") == ((1, 44), "/services/web")
+    assert split_api_version_prefix("/services")[1] == "/services"
     with pytest.raises(InvalidArgument, match="too new"):
-        split_path("/v1.99/info")
+        split_api_version_prefix("/v1.99/info")
     with pytest.raises(InvalidArgument, match="too old"):
-        split_path("/v1.23/info")
+        split_api_version_prefix("/v1.23/info")
 
 
 @pytest.mark.parametrize(
@@ -111,13 +111,13 @@ def test_log_line_is_encoded_as_docker_frame() -> None:
         stream=LogStream.STDERR,
         data=b"hi",
     )
-    assert log_bytes(line, timestamps=False, details=None, tty=False) == b"\x02\x00\x00\x00\x00\x00\x00\x03hi\n"
-    assert log_bytes(line, timestamps=True, details={}, tty=True) == (
+    assert encode_log_line(line, timestamps=False, details=None, tty=False) == b"\x02\x00\x00\x00\x00\x00\x00\x03hi\n"
+    assert encode_log_line(line, timestamps=True, details={}, tty=True) == (
         b"2023-11-14T22:13:20.000000000Z com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t"
         b" hi\r\n"
     ), "TTY lines must end with CRLF"
     partial_line = replace(line, data=b"h", unfinished=True)
-    assert log_bytes(partial_line, timestamps=False, details=None, tty=False).endswith(b"h"), (
+    assert encode_log_line(partial_line, timestamps=False, details=None, tty=False).endswith(b"h"), (
         "a partial line must not end with a newline"
     )
 
@@ -125,7 +125,7 @@ def test_log_line_is_encoded_as_docker_frame() -> None:
 def test_log_details_follow_log_driver_options() -> None:
     container = ContainerSpec(env=("A=1", "B=2"), labels={"tier": "a b", "other": "x"})
     driver = DriverConfig(name="json-file", options={"env": "A,C", "labels": "tier"})
-    assert details_of(TaskSpec(container=container, log_driver=driver)) == {"A": "1", "tier": "a b"}
+    assert get_log_details(TaskSpec(container=container, log_driver=driver)) == {"A": "1", "tier": "a b"}
 
 
 def test_unsupported_docker_endpoint_has_explanation() -> None:

@@ -13,7 +13,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Meta, Service, Task, TaskStatus
 from swarmbus.kit.model.specs import CronSchedule, ReplicatedJob
 from swarmbus.kit.model.states import TaskState
-from swarmbus.web.core.dashboard_state import dashboard_state
+from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.jobs import describe_cron
 
 NOW = 1_700_000_000.0  # 22:13:20 UTC
@@ -62,7 +62,9 @@ def task(iteration: int, state: TaskState, *, attempt: int = 0, error: str = "")
 
 def drawn(*tasks: Task, schedule: CronSchedule | None = None) -> dict[str, Any]:
     job = Service(id=ServiceId("s"), spec=replace(SPEC, mode=ReplicatedJob(schedule=schedule)))
-    return dashboard_state((), (job,), (ServiceStatus(service_id=job.id, desired=1, running=0),), tasks, (), now=NOW)
+    return build_dashboard_state(
+        (), (job,), (ServiceStatus(service_id=job.id, desired=1, running=0),), tasks, (), now=NOW
+    )
 
 
 def test_job_run_uses_last_attempt_and_newest_is_first() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.runtime.telemetry.exposition import exposition
-from swarmbus.web.core.metrics import Inventory, families
+from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
+from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
 
 
 def test_archived_nodes_appear_only_in_archived_count() -> None:
@@ -15,10 +15,10 @@ def test_archived_nodes_appear_only_in_archived_count() -> None:
     )
     away = NodeStatus(state=NodeState.DOWN, archived=True)
     gone = Node(id=NodeId("b"), description=NodeDescription(hostname="gone"), status=away)
-    inventory = Inventory(
+    inventory = ClusterMetricsInput(
         node_id="a", cluster_id="c", nodes=(ready_node, gone), services=(), tasks=(), secrets=0, configs=0
     )
-    text = exposition(families(inventory))
+    text = format_prometheus_metrics(build_metric_families(inventory))
     assert 'swarm_manager_nodes{state="ready"} 1' in text
     assert 'swarm_manager_nodes{state="down"} 0' in text
     assert "swarmbus_nodes_archived 1" in text

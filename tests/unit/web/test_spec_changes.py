@@ -27,7 +27,12 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import MountType, UpdateOrder
 from swarmbus.kit.state.tables import Table, encode_object
-from swarmbus.web.core.spec_changes import BEYOND_DOCKER, differences, effects, versions_of
+from swarmbus.web.core.spec_changes import (
+    BEYOND_DOCKER,
+    build_spec_history,
+    describe_change_effects,
+    diff_service_specs,
+)
 
 OLD = service_spec("web", image="web:1", env={"A": "1", "B": "2"}, replicas=3, ports=["8080:80"])
 WEB = Service(id=ServiceId("s"), spec=OLD)
@@ -57,7 +62,7 @@ def with_container(**fields: Any) -> ServiceSpec:
     ],
 )
 def test_spec_diff_lists_only_changed_fields(new: ServiceSpec, changes: list[tuple[str, str, str]]) -> None:
-    assert [(each["field"], each["before"], each["after"]) for each in differences(OLD, new)] == changes
+    assert [(each["field"], each["before"], each["after"]) for each in diff_service_specs(OLD, new)] == changes
 
 
 @pytest.mark.parametrize(
@@ -77,25 +82,25 @@ def test_spec_diff_lists_only_changed_fields(new: ServiceSpec, changes: list[tup
     ],
 )
 def test_preview_describes_effect_on_tasks(new: ServiceSpec, expected: str) -> None:
-    assert " ".join(effects(WEB, new)) == expected
+    assert " ".join(describe_change_effects(WEB, new)) == expected
 
 
 def test_preview_describes_new_service() -> None:
-    assert effects(None, OLD) == [
+    assert describe_change_effects(None, OLD) == [
         "Starts a new service with 3 tasks.",
         "Published on port 8080 of every node.",
     ]
-    chosen = {each["field"]: each["after"] for each in differences(None, OLD)}
+    chosen = {each["field"]: each["after"] for each in diff_service_specs(None, OLD)}
     assert chosen == {"Name": "web", "Image": "web:1", "Environment": "A=1\nB=2", "Ports": "8080:80", "Tasks": "3"}
 
 
 def test_preview_describes_website_and_job() -> None:
     site = service_spec("shop", image="shop:1", ports=["published=443,target=80,host=shop.example.org,tls=auto"])
     leads = "Available at https://shop.example.org. The certificate is issued automatically."
-    assert effects(None, site) == ["Starts a new service with 1 task.", leads]
+    assert describe_change_effects(None, site) == ["Starts a new service with 1 task.", leads]
     job = replace(OLD, endpoint=EndpointSpec(), mode=ReplicatedJob(schedule=CronSchedule(cron="30 2 * * *")))
-    assert effects(None, job) == ["Runs every night at 02:30 (UTC), each time to completion."]
-    assert {"field": "Schedule", "before": "", "after": "30 2 * * *"} in differences(None, job)
+    assert describe_change_effects(None, job) == ["Runs every night at 02:30 (UTC), each time to completion."]
+    assert {"field": "Schedule", "before": "", "after": "30 2 * * *"} in diff_service_specs(None, job)
 
 
 def test_spec_diff_formats_lists_and_quantities() -> None:
@@ -105,7 +110,7 @@ def test_spec_diff_formats_lists_and_quantities() -> None:
         container=replace(OLD.task.container, secrets=(secret,), mounts=(mount,)),
         resources=ResourceRequirements(limits=Resources(nano_cpus=500_000_000, memory_bytes=64 << 20)),
     )
-    assert {each["field"]: each["after"] for each in differences(OLD, new)} == {
+    assert {each["field"]: each["after"] for each in diff_service_specs(OLD, new)} == {
         "Secrets": "key",
         "Mounts": "data at /data",
         "Limit: cpus": "0.5 CPU",
@@ -125,7 +130,7 @@ def test_version_history_lists_only_spec_changes_newest_first() -> None:
         return ObjectEvents(version=int(at), events=(event,), actor="user 0 on n1d", at=at)
 
     steps = [step(1.0, WEB, None), step(2.0, second, WEB), step(3.0, moved, second)]
-    history = versions_of(moved, steps, {NodeId("n1d"): "alpha"})
+    history = build_spec_history(moved, steps, {NodeId("n1d"): "alpha"})
     image = {"field": "Image", "before": "web:1", "after": "web:2"}
     assert history == [
         {"version": 2, "at": 2.0, "by": "user 0 on alpha", "changes": [image]},
@@ -135,5 +140,5 @@ def test_version_history_lists_only_spec_changes_newest_first() -> None:
 
 def test_version_history_falls_back_to_previous_spec() -> None:
     second = replace(WEB, spec=with_container(image="web:2"), spec_version=2, previous_spec=OLD)
-    (history,) = versions_of(second, (), {})
+    (history,) = build_spec_history(second, (), {})
     assert (history["version"], len(history["changes"])) == (2, 1)

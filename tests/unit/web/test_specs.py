@@ -53,9 +53,9 @@ from swarmbus.kit.model.states import (
     RestartCondition,
     UpdateOrder,
 )
-from swarmbus.spec.docker.from_docker import read_service
-from swarmbus.spec.docker.to_docker import service_spec, task_template
-from swarmbus.web.core.networks import network, read_network
+from swarmbus.spec.docker.from_docker import parse_service_spec
+from swarmbus.spec.docker.to_docker import service_spec, task_template_to_json
+from swarmbus.web.core.networks import network_to_json, parse_network_spec
 
 FULL = ServiceSpec(
     annotations=Annotations(name="web", labels={"a": "b"}),
@@ -183,9 +183,9 @@ def test_docker_update_preserves_every_model_field() -> None:
     )
     for mode in (Replicated(replicas=7), filled(ReplicatedJob), filled(GlobalJob), Global()):
         wanted = replace(spec, task=replace(task, resources=needs), mode=mode)
-        assert read_service(through_json(wanted), wanted) == wanted
+        assert parse_service_spec(through_json(wanted), wanted) == wanted
     own = replace(spec, task=replace(task, networks=(), resources=needs, driver_options={"network": "host", "k": "v"}))
-    assert read_service(through_json(own), own) == own
+    assert parse_service_spec(through_json(own), own) == own
 
 
 @pytest.mark.parametrize(
@@ -199,12 +199,12 @@ def test_docker_update_preserves_every_model_field() -> None:
 )
 def test_spec_round_trips_through_docker_json(spec: ServiceSpec) -> None:
     """The Docker CLI updates a service by sending back the spec that it read, so the round trip must be lossless."""
-    assert read_service(through_json(spec), spec) == spec
-    assert read_service(service_spec(spec, defaults=False), spec) == spec
+    assert parse_service_spec(through_json(spec), spec) == spec
+    assert parse_service_spec(service_spec(spec, defaults=False), spec) == spec
 
 
 def test_fields_unknown_to_docker_are_lost_only_on_create() -> None:
-    made = read_service(through_json(FULL), None)
+    made = parse_service_spec(through_json(FULL), None)
     container = replace(FULL.task.container, registry_auth="", devices=())
     task = replace(FULL.task, driver="docker", container=container, driver_options={"network": "host"})
     assert made == replace(FULL, task=task)
@@ -218,7 +218,7 @@ def test_ingress_options_stay_with_their_port() -> None:
     def after(*published: int) -> list[str]:
         document = service_spec(old)
         document["EndpointSpec"]["Ports"] = [{"TargetPort": 80, "PublishedPort": each} for each in published]
-        return [each.ingress.tls_secret for each in read_service(document, old).endpoint.ports]
+        return [each.ingress.tls_secret for each in parse_service_spec(document, old).endpoint.ports]
 
     assert after(80, 443) == ["", "site"]
     assert after(80, 443, 8080) == ["", "site", ""], "an added port must have no ingress options"
@@ -229,13 +229,13 @@ def test_runtime_is_omitted_for_non_docker_drivers() -> None:
     """For other runtimes, the Docker CLI fails with "mismatched runtime with container spec", so it couldn't scale a
     native process.
     """
-    assert "Runtime" not in task_template(FULL.task)
-    assert read_service({"TaskTemplate": {"Runtime": "container"}}, FULL).task.driver == "docker"
-    assert read_service({"TaskTemplate": {"Runtime": "wasm"}}, None).task.driver == "wasm"
+    assert "Runtime" not in task_template_to_json(FULL.task)
+    assert parse_service_spec({"TaskTemplate": {"Runtime": "container"}}, FULL).task.driver == "docker"
+    assert parse_service_spec({"TaskTemplate": {"Runtime": "wasm"}}, None).task.driver == "wasm"
 
 
 def test_minimal_request_gets_default_values() -> None:
-    made = read_service({"Name": "x", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}, None)
+    made = parse_service_spec({"Name": "x", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}, None)
     assert made == ServiceSpec(annotations=Annotations(name="x"), task=TaskSpec(container=ContainerSpec(image="nginx")))
 
 
@@ -244,25 +244,25 @@ def test_explicit_values_from_older_clients_are_returned_unchanged() -> None:
     check = {"Test": ["CMD", "true"], "Interval": 10**9, "Timeout": 10**9, "StartPeriod": 10**9, "Retries": 2}
     policy = {"Condition": "any", "Delay": 5, "MaxAttempts": 5, "Window": 0}
     template = {"ContainerSpec": {"Image": "busybox", "Healthcheck": check}, "RestartPolicy": policy}
-    made = read_service({"Name": "web", "TaskTemplate": template}, None)
+    made = parse_service_spec({"Name": "web", "TaskTemplate": template}, None)
     document = service_spec(made, defaults=False)["TaskTemplate"]
     assert document["ContainerSpec"]["Healthcheck"] == check
     assert document["RestartPolicy"] == policy
-    assert read_service(service_spec(made, defaults=False), made) == made
+    assert parse_service_spec(service_spec(made, defaults=False), made) == made
 
 
 def test_networks_are_returned_in_field_where_they_were_written() -> None:
     on = [{"Target": "a"}]
-    older = read_service({"Name": "web", "Networks": on}, None)
+    older = parse_service_spec({"Name": "web", "Networks": on}, None)
     document = service_spec(older, defaults=False)
     assert (document["Networks"], "Networks" in document["TaskTemplate"]) == (on, False)
-    newer = read_service({"Name": "web", "TaskTemplate": {"Networks": on}}, older)
+    newer = parse_service_spec({"Name": "web", "TaskTemplate": {"Networks": on}}, older)
     document = service_spec(newer, defaults=False)
     assert (document["TaskTemplate"]["Networks"], "Networks" in document) == (on, False)
     assert newer.task == older.task
-    assert read_service({"Name": "web", "Networks": on, "TaskTemplate": {"Networks": on}}, None) == newer
+    assert parse_service_spec({"Name": "web", "Networks": on, "TaskTemplate": {"Networks": on}}, None) == newer
     with pytest.raises(Unimplemented, match="differs from the top-level Networks field"):
-        read_service({"Name": "web", "Networks": on, "TaskTemplate": {"Networks": [{"Target": "b"}]}}, None)
+        parse_service_spec({"Name": "web", "Networks": on, "TaskTemplate": {"Networks": [{"Target": "b"}]}}, None)
 
 
 def test_unspecified_fields_are_returned_only_with_defaults_option() -> None:
@@ -272,20 +272,20 @@ def test_unspecified_fields_are_returned_only_with_defaults_option() -> None:
         "ContainerSpec": {"Image": "busybox", "Healthcheck": {"Test": ["CMD", "true"]}},
         "RestartPolicy": policy,
     }
-    made = read_service({"Name": "web", "TaskTemplate": template, "UpdateConfig": {"Parallelism": 2}}, None)
+    made = parse_service_spec({"Name": "web", "TaskTemplate": template, "UpdateConfig": {"Parallelism": 2}}, None)
     document = service_spec(made, defaults=False)
     assert document["TaskTemplate"]["ContainerSpec"]["Healthcheck"] == {"Test": ["CMD", "true"]}
     assert (document["UpdateConfig"]["Parallelism"], "RollbackConfig" in document) == (2, False)
     assert document["TaskTemplate"]["RestartPolicy"] == policy
     assert "StopGracePeriod" not in document["TaskTemplate"]["ContainerSpec"]
     assert service_spec(made)["RollbackConfig"]["Parallelism"] == 1
-    minimal = read_service({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}, None)
+    minimal = parse_service_spec({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}, None)
     assert "RestartPolicy" not in service_spec(minimal, defaults=False)["TaskTemplate"]
 
 
 def test_json_keys_are_case_insensitive() -> None:
     body = {"name": "x", "Mode": {"replicated": {"replicas": 2}}, "tasktemplate": {"containerspec": {"image": "a"}}}
-    assert read_service(body, None).mode == Replicated(replicas=2)
+    assert parse_service_spec(body, None).mode == Replicated(replicas=2)
 
 
 @pytest.mark.parametrize(
@@ -310,17 +310,17 @@ def test_json_keys_are_case_insensitive() -> None:
 )
 def test_unsupported_service_field_is_rejected_by_name(body: dict[str, object], message: str) -> None:
     with pytest.raises(Unimplemented) as caught:
-        read_service({"Name": "x", **body}, None)
+        parse_service_spec({"Name": "x", **body}, None)
     assert message in str(caught.value)
     assert "Zero" not in str(caught.value)
 
 
 def test_cluster_and_engine_networks_are_distinguished() -> None:
     attachment = {"Target": "mine", "Aliases": ["db"], "DriverOpts": {"a": "b"}}
-    task = read_service({"Name": "x", "TaskTemplate": {"Networks": [attachment]}}, None).task
+    task = parse_service_spec({"Name": "x", "TaskTemplate": {"Networks": [attachment]}}, None).task
     assert (task.networks[0].target, task.networks[0].aliases) == ("mine", ("db",))
-    assert task_template(task)["Networks"] == [attachment]
-    task = read_service({"Name": "x", "Networks": [{"Target": "bridge"}]}, None).task
+    assert task_template_to_json(task)["Networks"] == [attachment]
+    task = parse_service_spec({"Name": "x", "Networks": [{"Target": "bridge"}]}, None).task
     assert (task.networks, task.driver_options) == ((), {"network": "bridge"})
 
 
@@ -334,7 +334,7 @@ def test_cluster_and_engine_networks_are_distinguished() -> None:
 )
 def test_unsupported_network_field_is_rejected_by_name(body: dict[str, object], message: str) -> None:
     with pytest.raises(Unimplemented, match=message):
-        read_network({"Name": "x", **body})
+        parse_network_spec({"Name": "x", **body})
 
 
 def test_network_round_trips_through_docker_json() -> None:
@@ -345,8 +345,8 @@ def test_network_round_trips_through_docker_json() -> None:
         "AuxiliaryAddresses": {"a": "10.1.0.9"},
     }
     body = {"Name": "back", "CheckDuplicate": True, "Driver": "bridge", "Internal": True, "IPAM": {"Config": [config]}}
-    spec = read_network({**body, "Labels": {"a": "b"}, "Options": {"mtu": "1400"}})
-    document = network(Network(id=NetworkId("n"), spec=spec, ipam=spec.ipam))
+    spec = parse_network_spec({**body, "Labels": {"a": "b"}, "Options": {"mtu": "1400"}})
+    document = network_to_json(Network(id=NetworkId("n"), spec=spec, ipam=spec.ipam))
     assert document["IPAM"]["Config"] == [config]
     assert (document["Scope"], document["Driver"], document["Internal"], document["Ingress"]) == (
         "swarm",
@@ -372,7 +372,7 @@ def test_network_round_trips_through_docker_json() -> None:
 )
 def test_invalid_service_field_is_rejected(body: dict[str, object], message: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
-        read_service({"Name": "x", **body}, None)
+        parse_service_spec({"Name": "x", **body}, None)
     assert message in str(caught.value)
 
 
@@ -395,6 +395,6 @@ JSON = st.recursive(
 @given(JSON)
 def test_arbitrary_json_yields_spec_or_client_error(body: object) -> None:
     try:
-        read_service(body, None)
+        parse_service_spec(body, None)
     except (InvalidArgument, Unimplemented):
         return

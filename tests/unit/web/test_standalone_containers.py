@@ -9,12 +9,12 @@ from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.spec.json import Json
 from swarmbus.web.core.engine import is_engine_request
 from swarmbus.web.core.standalone_containers import (
-    admission_request,
-    attachment_on,
+    build_attach_request,
+    build_attachment_labels,
     engine_create_request,
     engine_network_name,
-    is_new,
-    labels_of,
+    find_recorded_attachment,
+    is_never_started,
     networks_of_container,
     task_if_last_network,
     with_cluster_network_names,
@@ -50,7 +50,7 @@ def test_user_defined_networks_are_extracted_from_create_request(body: Json, net
 def test_admission_request_includes_aliases_and_dns_settings() -> None:
     body = create_body("shop", shop={"Aliases": ["dump"], "IPAMConfig": {"IPv4Address": "10.0.0.9"}})
     body["HostConfig"] |= {"Dns": ["9.9.9.9"], "DnsSearch": ["corp"]}
-    request = admission_request(body, "box", ["shop"])
+    request = build_attach_request(body, "box", ["shop"])
     (attachment,) = request.networks
     assert (attachment.target, attachment.aliases, attachment.addresses) == ("shop", ("dump",), ("10.0.0.9",))
     assert (request.name, request.image, request.name_servers, request.dns_search) == (
@@ -92,7 +92,7 @@ def test_user_resolv_conf_mount_is_preserved() -> None:
 def test_malformed_create_request_is_left_for_engine_to_reject() -> None:
     malformed: Json = {"HostConfig": {"NetworkMode": "shop", "Mounts": 5, "Binds": {"a": 1}, "Dns": "x"}, "Labels": [1]}
     malformed["NetworkingConfig"] = {"EndpointsConfig": {"shop": 7}}
-    assert admission_request(malformed, "", ["shop"]).name_servers == ()
+    assert build_attach_request(malformed, "", ["shop"]).name_servers == ()
     assert engine_create_request(malformed, {"shop": SHOP}, {}, FILE)["HostConfig"]["NetworkMode"] == "swarmbus-n1"
 
 
@@ -120,11 +120,11 @@ def test_container_inspect_shows_cluster_network_names() -> None:
 
 def test_compose_reconnect_reuses_allocated_address() -> None:
     admitted = AttachContainerReply(task_id=TaskId("t1"), places=(SHOP, LAN))
-    container: Json = {"Config": {"Labels": labels_of(admitted)}, "State": {"Status": "created"}}
-    assert is_new(container)
-    assert attachment_on("swarmbus-n1", container) == SHOP
-    assert attachment_on("swarmbus-n3", container) is None
-    assert attachment_on("swarmbus-n1", {"Config": {"Labels": None}}) is None
+    container: Json = {"Config": {"Labels": build_attachment_labels(admitted)}, "State": {"Status": "created"}}
+    assert is_never_started(container)
+    assert find_recorded_attachment("swarmbus-n1", container) == SHOP
+    assert find_recorded_attachment("swarmbus-n3", container) is None
+    assert find_recorded_attachment("swarmbus-n1", {"Config": {"Labels": None}}) is None
 
 
 def test_container_create_and_inspect_are_not_proxied_directly() -> None:

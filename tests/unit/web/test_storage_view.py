@@ -39,9 +39,9 @@ from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.status.issues import Need
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
-from swarmbus.web.core.dashboard_state import dashboard_state
+from swarmbus.web.core.dashboard_state import build_dashboard_state
+from swarmbus.web.core.issues import build_dashboard_issue_fields
 from swarmbus.web.core.issues import format_issues as shown_needs
-from swarmbus.web.core.issues import issue_fields
 from swarmbus.web.core.storage_view import StorageObjects
 
 NOW = 1_700_000_000.0
@@ -69,7 +69,7 @@ def secret(name: str, number: int = 1, newer: str = "") -> Secret:
 
 
 def seen(*services: Service, **storage: Any) -> dict[str, Any]:
-    return dashboard_state((NODE,), services, (), (), (), now=NOW, data=StorageObjects(**storage))
+    return build_dashboard_state((NODE,), services, (), (), (), now=NOW, data=StorageObjects(**storage))
 
 
 def test_secret_is_listed_once_with_its_services() -> None:
@@ -152,17 +152,17 @@ def test_expiring_certificate_has_warning_status() -> None:
     state = {**seen(SHOP), "verdict": {"standing": "good", "text": ""}}
     [name] = state["certificates"]
     expired = Need(kind="certificate", id=name.lower(), name=name, severity="bad", text="it ran out")
-    [result] = issue_fields((expired,), state)["certificates"].values()
+    [result] = build_dashboard_issue_fields((expired,), state)["certificates"].values()
     assert (result["standing"], result["why"]) == ("warn", "it ran out")
 
 
 def test_health_summary_mentions_issues_when_no_service_fails() -> None:
     full = Need(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk runs full")
     state = {**seen(), "verdict": {"standing": "good", "text": "All 2 services are healthy"}}
-    assert issue_fields((full,), state)["verdict"] == {
+    assert build_dashboard_issue_fields((full,), state)["verdict"] == {
         "standing": "bad",
         "text": "All 2 services are healthy, 1 issue needs attention",
     }
     state["verdict"] = {"standing": "bad", "text": "1 of 2 services is failing"}
-    assert issue_fields((full,), state)["verdict"] == state["verdict"]
-    assert issue_fields((), state) == {"needs": [], "verdict": state["verdict"], "certificates": {}}
+    assert build_dashboard_issue_fields((full,), state)["verdict"] == state["verdict"]
+    assert build_dashboard_issue_fields((), state) == {"needs": [], "verdict": state["verdict"], "certificates": {}}

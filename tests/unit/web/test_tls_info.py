@@ -7,14 +7,14 @@ import base64
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.ca.shell.crypto import cross_sign, make_root
+from swarmbus.ca.shell.crypto import create_root_ca, cross_sign
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.objects import Cluster, NodeCertificate, RootCa, RootRotation
 from swarmbus.web.core import tls_info as trust
 
 NOW = 1_800_000_000.0
-OLD, NEW = make_root(NOW), make_root(NOW)
+OLD, NEW = create_root_ca(NOW), create_root_ca(NOW)
 NOT_ROTATING = RootCa(ca_cert=OLD.certificate)
 ROTATING = RootCa(
     ca_cert=OLD.certificate,
@@ -23,18 +23,18 @@ ROTATING = RootCa(
 
 
 def test_node_issuer_matches_cluster_issuer_only_when_current() -> None:
-    old, new = trust.of_swarm(NOT_ROTATING), trust.of_swarm(ROTATING)
+    old, new = trust.build_swarm_tls_info(NOT_ROTATING), trust.build_swarm_tls_info(ROTATING)
     assert old["TrustRoot"] == new["TrustRoot"] == OLD.certificate.decode()
     assert old["CertIssuerPublicKey"] != new["CertIssuerPublicKey"]
     signer = base64.b64decode(str(old["CertIssuerPublicKey"]))
     node = NodeCertificate(certificate=OLD.certificate, issuer=signer)
-    assert trust.of_node(NOT_ROTATING, node) == old
-    assert trust.of_node(ROTATING, node)["CertIssuerPublicKey"] != new["CertIssuerPublicKey"]
+    assert trust.build_node_tls_info(NOT_ROTATING, node) == old
+    assert trust.build_node_tls_info(ROTATING, node)["CertIssuerPublicKey"] != new["CertIssuerPublicKey"]
 
 
 def test_tls_info_is_empty_without_certificate() -> None:
-    assert trust.of_node(NOT_ROTATING, NodeCertificate()) == {}
-    assert trust.of_swarm(RootCa()) == {}
+    assert trust.build_node_tls_info(NOT_ROTATING, NodeCertificate()) == {}
+    assert trust.build_swarm_tls_info(RootCa()) == {}
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_tls_info_is_empty_without_certificate() -> None:
 )
 def test_root_rotation_is_reported_as_soon_as_requested(wanted: CaConfig, root: RootCa, rotates: bool) -> None:
     cluster = Cluster(id=ClusterId("c"), spec=ClusterSpec(ca=wanted), root_ca=root)
-    assert trust.is_rotating(cluster) is rotates
+    assert trust.is_root_ca_rotating(cluster) is rotates

@@ -22,7 +22,7 @@ from swarmbus.kit.model.storage.volumes import (
     VolumeSecret,
     VolumeSpec,
 )
-from swarmbus.web.core.volumes import read_availability, read_volume, volume
+from swarmbus.web.core.volumes import parse_volume_availability, parse_volume_spec, volume_to_json
 
 SPEC = VolumeSpec(
     annotations=Annotations(name="data", labels={"a": "b"}),
@@ -39,7 +39,7 @@ SPEC = VolumeSpec(
 
 
 def test_cluster_volume_round_trips_through_docker_json() -> None:
-    document = volume(Volume(id=VolumeId("v"), meta=Meta(version=7), spec=SPEC))
+    document = volume_to_json(Volume(id=VolumeId("v"), meta=Meta(version=7), spec=SPEC))
     request = {
         "Name": document["Name"],
         "Driver": document["Driver"],
@@ -47,16 +47,16 @@ def test_cluster_volume_round_trips_through_docker_json() -> None:
         "Labels": document["Labels"],
         "ClusterVolumeSpec": document["ClusterVolume"]["Spec"],
     }
-    assert read_volume(request) == SPEC
-    assert read_availability({"Spec": document["ClusterVolume"]["Spec"]}) is VolumeAvailability.PAUSE
+    assert parse_volume_spec(request) == SPEC
+    assert parse_volume_availability({"Spec": document["ClusterVolume"]["Spec"]}) is VolumeAvailability.PAUSE
     with pytest.raises(InvalidArgument, match="Spec: must be dict"):
-        read_availability({"Spec": "pause"})
+        parse_volume_availability({"Spec": "pause"})
 
 
 def test_cluster_volume_includes_publish_status() -> None:
     used = Publication(node_id=NodeId("n1"), state=PublicationState.PENDING_UNPUBLISH)
     info = VolumeInfo(volume_id="vol-1", capacity_bytes=5)
-    document = volume(Volume(id=VolumeId("v"), spec=SPEC, info=info, publications=(used,)))["ClusterVolume"]
+    document = volume_to_json(Volume(id=VolumeId("v"), spec=SPEC, info=info, publications=(used,)))["ClusterVolume"]
     assert (document["Info"]["VolumeID"], document["Info"]["CapacityBytes"]) == ("vol-1", 5)
     assert [(each["NodeID"], each["State"]) for each in document["PublishStatus"]] == [
         ("n1", "pending-controller-unpublish")
@@ -65,6 +65,6 @@ def test_cluster_volume_includes_publish_status() -> None:
 
 def test_engine_volume_and_invalid_volume_spec_are_rejected() -> None:
     with pytest.raises(Unimplemented, match="engine creates a local volume"):
-        read_volume({"Name": "x", "Driver": "local"})
+        parse_volume_spec({"Name": "x", "Driver": "local"})
     with pytest.raises(InvalidArgument, match="Scope"):
-        read_volume({"Name": "x", "Driver": "d", "ClusterVolumeSpec": {"AccessMode": {"Scope": "everywhere"}}})
+        parse_volume_spec({"Name": "x", "Driver": "d", "ClusterVolumeSpec": {"AccessMode": {"Scope": "everywhere"}}})

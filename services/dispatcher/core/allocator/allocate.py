@@ -18,18 +18,18 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.leases import Leases
+from swarmbus.dispatcher.core.allocator.leases import IpAddressLeases
 from swarmbus.dispatcher.core.allocator.ports import AllocatedPorts, PortAllocator
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinning
-from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, unmet_dependencies
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step, is_usable
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import PENDING, is_allocated, virtual_networks, with_state
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, can_node_keep_tasks
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import PENDING, get_virtual_ip_networks, is_endpoint_allocated, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Endpoint, LocalVolume, NetworkAddresses, Node, Object, Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 RETRY_S = 300.0
@@ -45,10 +45,10 @@ class Allocator:
     name = "allocate"
     tables = frozenset({Table.CLUSTER, Table.SERVICE, Table.TASK, Table.NETWORK, Table.NODE, Table.LOCAL_VOLUME})
 
-    def __init__(self, pinning: VolumePinning) -> None:
+    def __init__(self, pinning: VolumePinningLoop) -> None:
         self._pinning = pinning
         self._numbers = PortAllocator()
-        self.leases = Leases()
+        self.leases = IpAddressLeases()
         self._starved: dict[Key, None] = {}
         """The services that are waiting for a free port or address."""
         self._blocked: dict[ServiceId, frozenset[str]] = {}
@@ -63,13 +63,13 @@ class Allocator:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._starved, self._blocked, self._waiting_for_volumes, self._waiting = {}, {}, {}, {}
         yield from self.leases.load(view)
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
             for task in batch:
                 self._track_waiting_task(None, task)
         return list(view.services)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the IDs of the services to process after a store change.
 
         These are the changed service, the services that depend on it, and the services that wait for a port, address,
@@ -84,20 +84,20 @@ class Allocator:
                 else ()
             )
         if not isinstance(obj, Service):
-            self.leases.notice_network(old, new)
+            self.leases.on_network_change(old, new)
             return ()
         assert isinstance(old, Service | None)
         assert isinstance(new, Service | None)
         self.leases.notice(old, new)
         if self._blocked:
-            return dict.fromkeys((obj.id, *self._starved, *self._dependents_of(obj)))
+            return dict.fromkeys((obj.id, *self._starved, *self._find_blocked_dependents(obj)))
         if new is not None and not self._starved:
             return (obj.id,)
         return (obj.id, *self._starved)
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         """Allocate ports and addresses, then advance the waiting tasks."""
-        steps: list[Step] = []
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         allocated_ports: AllocatedPorts = set()
         for key in keys:
@@ -108,20 +108,20 @@ class Allocator:
             service = view.services.get(ServiceId(str(key)))
             if service is None:
                 continue
-            if not is_allocated(service):
+            if not is_endpoint_allocated(service):
                 allocated = self._allocate_endpoint(view, service, allocated_ports)
                 if allocated is None:
                     self._starved[key] = None
                     wakes[key] = now + RETRY_S
                     continue
                 service = allocated
-                steps.append(Step(key=key, puts=(service,)))
-            steps += self._advance_tasks(view, service, now)
+                steps.append(AtomicWriteStep(key=key, puts=(service,)))
+            steps += self._advance_tasks_to_pending(view, service, now)
             if key in self._starved:
                 wakes[key] = now + RETRY_S
             if self._waiting_for_volumes.get(service.id):
                 wakes[key] = now + RECHECK_S
-        return Plan(steps=steps, wakes=wakes)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
     # -- services
 
@@ -129,7 +129,7 @@ class Allocator:
         self, view: PlannerView, service: Service, allocated_ports: AllocatedPorts
     ) -> Service | None:
         """Return the service with its ports and virtual IPs, or None if a pool is exhausted."""
-        ports = self._numbers.fill_in(view, service, allocated_ports)
+        ports = self._numbers.assign_published_ports(view, service, allocated_ports)
         addresses = None if ports is None else self._allocate_virtual_ips(service)
         if ports is None or addresses is None:
             return None
@@ -139,21 +139,21 @@ class Allocator:
     def _allocate_virtual_ips(self, service: Service) -> tuple[NetworkAddresses, ...] | None:
         """Return a virtual IP for each network. Existing ones are preserved."""
         existing = {} if service.endpoint is None else {each.network_id: each for each in service.endpoint.virtual_ips}
-        return self._allocate_addresses(virtual_networks(service.spec), service.id, existing)
+        return self._allocate_addresses(get_virtual_ip_networks(service.spec), service.id, existing)
 
     # -- tasks
 
-    def _advance_tasks(self, view: PlannerView, service: Service, now: float) -> Iterable[Step]:
+    def _advance_tasks_to_pending(self, view: PlannerView, service: Service, now: float) -> Iterable[AtomicWriteStep]:
         found = (view.tasks.get(task_id) for task_id in self._waiting.get(service.id, ()))
         waiting = [task for task in found if task is not None]
-        reasons = unmet_dependencies(view, service) if waiting else []
+        reasons = describe_unmet_dependencies(view, service) if waiting else []
         if reasons:
             self._blocked[service.id] = frozenset(each.service.lower() for each in service.spec.depends_on)
             message = WAITING + "; ".join(reasons)
             return [step for task in waiting if (step := _waiting_status_step(task, message, now)) is not None]
-        steps: list[Step] = []
+        steps: list[AtomicWriteStep] = []
         for task in waiting:
-            placement = self._pinning.placement_for(view, service, task, now)
+            placement = self._pinning.get_required_placement(view, service, task, now)
             if placement.waits_for:
                 self._waiting_for_volumes[service.id] = placement.is_brief or self._waiting_for_volumes.get(
                     service.id, False
@@ -169,10 +169,10 @@ class Allocator:
                     if placement.is_assigned
                     else (TaskState.PENDING, PENDING)
                 )
-                fresh = with_state(task, state, now, message)
+                fresh = with_task_state(task, state, now, message)
                 fresh = replace(fresh, networks=networks) if networks else fresh
                 fresh = fresh if placement.node_id is None else replace(fresh, node_id=placement.node_id)
-                steps.append(Step(key=service.id, puts=(fresh,)))
+                steps.append(AtomicWriteStep(key=service.id, puts=(fresh,)))
                 continue
             self._starved[service.id] = None
             held = _waiting_status_step(task, WAITING + self._describe_exhausted_network(view, task), now)
@@ -182,11 +182,11 @@ class Allocator:
 
     def _allocate_task_addresses(self, view: PlannerView, task: Task) -> tuple[NetworkAddresses, ...] | None:
         """Allocate addresses on a task's networks. Return None if any network is exhausted."""
-        return self._allocate_addresses(_targets(view, task), task.id, {})
+        return self._allocate_addresses(_get_task_network_ids(view, task), task.id, {})
 
     def _describe_exhausted_network(self, view: PlannerView, task: Task) -> str:
         """Describe the network that has no free address for a task."""
-        full = next((each for each in _targets(view, task) if not self.leases.free(each)), None)
+        full = next((each for each in _get_task_network_ids(view, task) if not self.leases.free(each)), None)
         network = None if full is None else view.networks.get(full)
         return f"a free address in network {full if network is None else network.name}"
 
@@ -208,12 +208,14 @@ class Allocator:
 
     # -- change tracking
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         is_new = self._track_waiting_task(old, new)
         keys: tuple[Key, ...] = (task.service_id,) if is_new else ()
         if self._blocked:
-            keys = (*keys, *self._dependents_of(view.services.get(task.service_id)))
-        if (self.leases.may_affect(task) or (old is not None and old.networks)) and self.leases.notice(old, new):
+            keys = (*keys, *self._find_blocked_dependents(view.services.get(task.service_id)))
+        if (self.leases.may_affect_allocations(task) or (old is not None and old.networks)) and self.leases.notice(
+            old, new
+        ):
             keys = (*keys, *self._starved)
         return keys
 
@@ -230,14 +232,14 @@ class Allocator:
                     del self._waiting[old.service_id]
         return False
 
-    def _dependents_of(self, service: Service | None) -> tuple[ServiceId, ...]:
+    def _find_blocked_dependents(self, service: Service | None) -> tuple[ServiceId, ...]:
         if service is None:
             return ()
         name = service.name.lower()
         return tuple(waiter for waiter, names in self._blocked.items() if name in names)
 
 
-def _targets(view: PlannerView, task: Task) -> tuple[NetworkId, ...]:
+def _get_task_network_ids(view: PlannerView, task: Task) -> tuple[NetworkId, ...]:
     spec = view.spec(task.service_id, task.spec_version)
     return () if spec is None else tuple(each.target for each in spec.task.networks)
 
@@ -247,14 +249,14 @@ def _may_unblock_volume_wait(old: Object | None, new: Object | None) -> bool:
     if isinstance(new, Cluster):
         return is_pinning_setting_changed(old, new)
     if isinstance(old, Node) and isinstance(new, Node):
-        return is_usable(old) is not is_usable(new)
+        return can_node_keep_tasks(old) is not can_node_keep_tasks(new)
     if isinstance(old, LocalVolume) and isinstance(new, LocalVolume):
         return (old.kept, old.missing, old.move) != (new.kept, new.missing, new.move)
     return True
 
 
-def _waiting_status_step(task: Task, message: str, now: float) -> Step | None:
+def _waiting_status_step(task: Task, message: str, now: float) -> AtomicWriteStep | None:
     """Return the step that records what a task waits for, or None if its status already shows that."""
     if task.status.message == message:
         return None
-    return Step(key=task.service_id, puts=(with_state(task, TaskState.NEW, now, message),))
+    return AtomicWriteStep(key=task.service_id, puts=(with_task_state(task, TaskState.NEW, now, message),))

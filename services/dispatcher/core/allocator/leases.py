@@ -16,14 +16,14 @@ from ipaddress import ip_address
 from msgspec import Struct, field
 
 from swarmbus.dispatcher.core.planning.loop import PlannerView
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.kit.model.ids import NetworkId
-from swarmbus.kit.model.networking.subnets import DealtRange, address_text, allocatable_range
+from swarmbus.kit.model.networking.subnets import DealtRange, allocatable_range, format_ip_address
 from swarmbus.kit.model.objects import Network, NetworkAddresses, Object, Service, Task
-from swarmbus.kit.state.addresses import held_by
+from swarmbus.kit.state.addresses import get_held_addresses
 
 
-class _Range(Struct):
+class _AddressRangeCursor(Struct):
     """One address range of a network, and the next address to try."""
 
     address_range: DealtRange
@@ -33,12 +33,12 @@ class _Range(Struct):
 
 
 class _NetworkLeases(Struct):
-    ranges: list[_Range]
+    ranges: list[_AddressRangeCursor]
     held: dict[tuple[int, int], str] = field(default_factory=dict)
     """The ID of the service or task that holds each address, keyed by IP version and numeric address."""
 
 
-class Leases:
+class IpAddressLeases:
     """The free and allocated addresses of all networks."""
 
     def __init__(self) -> None:
@@ -51,27 +51,27 @@ class Leases:
 
     def load(self, view: PlannerView) -> Slices[None]:
         self._provisional = {}
-        self._networks = {network.id: _new_leases(network) for network in view.networks.values()}
+        self._networks = {network.id: _create_network_leases(network) for network in view.networks.values()}
         for service in view.services.values():
             yield
-            self._add(service.id, held_by(service))
-        for batch in batches(view.tasks.values()):
+            self._record_addresses(service.id, get_held_addresses(service))
+        for batch in iter_batches(view.tasks.values()):
             yield
             for task in batch:
                 if task.networks:
-                    self._add(task.id, held_by(task))
+                    self._record_addresses(task.id, get_held_addresses(task))
 
-    def notice_network(self, old: Object | None, new: Object | None) -> None:
+    def on_network_change(self, old: Object | None, new: Object | None) -> None:
         if isinstance(new, Network):
             if new.id not in self._networks:
-                self._networks[new.id] = _new_leases(new)
+                self._networks[new.id] = _create_network_leases(new)
         elif isinstance(old, Network):
             self._networks.pop(old.id, None)
 
     def notice(self, old: Service | Task | None, new: Service | Task | None) -> bool:
         """Process a change to a service or task. Return True if it released an address."""
-        before = () if old is None else held_by(old)
-        after = () if new is None else held_by(new)
+        before = () if old is None else get_held_addresses(old)
+        after = () if new is None else get_held_addresses(new)
         holder = new.id if new is not None else old.id if old is not None else ""
         provisional = self._provisional.get(holder) if self._provisional else None
         if provisional is not None and (after or new is None or new.spec_version != (old or new).spec_version):
@@ -79,8 +79,8 @@ class Leases:
             before = (*before, *provisional.values())
         if before == after:
             return False
-        released = self._discard(holder, (each for each in before if each not in after))
-        self._add(holder, after)
+        released = self._release_addresses(holder, (each for each in before if each not in after))
+        self._record_addresses(holder, after)
         return released
 
     def allocate(self, network: NetworkId, holder: str) -> NetworkAddresses | None:
@@ -93,21 +93,21 @@ class Leases:
             return provisional
         found: list[tuple[int, int]] = []
         for version in sorted({each.address_range.version for each in leases.ranges}):
-            number = next(_free_addresses(leases, version), None)
+            number = next(_iter_free_addresses(leases, version), None)
             if number is None:
                 return None
             found.append((version, number))
         for key in found:
-            self._hold(leases, key, holder)
-        allocated = NetworkAddresses(network_id=network, addresses=tuple(address_text(*key) for key in found))
+            self._mark_address_allocated(leases, key, holder)
+        allocated = NetworkAddresses(network_id=network, addresses=tuple(format_ip_address(*key) for key in found))
         self._provisional.setdefault(holder, {})[network] = allocated
         return allocated
 
     def release(self, holder: str) -> None:
         """Release the addresses that were allocated for a service or task but not yet stored in it."""
-        self._discard(holder, self._provisional.pop(holder, {}).values())
+        self._release_addresses(holder, self._provisional.pop(holder, {}).values())
 
-    def may_affect(self, holder: Task) -> bool:
+    def may_affect_allocations(self, holder: Task) -> bool:
         """Return whether a change to this task can affect address allocations.
 
         This is a fast path, because most tasks have no addresses.
@@ -126,28 +126,28 @@ class Leases:
             )
         return max(0, min(left.values(), default=0))
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert that each range's count of used addresses matches the allocated addresses."""
         for network, leases in self._networks.items():
             for each in leases.ranges:
                 count = sum(_is_allocatable(each.address_range, key) for key in leases.held)
                 assert each.taken == count, f"{network}: {each.taken} addresses counted, {count} are held"
 
-    def _add(self, holder: str, held: Iterable[NetworkAddresses]) -> None:
+    def _record_addresses(self, holder: str, held: Iterable[NetworkAddresses]) -> None:
         for leases, key in self._lease_keys(held):
             if key not in leases.held:
-                self._hold(leases, key, holder)
+                self._mark_address_allocated(leases, key, holder)
             else:
                 leases.held[key] = holder
 
-    def _hold(self, leases: _NetworkLeases, key: tuple[int, int], holder: str) -> None:
+    def _mark_address_allocated(self, leases: _NetworkLeases, key: tuple[int, int], holder: str) -> None:
         leases.held[key] = holder
         for each in leases.ranges:
             if _is_allocatable(each.address_range, key):
                 each.taken += 1
                 each.next = key[1] + 1
 
-    def _discard(self, holder: str, held: Iterable[NetworkAddresses]) -> bool:
+    def _release_addresses(self, holder: str, held: Iterable[NetworkAddresses]) -> bool:
         released = False
         for leases, key in self._lease_keys(held):
             if leases.held.get(key) == holder:
@@ -166,9 +166,9 @@ class Leases:
                     yield leases, (address.version, int(address))
 
 
-def _new_leases(network: Network) -> _NetworkLeases:
+def _create_network_leases(network: Network) -> _NetworkLeases:
     ranges = [allocatable_range(config) for config in network.ipam]
-    return _NetworkLeases(ranges=[_Range(address_range=each, next=each.first) for each in ranges])
+    return _NetworkLeases(ranges=[_AddressRangeCursor(address_range=each, next=each.first) for each in ranges])
 
 
 def _is_allocatable(address_range: DealtRange, key: tuple[int, int]) -> bool:
@@ -180,18 +180,18 @@ def _is_allocatable(address_range: DealtRange, key: tuple[int, int]) -> bool:
     )
 
 
-def _free_addresses(leases: _NetworkLeases, version: int) -> Iterator[int]:
+def _iter_free_addresses(leases: _NetworkLeases, version: int) -> Iterator[int]:
     """Yield the free addresses of one IP version, range by range, continuing from each range's last allocation."""
     for each in leases.ranges:
         address_range = each.address_range
         if address_range.version != version or each.taken >= address_range.size:
             continue
         start = each.next if address_range.first <= each.next <= address_range.last else address_range.first
-        for number in _wrap_around(start, address_range):
+        for number in _iter_range_with_wraparound(start, address_range):
             if number not in address_range.reserved and (version, number) not in leases.held:
                 yield number
 
 
-def _wrap_around(start: int, address_range: DealtRange) -> Iterator[int]:
+def _iter_range_with_wraparound(start: int, address_range: DealtRange) -> Iterator[int]:
     yield from range(start, address_range.last + 1)
     yield from range(address_range.first, start)

@@ -16,10 +16,10 @@ from itertools import chain
 
 from swarmbus.kit.model.cluster_specs import NetworkingConfig
 from swarmbus.kit.model.networking.network_rules import OVERLAY, ROUTER
-from swarmbus.kit.model.networking.subnets import with_default_gateway, with_reserved
+from swarmbus.kit.model.networking.subnets import with_default_gateway, with_reserved_address
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.view import StoreView
 
 NEARBY_PREFIX_LENGTH = 16
 """The prefix length of the range around a node's address that is allocated last.
@@ -32,14 +32,16 @@ class PoolsExhausted(Exception):
     """No pool has a free subnet."""
 
 
-def ranges_for(state: State, spec: NetworkSpec) -> tuple[IpamConfig, ...]:
+def allocate_ipam_ranges(state: StoreState, spec: NetworkSpec) -> tuple[IpamConfig, ...]:
     """Return a new network's address ranges with all fields set. Raises PoolsExhausted."""
     if spec.ingress:
         return ()
     cluster = state.cluster
     config = NetworkingConfig() if cluster is None else cluster.spec.networking
     taken = [
-        subnet for ranges in (spec.ipam, *(each.ipam for each in state.networks.values())) for subnet in _v4(ranges)
+        subnet
+        for ranges in (spec.ipam, *(each.ipam for each in state.networks.values()))
+        for subnet in _iter_ipv4_subnets(ranges)
     ]
     needs_one = not any(":" not in each.subnet for each in spec.ipam)
     wanted = (IpamConfig(), *spec.ipam) if needs_one else spec.ipam
@@ -48,19 +50,19 @@ def ranges_for(state: State, spec: NetworkSpec) -> tuple[IpamConfig, ...]:
         if each.subnet:
             found.append(with_default_gateway(each))
             continue
-        avoided = (*_node_addresses(state), *_lingering_addresses(state))
-        far = free_subnets(config, (*taken, *_nearby_subnets(state)), avoided)
-        subnet = next(chain(far, free_subnets(config, taken, avoided)), None)
+        avoided = (*_node_addresses(state), *_stopping_task_addresses(state))
+        far = iter_free_subnets(config, (*taken, *_subnets_around_node_addresses(state)), avoided)
+        subnet = next(chain(far, iter_free_subnets(config, taken, avoided)), None)
         if subnet is None:
             raise PoolsExhausted
         taken.append(subnet)
         found.append(with_default_gateway(IpamConfig(subnet=str(subnet))))
     if spec.driver.name == OVERLAY:
-        return tuple(with_reserved(each, ROUTER) for each in found)
+        return tuple(with_reserved_address(each, ROUTER) for each in found)
     return tuple(found)
 
 
-def free_subnets(
+def iter_free_subnets(
     config: NetworkingConfig, taken: Iterable[IPv4Network], avoided: Iterable[IPv4Address]
 ) -> Iterator[IPv4Network]:
     """Yield the pools' free subnets that contain no avoided address, lowest first."""
@@ -82,14 +84,14 @@ def free_subnets(
             first += size
 
 
-def _v4(ranges: Iterable[IpamConfig]) -> Iterable[IPv4Network]:
+def _iter_ipv4_subnets(ranges: Iterable[IpamConfig]) -> Iterable[IPv4Network]:
     for config in ranges:
         subnet = ip_network(config.subnet) if config.subnet else None
         if isinstance(subnet, IPv4Network):
             yield subnet
 
 
-def _lingering_addresses(state: State) -> Iterable[IPv4Address]:
+def _stopping_task_addresses(state: StoreState) -> Iterable[IPv4Address]:
     """Yield the addresses of tasks that are still stopping, although their network was removed.
 
     The tasks' nodes continue to route these addresses until the tasks exit.
@@ -98,7 +100,7 @@ def _lingering_addresses(state: State) -> Iterable[IPv4Address]:
     return (address for address in found if isinstance(address, IPv4Address))
 
 
-def _nearby_subnets(view: View) -> Iterable[IPv4Network]:
+def _subnets_around_node_addresses(view: StoreView) -> Iterable[IPv4Network]:
     """Return the address ranges that surround the nodes' addresses.
 
     These ranges may contain DNS servers or databases, which tasks couldn't reach if a new network used the same
@@ -107,7 +109,7 @@ def _nearby_subnets(view: View) -> Iterable[IPv4Network]:
     return {IPv4Network((address, NEARBY_PREFIX_LENGTH), strict=False) for address in _node_addresses(view)}
 
 
-def _node_addresses(view: View) -> Iterable[IPv4Address]:
+def _node_addresses(view: StoreView) -> Iterable[IPv4Address]:
     """Yield the nodes' IPv4 addresses, skipping hostnames."""
     for node in view.nodes.values():
         try:

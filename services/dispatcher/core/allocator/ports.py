@@ -35,24 +35,26 @@ class PortAllocator:
     def __init__(self) -> None:
         self._next: int | None = None
 
-    def fill_in(self, view: PlannerView, service: Service, allocated: AllocatedPorts) -> tuple[PortConfig, ...] | None:
+    def assign_published_ports(
+        self, view: PlannerView, service: Service, allocated: AllocatedPorts
+    ) -> tuple[PortConfig, ...] | None:
         """Return the service's ports with all numbers assigned, or None if the range is exhausted."""
-        retained = _retained_ports(service)
+        retained = _find_reusable_port_numbers(service)
         ports: list[PortConfig] = []
         for port in service.spec.endpoint.ports:
             if port.published_port or port.publish_mode is PublishMode.HOST:
                 ports.append(port)
                 continue
-            number = retained.get(_key(port)) or self._next_free(view, port.protocol, allocated)
+            number = retained.get(_port_identity_key(port)) or self._find_next_free_port(view, port.protocol, allocated)
             if number is None:
                 return None
             allocated.add((number, port.protocol))
             ports.append(replace(port, published_port=number))
         return tuple(ports)
 
-    def _next_free(self, view: PlannerView, protocol: Protocol, allocated: AllocatedPorts) -> int | None:
+    def _find_next_free_port(self, view: PlannerView, protocol: Protocol, allocated: AllocatedPorts) -> int | None:
         if self._next is None:
-            self._next = first_port_of("" if view.cluster is None else view.cluster.id)
+            self._next = compute_first_dynamic_port("" if view.cluster is None else view.cluster.id)
         for _ in range(PORT_COUNT):
             number = self._next
             self._next = PORT_FIRST if number == PORT_LAST else number + 1
@@ -61,24 +63,26 @@ class PortAllocator:
         return None
 
 
-def first_port_of(cluster_id: str) -> int:
+def compute_first_dynamic_port(cluster_id: str) -> int:
     """Return the first port number that a cluster allocates."""
     return PORT_FIRST + zlib.crc32(cluster_id.encode()) % PORT_COUNT
 
 
-def _retained_ports(service: Service) -> dict[PortKey, int]:
+def _find_reusable_port_numbers(service: Service) -> dict[PortKey, int]:
     """Return the previously allocated numbers that the service can keep."""
     old = service.endpoint
     if old is None:
         return {}
     named = {(p.published_port, p.protocol) for p in service.spec.endpoint.ports if p.published_port}
-    was_allocated = {_key(port) for port in old.spec.ports if not port.published_port}
+    was_allocated = {_port_identity_key(port) for port in old.spec.ports if not port.published_port}
     return {
-        _key(port): port.published_port
+        _port_identity_key(port): port.published_port
         for port in old.ports
-        if _key(port) in was_allocated and port.published_port and (port.published_port, port.protocol) not in named
+        if _port_identity_key(port) in was_allocated
+        and port.published_port
+        and (port.published_port, port.protocol) not in named
     }
 
 
-def _key(port: PortConfig) -> PortKey:
+def _port_identity_key(port: PortConfig) -> PortKey:
     return port.name, port.protocol, port.target_port

@@ -20,23 +20,23 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import is_node_lost, successor
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step, is_up
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import NewId, is_global, is_wanted, with_desired_state
+from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task, is_node_lost
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import NewId, is_global, is_task_active, with_desired_state
 from swarmbus.dispatcher.core.volume_affinity import (
-    describe_obstacle,
     describe_stale_copy,
+    describe_volume_wait_reason,
+    find_slot_pinned_volumes,
+    find_stale_volume_copy,
+    get_volume_pin_setting,
     is_pinning_setting_changed,
-    is_unpinned,
+    is_volume_unpinned,
     mark_copies_stale,
     may_use_local_volume,
-    old_copy,
-    pin_preference,
-    pinned_volumes_for,
 )
 from swarmbus.kit.messages.session import ReportVolumes
-from swarmbus.kit.model.data_mounts import DataMount, data_mounts
+from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec, VolumeCopy
@@ -46,13 +46,13 @@ from swarmbus.kit.model.storage.local_volumes import (
     VOLUMES_MAX,
     HeldVolume,
     VolumeKey,
-    key_of,
-    local_mounts,
-    local_volume_id,
-    requested_pin,
+    build_local_volume_id,
+    find_local_volume_mounts,
+    get_requested_pinning,
+    get_volume_key,
 )
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 WRITES_MAX = 256
@@ -80,7 +80,7 @@ class VolumePlacement(Value, frozen=True, kw_only=True):
 UNPINNED = VolumePlacement()
 
 
-class VolumePinning:
+class VolumePinningLoop:
     """Collects the nodes' volume reports, and pins volumes to nodes."""
 
     name = "homes"
@@ -116,77 +116,77 @@ class VolumePinning:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._reports, self._unreported, self._reported, self._templates = {}, {}, set(), {}
         self._users, self._nodes, self._volumes, self._first = {}, {}, {}, {}
-        for nodes in batches(view.nodes.values()):
+        for nodes in iter_batches(view.nodes.values()):
             yield
-            self._unreported.update({node.id: None for node in nodes if _is_ready(node)})
-        for volumes in batches(view.local_volumes.values()):
+            self._unreported.update({node.id: None for node in nodes if _is_node_ready(node)})
+        for volumes in iter_batches(view.local_volumes.values()):
             yield
             for volume in volumes:
                 self._index_volume(None, volume)
-        for services in batches(view.services.values()):
+        for services in iter_batches(view.services.values()):
             yield
             for service in services:
-                for spec in view.specs_of(service.id).values():
+                for spec in view.get_spec_versions(service.id).values():
                     self._index_template(spec)
-        for tasks in batches(view.tasks.values()) if self._templates else ():
+        for tasks in iter_batches(view.tasks.values()) if self._templates else ():
             yield
             for task in tasks:
                 self._index_task(view, None, task)
-        return [*map(_as_key, self._users), *(node for node in self._volumes if node not in view.nodes)]
+        return [*map(_to_work_queue_key, self._users), *(node for node in self._volumes if node not in view.nodes)]
 
     def has_report_from(self, node_id: NodeId) -> bool:
         return node_id in self._reported
 
-    def apply_report(self, node_id: NodeId, report: ReportVolumes) -> Iterable[Key]:
+    def apply_volume_report(self, node_id: NodeId, report: ReportVolumes) -> Iterable[Key]:
         """Record a node's volume report, truncated to the size limits. Return the node and volumes to process next."""
         self._reports[node_id] = replace(
-            report, volumes=_valid_volumes(report.volumes), removed=_valid_volumes(report.removed)
+            report, volumes=_filter_valid_volumes(report.volumes), removed=_filter_valid_volumes(report.removed)
         )
         self._reported.add(node_id)
-        return (node_id, *self._stop_waiting_for(node_id))
+        return (node_id, *self._stop_waiting_for_report(node_id))
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the nodes and volumes to process after a change to a volume, node, task template, or pinning setting."""
         obj, old, new = event.object, event.old, event.new
         match obj:
             case Node():
-                return self._notice_node(obj, is_gone=new is None)
+                return self._on_node_change(obj, is_gone=new is None)
             case LocalVolume():
                 assert isinstance(old, LocalVolume | None)
                 assert isinstance(new, LocalVolume | None)
                 self._index_volume(old, new)
-                return (_as_key(key_of(obj.held)),)
+                return (_to_work_queue_key(get_volume_key(obj.held)),)
             case SpecVersion() if new is not None:
                 self._index_template(obj)
                 return self._volumes_with_changed_preference(view, obj)
             case SpecVersion():
                 self._templates.pop((obj.service_id, obj.version), None)
             case Cluster() if is_pinning_setting_changed(old, new):
-                return map(_as_key, list(self._users))
+                return map(_to_work_queue_key, list(self._users))
             case Service() if isinstance(old, Service) and old.spec.update.order is not obj.spec.update.order:
-                return _mounted_by(view, obj.id, obj.spec)
+                return _mounted_volume_keys(view, obj.id, obj.spec)
             case _:
                 pass
         return ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         if not self._templates or (task.service_id, task.spec_version) not in self._templates:
             return ()
-        return map(_as_key, self._index_task(view, old, new))
+        return map(_to_work_queue_key, self._index_task(view, old, new))
 
-    def _notice_node(self, node: Node, *, is_gone: bool) -> Iterable[Key]:
+    def _on_node_change(self, node: Node, *, is_gone: bool) -> Iterable[Key]:
         if is_gone:
             self._reported.discard(node.id)
             self._reports.pop(node.id, None)
-            return (*((node.id,) if node.id in self._volumes else ()), *self._stop_waiting_for(node.id))
-        if not _is_ready(node):
+            return (*((node.id,) if node.id in self._volumes else ()), *self._stop_waiting_for_report(node.id))
+        if not _is_node_ready(node):
             self._reported.discard(node.id)  # The node sends a new report when it reconnects.
-            return self._stop_waiting_for(node.id)
+            return self._stop_waiting_for_report(node.id)
         if node.id not in self._reported:
             self._unreported[node.id] = None
         return ()
 
-    def _stop_waiting_for(self, node_id: NodeId) -> Iterable[Key]:
+    def _stop_waiting_for_report(self, node_id: NodeId) -> Iterable[Key]:
         """Stop waiting for a node's volume report.
 
         If no other reports are outstanding, pinning can proceed, so return all volumes that are in use.
@@ -194,18 +194,18 @@ class VolumePinning:
         if node_id not in self._unreported:
             return ()
         del self._unreported[node_id]
-        return () if self._unreported else map(_as_key, list(self._users))
+        return () if self._unreported else map(_to_work_queue_key, list(self._users))
 
     def _index_template(self, spec: SpecVersion) -> None:
-        if any(True for _ in local_mounts(spec.task)):
+        if any(True for _ in find_local_volume_mounts(spec.task)):
             self._templates[spec.service_id, spec.version] = None
 
     def _volumes_with_changed_preference(self, view: PlannerView, spec: SpecVersion) -> Iterable[Key]:
         """Return a service's volumes if its pin settings changed."""
         before = view.spec(spec.service_id, spec.version - 1)
-        if before is None or _pin_preferences(before) == _pin_preferences(spec):
+        if before is None or _pin_settings_by_source(before) == _pin_settings_by_source(spec):
             return ()
-        return _mounted_by(view, spec.service_id, spec)
+        return _mounted_volume_keys(view, spec.service_id, spec)
 
     def _index_task(self, view: PlannerView, old: Task | None, new: Task | None) -> list[VolumeKey]:
         """Index a task by the volumes that it mounts, and return those volumes."""
@@ -214,9 +214,9 @@ class VolumePinning:
         template = view.spec(task.service_id, task.spec_version)
         if template is None or not task.slot:
             return []
-        keys = [mounted.key for mounted in data_mounts(template, task.service_id, task.slot)]
+        keys = [mounted.key for mounted in list_slot_volume_mounts(template, task.service_id, task.slot)]
         for key in keys:
-            if new is not None and (_may_be_writing(new) or (is_wanted(new) and not new.status.state.terminal)):
+            if new is not None and (_may_be_writing(new) or (is_task_active(new) and not new.status.state.terminal)):
                 self._users.setdefault(key, {})[new.id] = None
             elif key in self._users:
                 self._users[key].pop(task.id, None)
@@ -227,37 +227,37 @@ class VolumePinning:
     def _index_volume(self, old: LocalVolume | None, new: LocalVolume | None) -> None:
         volume = new or old
         assert volume is not None
-        key = key_of(volume.held)
+        key = get_volume_key(volume.held)
         if new is not None:
             self._nodes.setdefault(key, {})[volume.node_id] = None
             self._volumes.setdefault(volume.node_id, {})[key] = None
             return
-        _drop(self._nodes, key, volume.node_id)
-        _drop(self._volumes, volume.node_id, key)
+        _remove_from_index(self._nodes, key, volume.node_id)
+        _remove_from_index(self._volumes, volume.node_id, key)
 
     # -- queries
 
-    def placement_for(self, view: PlannerView, service: Service, task: Task, now: float) -> VolumePlacement:
+    def get_required_placement(self, view: PlannerView, service: Service, task: Task, now: float) -> VolumePlacement:
         """Return the placement that a new task's volumes require."""
         template = view.spec(task.service_id, task.spec_version)
         if template is None or not may_use_local_volume(template.task) or is_global(service.spec):
             return UNPINNED
-        volumes = pinned_volumes_for(view, service, task.slot, template)
+        volumes = find_slot_pinned_volumes(view, service, task.slot, template)
         if template.task.copies is not None and template.task.copies.moves_to:
             return _move_task_placement(view, service, template.task.copies, volumes)
         if volumes:
-            return VolumePlacement(node_id=volumes[0].node_id, waits_for=describe_obstacle(view, volumes))
+            return VolumePlacement(node_id=volumes[0].node_id, waits_for=describe_volume_wait_reason(view, volumes))
         copied = template.task.copies
         if copied is not None and not copied.is_new:
             return VolumePlacement(waits_for=f"volume {copied.name}, which is not pinned to any node")
-        mounts = data_mounts(template, service.id, task.slot)
-        keys = [mounted.key for mounted in mounts if not is_unpinned(view, service.spec, mounted)]
+        mounts = list_slot_volume_mounts(template, service.id, task.slot)
+        keys = [mounted.key for mounted in mounts if not is_volume_unpinned(view, service.spec, mounted)]
         if keys and self._is_report_expected(view, now):
             return VolumePlacement(waits_for="nodes to report their volumes", is_brief=True)
         for key in keys:
-            if old := old_copy(view, key, self._nodes.get(key, ())):
+            if old := find_stale_volume_copy(view, key, self._nodes.get(key, ())):
                 return VolumePlacement(waits_for=describe_stale_copy(view, old))
-            first = self._first_user(view, key, task)
+            first = self._find_task_creating_volume(view, key, task)
             if first is not None:
                 other = view.services.get(first.service_id)
                 name = first.service_id if other is None else other.name
@@ -275,56 +275,60 @@ class VolumePinning:
         nodes = (view.nodes.get(node_id) for node_id in self._unreported)
         return any(node is not None and now < node.status.since + VOLUME_REPORT_S for node in nodes)
 
-    def _first_user(self, view: PlannerView, key: VolumeKey, task: Task) -> Task | None:
+    def _find_task_creating_volume(self, view: PlannerView, key: VolumeKey, task: Task) -> Task | None:
         """Return another task that is about to be assigned a node and create the volume there."""
         admitted_id = self._first.get(key)
         for task_id in (*(() if admitted_id is None else (admitted_id,)), *self._users.get(key, ())):
             other = view.tasks.get(task_id)
             if other is None or other.id == task.id or other.node_id is not None or other.status.error:
                 continue
-            if is_wanted(other) and (other.status.state is TaskState.PENDING or other.id == admitted_id):
+            if is_task_active(other) and (other.status.state is TaskState.PENDING or other.id == admitted_id):
                 return other
         self._first.pop(key, None)
         return None
 
     def has_last_copy(self, view: PlannerView, node_id: NodeId) -> bool:
         """Return whether a node has a pinned volume."""
-        volumes = (view.local_volumes.get(local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ()))
+        volumes = (
+            view.local_volumes.get(build_local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ())
+        )
         return any(volume is not None and volume.kept for volume in volumes)
 
     # -- planning
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         self._mounts = {}
         for key in keys:
             yield
             if isinstance(key, tuple):
-                steps += self._decide(view, key, VolumeKey(engine=key[0], name=str(key[1])), now)
+                steps += self._pin_volume_if_needed(view, key, VolumeKey(engine=key[0], name=str(key[1])), now)
                 continue
             node_id = NodeId(key)
-            writes = list(self._volume_writes(view, node_id))
+            writes = list(self._plan_volume_writes(view, node_id))
             if writes:
-                steps.append(_step(key, writes[:WRITES_MAX]))
+                steps.append(_build_volume_write_step(key, writes[:WRITES_MAX]))
             if len(writes) > WRITES_MAX:
                 wakes[key] = now
-        return Plan(steps=steps, wakes=wakes)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
-    def _volume_writes(self, view: PlannerView, node_id: NodeId) -> Iterator[tuple[LocalVolume, bool]]:
+    def _plan_volume_writes(self, view: PlannerView, node_id: NodeId) -> Iterator[tuple[LocalVolume, bool]]:
         """Yield a node's changed volumes, each with True to store it or False to remove it."""
-        known = {key: view.local_volumes.get(local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ())}
+        known = {
+            key: view.local_volumes.get(build_local_volume_id(node_id, key)) for key in self._volumes.get(node_id, ())
+        }
         if node_id not in view.nodes:
             for volume in known.values():
-                yield from () if volume is None else self._removal_writes(view, volume)
+                yield from () if volume is None else self._plan_volume_removal(view, volume)
             return
         report = self._reports.get(node_id)
         if report is None:
             return
-        held = {key_of(each): each for each in report.volumes}
-        removed = {key_of(each) for each in report.removed}
+        held = {get_volume_key(each): each for each in report.volumes}
+        removed = {get_volume_key(each) for each in report.removed}
         for key, each in held.items():
-            volume = known.get(key) or LocalVolume(id=local_volume_id(node_id, key), node_id=node_id, held=each)
+            volume = known.get(key) or LocalVolume(id=build_local_volume_id(node_id, key), node_id=node_id, held=each)
             fresh = replace(volume, held=each, missing=False)
             if fresh != known.get(key):
                 yield fresh, True
@@ -332,80 +336,83 @@ class VolumePinning:
             if known_volume is None or key in held or key.engine not in report.engines:
                 continue
             if key in removed or (known_volume.held.made_at and not known_volume.kept):
-                yield from self._removal_writes(view, known_volume)
+                yield from self._plan_volume_removal(view, known_volume)
             elif known_volume.held.made_at and not known_volume.missing:
                 yield replace(known_volume, missing=True), True
 
-    def _removal_writes(self, view: PlannerView, volume: LocalVolume) -> Iterator[tuple[LocalVolume, bool]]:
+    def _plan_volume_removal(self, view: PlannerView, volume: LocalVolume) -> Iterator[tuple[LocalVolume, bool]]:
         """Yield the writes that remove a volume from the store.
 
         If the volume was pinned, also mark its copies on other nodes as stale, so that tasks don't use one of them
         instead.
         """
-        key = key_of(volume.held)
+        key = get_volume_key(volume.held)
         if volume.kept:
             users = (view.tasks.get(task_id) for task_id in self._users.get(key, ()))
             in_use = {task.node_id for task in users if task is not None and task.node_id is not None}
-            found = (view.local_volumes.get(local_volume_id(each, key)) for each in self._nodes.get(key, ()))
+            found = (view.local_volumes.get(build_local_volume_id(each, key)) for each in self._nodes.get(key, ()))
             yield from ((old, True) for old in mark_copies_stale(volume, filter(None, found), in_use))
         yield volume, False
 
-    def _decide(self, view: PlannerView, key: Key, volume_key: VolumeKey, now: float) -> Iterator[Step]:
+    def _pin_volume_if_needed(
+        self, view: PlannerView, key: Key, volume_key: VolumeKey, now: float
+    ) -> Iterator[AtomicWriteStep]:
         """Pin a volume if it needs pinning, and replace its pending tasks that aren't bound to the pinned node."""
         users = [task for each in self._users.get(volume_key, ()) if (task := view.tasks.get(each)) is not None]
-        pinned = view.pinned_volume(volume_key)
+        pinned = view.find_pinned_volume(volume_key)
         if pinned is None:
-            pinned = self._choose_copy(view, volume_key, users)
+            pinned = self._choose_copy_to_pin(view, volume_key, users)
             if pinned is not None:
-                yield Step(key=key, puts=(pinned,))
+                yield AtomicWriteStep(key=key, puts=(pinned,))
         elif self._was_never_created(view, pinned) and not any(task.node_id == pinned.node_id for task in users):
-            yield Step(key=key, removes=(pinned,))
+            yield AtomicWriteStep(key=key, removes=(pinned,))
             return
         for task in users if pinned is not None else ():
             service = view.services.get(task.service_id)
-            if service is None or not is_wanted(task) or task.status.state is not TaskState.PENDING:
+            if service is None or not is_task_active(task) or task.status.state is not TaskState.PENDING:
                 continue
-            placement = self.placement_for(view, service, task, now)
+            placement = self.get_required_placement(view, service, task, now)
             if placement.node_id not in {None, task.node_id}:
-                fresh = successor(view, service, task, self._new_id, now)
-                yield Step(key=key, puts=(with_desired_state(task, TaskState.REMOVE), fresh))
+                fresh = build_replacement_task(view, service, task, self._new_id, now)
+                yield AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.REMOVE), fresh))
 
-    def _choose_copy(self, view: PlannerView, key: VolumeKey, users: list[Task]) -> LocalVolume | None:
+    def _choose_copy_to_pin(self, view: PlannerView, key: VolumeKey, users: list[Task]) -> LocalVolume | None:
         """Return the copy of this volume to pin, if any."""
         bound = [
             (task, service, mounted)
             for task in users
             if (service := view.services.get(task.service_id)) is not None
-            if (mounted := self._mounted(view, task, key)) is not None and not is_unpinned(view, service.spec, mounted)
+            if (mounted := self._find_task_mount(view, task, key)) is not None
+            and not is_volume_unpinned(view, service.spec, mounted)
         ]
         if not bound or self._unreported:
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy on such a node.
         active_users = (task for task in users if _may_be_writing(task) and not is_node_lost(view, task.node_id))
         nodes = {task.node_id: None for task in active_users if task.node_id is not None}
-        if not nodes and old_copy(view, key, self._nodes.get(key, ())):
+        if not nodes and find_stale_volume_copy(view, key, self._nodes.get(key, ())):
             return None
-        is_explicitly_pinned = any(pin_preference(service.spec, mounted) for _, service, mounted in bound)
+        is_explicitly_pinned = any(get_volume_pin_setting(service.spec, mounted) for _, service, mounted in bound)
         if not is_explicitly_pinned or not nodes:
-            nodes |= {each: None for each in self._nodes.get(key, ()) if not old_copy(view, key, (each,))}
+            nodes |= {each: None for each in self._nodes.get(key, ()) if not find_stale_volume_copy(view, key, (each,))}
         if len(nodes) != 1:
             return None
         node_id = next(iter(nodes))
         task, service, mounted = next((each for each in bound if each[0].node_id == node_id), bound[0])
         is_slots = not mounted.is_slots_own and not is_explicitly_pinned and isinstance(service.spec.mode, Replicated)
-        volume_id = local_volume_id(node_id, key)
+        volume_id = build_local_volume_id(node_id, key)
         known = view.local_volumes.get(volume_id) or LocalVolume(
             id=volume_id, node_id=node_id, held=HeldVolume(name=key.name, engine=key.engine)
         )
         return replace(known, kept=True, slot=task.slot if is_slots else 0, moved_to=None)
 
-    def _mounted(self, view: PlannerView, task: Task, key: VolumeKey) -> DataMount | None:
+    def _find_task_mount(self, view: PlannerView, task: Task, key: VolumeKey) -> DataMount | None:
         """Return a task's mount of a volume."""
         name = (task.service_id, task.spec_version, task.slot)
         found = self._mounts.get(name)
         if found is None:
             template = view.spec(task.service_id, task.spec_version)
-            mounts = () if template is None else data_mounts(template, task.service_id, task.slot)
+            mounts = () if template is None else list_slot_volume_mounts(template, task.service_id, task.slot)
             found = self._mounts[name] = {}
             for each in mounts:
                 found.setdefault(each.key, each)
@@ -415,12 +422,12 @@ class VolumePinning:
         """Return whether a volume was never created because every task that would have created it was rejected."""
         if volume.held.made_at:
             return False
-        key, tasks = key_of(volume.held), view.tasks_of_node(volume.node_id).values()
-        users = [task for task in tasks if self._mounted(view, task, key) is not None]
+        key, tasks = get_volume_key(volume.held), view.tasks_of_node(volume.node_id).values()
+        users = [task for task in tasks if self._find_task_mount(view, task, key) is not None]
         return bool(users) and all(task.status.state is TaskState.REJECTED for task in users)
 
 
-def _valid_volumes(reported: Sequence[HeldVolume]) -> tuple[HeldVolume, ...]:
+def _filter_valid_volumes(reported: Sequence[HeldVolume]) -> tuple[HeldVolume, ...]:
     """Return the reported volumes that are within the limits on count and name length.
 
     The length is limited because a volume's name is part of its ID in the store.
@@ -430,21 +437,25 @@ def _valid_volumes(reported: Sequence[HeldVolume]) -> tuple[HeldVolume, ...]:
     )
 
 
-def _pin_preferences(spec: SpecVersion) -> dict[str, bool | None]:
+def _pin_settings_by_source(spec: SpecVersion) -> dict[str, bool | None]:
     """Return the user's pin setting for each mount source."""
-    return {mount.source: requested_pin(mount) for mount in local_mounts(spec.task)}
+    return {mount.source: get_requested_pinning(mount) for mount in find_local_volume_mounts(spec.task)}
 
 
-def _mounted_by(view: PlannerView, service: ServiceId, template: ServiceSpec | SpecVersion) -> Iterable[Key]:
-    slots = view.slots_of(service) if template.task.container.mounts else ()
-    return {_as_key(mounted.key): None for slot in slots for mounted in data_mounts(template, service, slot)}
+def _mounted_volume_keys(view: PlannerView, service: ServiceId, template: ServiceSpec | SpecVersion) -> Iterable[Key]:
+    slots = view.get_tasks_by_slot(service) if template.task.container.mounts else ()
+    return {
+        _to_work_queue_key(mounted.key): None
+        for slot in slots
+        for mounted in list_slot_volume_mounts(template, service, slot)
+    }
 
 
-def _as_key(key: VolumeKey) -> Key:
+def _to_work_queue_key(key: VolumeKey) -> Key:
     return key.engine, key.name
 
 
-def _is_ready(node: Node) -> bool:
+def _is_node_ready(node: Node) -> bool:
     return node.status.state is NodeState.READY
 
 
@@ -460,9 +471,11 @@ def _move_task_placement(
         is_still = volume.move is not None and volume.move.service == service.id and volume.move.is_still
         if copied.stop and not is_still:
             return VolumePlacement(waits_for="the tasks that use the volume to stop")
-        is_available = is_up(view.nodes.get(volume.node_id)) and not volume.missing
+        is_available = is_node_up(view.nodes.get(volume.node_id)) and not volume.missing
         return VolumePlacement(
-            node_id=volume.node_id, is_assigned=True, waits_for="" if is_available else describe_obstacle(view, volumes)
+            node_id=volume.node_id,
+            is_assigned=True,
+            waits_for="" if is_available else describe_volume_wait_reason(view, volumes),
         )
     return VolumePlacement(waits_for=f"volume {copied.name}, which is not pinned to any node")
 
@@ -472,12 +485,12 @@ def _may_be_writing(task: Task) -> bool:
     return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
 
 
-def _step(key: Key, writes: Sequence[tuple[LocalVolume, bool]]) -> Step:
+def _build_volume_write_step(key: Key, writes: Sequence[tuple[LocalVolume, bool]]) -> AtomicWriteStep:
     puts: tuple[Object, ...] = tuple(volume for volume, stays in writes if stays)
-    return Step(key=key, puts=puts, removes=tuple(volume for volume, stays in writes if not stays))
+    return AtomicWriteStep(key=key, puts=puts, removes=tuple(volume for volume, stays in writes if not stays))
 
 
-def _drop(index: dict, key: object, member: object) -> None:  # type: ignore[type-arg]
+def _remove_from_index(index: dict, key: object, member: object) -> None:  # type: ignore[type-arg]
     members = index.get(key, {})
     members.pop(member, None)
     if not members:

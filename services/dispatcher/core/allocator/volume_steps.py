@@ -35,7 +35,7 @@ class Delete(Struct, frozen=True):
 VolumeStep = Create | Attach | Detach | Delete
 
 
-def next_step(volume: Volume) -> VolumeStep | None:
+def next_driver_operation(volume: Volume) -> VolumeStep | None:
     """Return the next operation. Detaching comes first, because a volume may support only one node at a time."""
     for publication in volume.publications:
         if publication.state is PublicationState.PENDING_UNPUBLISH:
@@ -53,29 +53,29 @@ def next_step(volume: Volume) -> VolumeStep | None:
     return None
 
 
-def created(volume: Volume, info: VolumeInfo) -> Volume:
+def mark_volume_created(volume: Volume, info: VolumeInfo) -> Volume:
     return replace(volume, info=info, message="")
 
 
-def attached(volume: Volume, node: NodeId, context: dict[str, str]) -> Volume:
-    return _with_publication(
+def mark_volume_attached(volume: Volume, node: NodeId, context: dict[str, str]) -> Volume:
+    return _update_node_publication(
         volume, node, lambda p: replace(p, state=PublicationState.PUBLISHED, context=context, message="")
     )
 
 
-def detached(volume: Volume, node: NodeId) -> Volume:
+def mark_volume_detached(volume: Volume, node: NodeId) -> Volume:
     remaining = tuple(publication for publication in volume.publications if publication.node_id != node)
     return replace(volume, publications=remaining, message="")
 
 
-def failed(volume: Volume, step: VolumeStep, reason: str) -> Volume:
+def record_operation_failure(volume: Volume, step: VolumeStep, reason: str) -> Volume:
     match step:
         case Attach(node) | Detach(node):
-            return _with_publication(volume, node, lambda publication: replace(publication, message=reason))
+            return _update_node_publication(volume, node, lambda publication: replace(publication, message=reason))
         case Create() | Delete():
             return replace(volume, message=reason)
 
 
-def _with_publication(volume: Volume, node: NodeId, change: Callable[[Publication], Publication]) -> Volume:
+def _update_node_publication(volume: Volume, node: NodeId, change: Callable[[Publication], Publication]) -> Volume:
     fresh = tuple(change(p) if p.node_id == node else p for p in volume.publications)
     return replace(volume, publications=fresh)

@@ -16,15 +16,15 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import eviction_step
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import NewId, is_wanted
+from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import NewId, is_task_active
 from swarmbus.kit.model.ids import NodeId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Node, Task, Volume
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volumes import Publication, PublicationState, VolumeAvailability
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 DRAINED_REASON = "volume {} is being drained"
@@ -42,13 +42,13 @@ class ClusterVolumeLoop:
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._tasks = {}
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
             for task in batch:
                 self._index_task(task)
         return list(view.volumes)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the IDs of the volumes to process: a changed volume, or those that were published on a removed node."""
         if isinstance(event.object, Volume):
             return (event.object.id,) if event.new is not None or event.object.id in self._tasks else ()
@@ -56,30 +56,34 @@ class ClusterVolumeLoop:
             return [v.id for v in view.volumes.values() if any(p.node_id == event.object.id for p in v.publications)]
         return ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Plan:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             volume_id = VolumeId(str(key))
             volume = view.volumes.get(volume_id)
             users = [task for each in self._tasks.get(volume_id, ()) if (task := view.tasks.get(each)) is not None]
             if volume is None or volume.pending_delete:
                 waiting = [task for task in users if task.status.state < TaskState.STARTING]
-                steps += self._evict(view, key, waiting, REMOVED_REASON, now)
+                steps += self._evict_tasks(view, key, waiting, REMOVED_REASON, now)
             if volume is None:
                 continue
             nodes = {task.node_id: None for task in users if task.node_id is not None}
-            fresh = tuple(_publications(view, volume, list(nodes)))
+            fresh = tuple(_compute_publications(view, volume, list(nodes)))
             if fresh != volume.publications:
-                steps.append(Step(key=key, puts=(replace(volume, publications=fresh),)))
+                steps.append(AtomicWriteStep(key=key, puts=(replace(volume, publications=fresh),)))
             if volume.spec.availability is VolumeAvailability.DRAIN:
-                steps += self._evict(view, key, users, DRAINED_REASON.format(volume.name), now)
-        return Plan(steps=steps)
+                steps += self._evict_tasks(view, key, users, DRAINED_REASON.format(volume.name), now)
+        return ReconcilePlan(steps=steps)
 
-    def _evict(self, view: PlannerView, key: Key, tasks: list[Task], reason: str, now: float) -> Iterator[Step]:
+    def _evict_tasks(
+        self, view: PlannerView, key: Key, tasks: list[Task], reason: str, now: float
+    ) -> Iterator[AtomicWriteStep]:
         """Evict tasks. Their replacements get another volume or wait for one."""
-        return (eviction_step(view, key, task, self._new_id, now, reason) for task in tasks if is_wanted(task))
+        return (
+            plan_task_eviction(view, key, task, self._new_id, now, reason) for task in tasks if is_task_active(task)
+        )
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         before = set() if old is None or not old.volumes else {use.volume_id for use in old.volumes}
         after = set() if new is None or not new.volumes else {use.volume_id for use in new.volumes}
         if not before and not after:
@@ -100,7 +104,7 @@ class ClusterVolumeLoop:
                 self._tasks.setdefault(use.volume_id, {})[task.id] = None
 
 
-def _publications(view: PlannerView, volume: Volume, nodes: list[NodeId]) -> Iterator[Publication]:
+def _compute_publications(view: PlannerView, volume: Volume, nodes: list[NodeId]) -> Iterator[Publication]:
     """Yield the volume's current and required publications."""
     known = set()
     for publication in volume.publications:

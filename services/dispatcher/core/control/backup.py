@@ -20,19 +20,19 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.refs import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.specs import payloads_of, template_of
-from swarmbus.dispatcher.core.tasks import iteration_of
+from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids
+from swarmbus.dispatcher.core.tasks import get_job_iteration
 from swarmbus.kit.errors import InvalidArgument, reject
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
 from swarmbus.kit.model.objects import Cluster, Config, Meta, Network, Node, Object, Secret, Service, Task, Volume
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.validation.validate import service_errors
+from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
-from swarmbus.kit.state.state import FrozenState, State
+from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
-from swarmbus.kit.state.transaction import Op, create, update
+from swarmbus.kit.state.transaction import Op, build_update_op, create
 
 _WITH_SERVICE = frozenset({Table.SPEC, Table.SERVICE, Table.TASK})
 _RESTORED_LAST = frozenset({Table.NODE, Table.CLUSTER})
@@ -40,7 +40,7 @@ _EXCLUDED_TABLES = frozenset({Table.LOCAL_VOLUME})
 """The tables that aren't backed up. Nodes report their local volumes again after a restore."""
 
 
-def objects_to_back_up(state: State, frozen: FrozenState) -> list[tuple[Object, ...]]:
+def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[Object, ...]]:
     """Return the objects to back up, in dependency order and in groups that must be restored together.
 
     An old version of a secret or config is grouped with the first service that uses it. If it were restored alone, it
@@ -64,11 +64,11 @@ def objects_to_back_up(state: State, frozen: FrozenState) -> list[tuple[Object, 
         if is_standalone(service.spec.task):
             continue
         specs = (spec for spec in (service.spec, service.previous_spec) if spec is not None)
-        references = (object_id for spec in specs for object_id in payloads_of(spec.task.container))
+        references = (object_id for spec in specs for object_id in iter_secret_and_config_ids(spec.task.container))
         used = [old.pop(object_id) for object_id in references if object_id in old]
         groups.append((*used, *_completed_job_tasks(state, service), service))
     groups += [(obj,) for obj in _sorted(tables[Table.NODE])]
-    return groups + [(_settings_only(obj),) for obj in tables[Table.CLUSTER] if isinstance(obj, Cluster)]
+    return groups + [(_strip_cluster_credentials(obj),) for obj in tables[Table.CLUSTER] if isinstance(obj, Cluster)]
 
 
 def split_into_batches(groups: Iterable[tuple[Object, ...]]) -> Iterator[tuple[StoredObject, ...]]:
@@ -76,11 +76,11 @@ def split_into_batches(groups: Iterable[tuple[Object, ...]]) -> Iterator[tuple[S
     part: list[StoredObject] = []
     for group in groups:
         stored = [StoredObject(table=TABLE_OF[type(obj)], object=encode_object(obj)) for obj in group]
-        if part and _is_full([*part, *stored], ITEM_BYTES_MAX):
+        if part and _is_batch_full([*part, *stored], ITEM_BYTES_MAX):
             yield tuple(part)
             part = []
         for each in stored:
-            if part and _is_full([*part, each], GROUP_BYTES_MAX):
+            if part and _is_batch_full([*part, each], GROUP_BYTES_MAX):
                 yield tuple(part)
                 part = []
             part.append(each)
@@ -88,7 +88,7 @@ def split_into_batches(groups: Iterable[tuple[Object, ...]]) -> Iterator[tuple[S
         yield tuple(part)
 
 
-def restore(state: State, stored: Sequence[StoredObject]) -> tuple[RequestResult, int]:
+def plan_backup_restore(state: StoreState, stored: Sequence[StoredObject]) -> tuple[RequestResult, int]:
     """Return the writes that add the objects to this cluster, and the number of objects that those writes change.
 
     Raises InvalidArgument if an item is not a valid store object.
@@ -97,18 +97,22 @@ def restore(state: State, stored: Sequence[StoredObject]) -> tuple[RequestResult
     ops: dict[str, Op] = {}
     missing = 0
     for each in stored:
-        fresh = {op.id: op for op in _restore_ops(state, cluster, _decode_stored_object(each)) if op.id not in ops}
+        fresh = {
+            op.id: op
+            for op in _build_restore_operations(state, cluster, _decode_stored_object(each))
+            if op.id not in ops
+        }
         missing += bool(fresh)
         ops |= fresh
     return RequestResult(ops=tuple(ops.values()), obj=cluster), missing
 
 
-def _restore_ops(state: State, cluster: Cluster, obj: Object) -> Iterator[Op]:
+def _build_restore_operations(state: StoreState, cluster: Cluster, obj: Object) -> Iterator[Op]:
     match obj:
         case Cluster():
-            yield from _with_settings(cluster, obj)
+            yield from _restore_cluster_settings(cluster, obj)
         case Node():
-            yield from _with_labels(state, obj)
+            yield from _restore_node_labels(state, obj)
         case _ if is_user_resource(obj):
             return
         case _ if _is_ingress_network(obj) and any(map(_is_ingress_network, state.networks.values())):
@@ -130,7 +134,7 @@ def _sorted(objects: Iterable[Object]) -> list[Object]:
     return sorted(objects, key=lambda obj: obj.id)
 
 
-def _is_full(part: Sequence[StoredObject], bytes_max: int) -> bool:
+def _is_batch_full(part: Sequence[StoredObject], bytes_max: int) -> bool:
     return len(part) > ITEM_OBJECTS_MAX or sum(len(each.object) for each in part) > bytes_max
 
 
@@ -139,11 +143,11 @@ def _is_ingress_network(obj: Object) -> bool:
     return isinstance(obj, Network) and obj.spec.ingress
 
 
-def _completed_job_tasks(state: State, service: Service) -> Iterator[Object]:
+def _completed_job_tasks(state: StoreState, service: Service) -> Iterator[Object]:
     """Yield the completed tasks of a job's current run, preceded by the templates that they refer to."""
     if not isinstance(service.spec.mode, ReplicatedJob):
         return
-    iteration = iteration_of(service)
+    iteration = get_job_iteration(service)
     done = [
         task
         for task in _sorted(state.tasks_of_service(service.id).values())
@@ -163,23 +167,23 @@ def _decode_stored_object(stored: StoredObject) -> Object:
         raise InvalidArgument(f"cannot decode an object in the backup: {error}") from None
 
 
-def _settings_only(cluster: Cluster) -> Cluster:
+def _strip_cluster_credentials(cluster: Cluster) -> Cluster:
     """Strip keys, tokens, and removed nodes, so that a backup doesn't expose the original cluster's credentials."""
     spec = replace(cluster.spec, ca=replace(cluster.spec.ca, signing_ca_key=b"", signing_ca_cert=b"", external_cas=()))
     return Cluster(id=cluster.id, meta=cluster.meta, spec=spec, quotas=cluster.quotas)
 
 
-def _with_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[Op]:
+def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[Op]:
     """Restore the cluster settings and quotas, but keep this cluster's CA, autolock, and Raft settings."""
     own = cluster.spec
     spec = replace(backed_up.spec, ca=own.ca, auto_lock_managers=own.auto_lock_managers, raft=own.raft)
     by_stack = {each.stack: each for each in (*backed_up.quotas, *cluster.quotas)}
     quotas = tuple(by_stack[stack] for stack in sorted(by_stack))
     if (spec, quotas) != (own, cluster.quotas):
-        yield update(replace(cluster, spec=spec, quotas=quotas))
+        yield build_update_op(replace(cluster, spec=spec, quotas=quotas))
 
 
-def _with_labels(state: State, backed_up: Node) -> Iterator[Op]:
+def _restore_node_labels(state: StoreState, backed_up: Node) -> Iterator[Op]:
     """Copy a saved node's labels to the node with the same hostname. Existing labels take precedence."""
     same = [node for node in state.nodes.values() if node.description.hostname == backed_up.description.hostname]
     if len(same) != 1 or not backed_up.spec.annotations.labels:
@@ -188,12 +192,12 @@ def _with_labels(state: State, backed_up: Node) -> Iterator[Op]:
     labels = {**backed_up.spec.annotations.labels, **node.spec.annotations.labels}
     if labels != node.spec.annotations.labels:
         annotations = replace(node.spec.annotations, labels=labels)
-        yield update(replace(node, spec=replace(node.spec, annotations=annotations)))
+        yield build_update_op(replace(node, spec=replace(node.spec, annotations=annotations)))
 
 
 def _recreate_service(backed_up: Service) -> Iterator[Op]:
     """Recreate a service with its published ports. All tasks are new, so any update in progress is dropped."""
-    reject(service_errors(backed_up.spec))
+    reject(find_service_errors(backed_up.spec))
     fresh = replace(with_meta(backed_up, Meta()), update_status=None)
-    yield create(template_of(fresh))
+    yield create(build_spec_version(fresh))
     yield create(fresh)

@@ -3,7 +3,7 @@
 A volume counts as backed up only if it has a complete snapshot in a reachable repository. A backup job reports only
 complete snapshots, and ``orchestrator/backups.py`` records them in the job's service.
 
-``backup_problem`` determines whether the repository is reachable from the job's last attempt. If the destination is a
+``find_worst_backup_problem`` determines whether the repository is reachable from the job's last attempt. If the destination is a
 node, it also checks the backup store, which is the service that serves backups from that node.
 """
 
@@ -14,7 +14,13 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.backup_stores import Outage, backup_jobs, node_outage, stores, writes_to
+from swarmbus.dispatcher.core.control.backup_stores import (
+    Outage,
+    backup_uses_store,
+    find_store_node_outage,
+    iter_backup_jobs,
+    iter_backup_stores,
+)
 from swarmbus.dispatcher.core.control.local_volumes import list_local_volumes
 from swarmbus.dispatcher.core.control.refs import find_node
 from swarmbus.dispatcher.core.orchestrator.backups import is_for_current_repository
@@ -32,43 +38,45 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_names, key_of
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL, UNREACHABLE_EXIT_CODE
 from swarmbus.kit.model.workloads.system_tasks import Backup
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 LISTED_MAX = 10
 _CONCLUSIVE = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
 
-def jobs_by_volume(view: View) -> dict[VolumeKey, tuple[Service, Backup]]:
-    return {backup.volume: (job, backup) for job, backup in backup_jobs(view)}
+def backup_jobs_by_volume(view: StoreView) -> dict[VolumeKey, tuple[Service, Backup]]:
+    return {backup.volume: (job, backup) for job, backup in iter_backup_jobs(view)}
 
 
-def list_with_backups(view: View, filters: Filters) -> tuple[LocalVolumeEntry, ...]:
+def list_with_backups(view: StoreView, filters: Filters) -> tuple[LocalVolumeEntry, ...]:
     """Return local volumes with the time of their last backup and the result of their last restore test."""
-    jobs = jobs_by_volume(view)
+    jobs = backup_jobs_by_volume(view)
     return tuple(
-        _with_backup(view, entry, *jobs[key])
-        if entry.volume.kept and (key := key_of(entry.volume.held)) in jobs
+        _add_backup_status(view, entry, *jobs[key])
+        if entry.volume.kept and (key := get_volume_key(entry.volume.held)) in jobs
         else entry
         for entry in list_local_volumes(view, filters)
     )
 
 
-def _with_backup(view: View, entry: LocalVolumeEntry, job: Service, backup: Backup) -> LocalVolumeEntry:
-    problem = backup_problem(view, job, backup)
+def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service, backup: Backup) -> LocalVolumeEntry:
+    problem = find_worst_backup_problem(view, job, backup)
     entry = replace(entry, backup_state="" if problem is None else problem.backup_state)
     if entry.backup_state in BACKUPS_UNUSABLE:
         return entry
-    return replace(entry, saved_at=saved_at(job), drilled=job.spec.annotations.labels.get(RESTORE_TEST_LABEL, ""))
+    return replace(
+        entry, saved_at=latest_backup_time(job), drilled=job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
+    )
 
 
-def backup_problems(view: View) -> Iterator[VolumeProblem]:
+def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
     """Yield backup problems: volumes without a backup, failed backups, and failed restore tests."""
-    jobs = jobs_by_volume(view)
+    jobs = backup_jobs_by_volume(view)
     data = [each for each in list_local_volumes(view, Filters()) if each.volume.kept and each.used_by]
-    unprotected = [each for each in data if key_of(each.volume.held) not in jobs]
+    unprotected = [each for each in data if get_volume_key(each.volume.held) not in jobs]
     if unprotected:
         names = [f"{each.volume.name} ({', '.join(each.used_by)})" for each in unprotected[:LISTED_MAX]]
         more = f" and {len(unprotected) - LISTED_MAX} more" if len(unprotected) > LISTED_MAX else ""
@@ -81,25 +89,27 @@ def backup_problems(view: View) -> Iterator[VolumeProblem]:
             "a cache, set volume-pin=no on its mount",
         )
     for job, backup in jobs.values():
-        problem = backup_problem(view, job, backup)
+        problem = find_worst_backup_problem(view, job, backup)
         if problem is not None:
             yield problem
 
 
-def backup_problem(view: View, job: Service, backup: Backup) -> VolumeProblem | None:
+def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> VolumeProblem | None:
     """Return the most serious problem with a job's backups.
 
     A failed attempt counts as a problem until a later attempt succeeds.
     """
-    name, ref = backup.volume.name, _volume_ref(view, backup.volume)
+    name, ref = backup.volume.name, _format_volume_reference(view, backup.volume)
 
-    def problem(state: str, description: str, remedy: str, since: float = 0.0) -> VolumeProblem:
+    def build_problem(state: str, description: str, remedy: str, since: float = 0.0) -> VolumeProblem:
         return VolumeProblem(
             volume=name, node="", what=description, mend=remedy, since=since, backup_job=job.id, backup_state=state
         )
 
-    store = next((each for each in stores(view) if writes_to(backup, *each)), None)
-    outage = _missing_store(view, backup, ref) if store is None else node_outage(view, *store, ref)
+    store = next((each for each in iter_backup_stores(view) if backup_uses_store(backup, *each)), None)
+    outage = (
+        _find_missing_store_outage(view, backup, ref) if store is None else find_store_node_outage(view, *store, ref)
+    )
     store_tasks = () if store is None else view.tasks_of_service(store[0].id).values()
     started_at = [task.status.applied_at for task in store_tasks if task.status.state is TaskState.RUNNING]
     if outage is None and store is not None and not started_at:
@@ -108,10 +118,10 @@ def backup_problem(view: View, job: Service, backup: Backup) -> VolumeProblem | 
         description = (
             f"{name} has no backup: the node of its destination, {backup.destination[0]}, was removed from the cluster"
         )
-        return problem(BACKUP_LOST, description, outage.remedy)
+        return build_problem(BACKUP_LOST, description, outage.remedy)
     if outage is not None:
         description = f"the backups of {name} at {backup.destination[0]} are unreachable: {outage.cause}"
-        return problem(BACKUP_UNREACHABLE, description, outage.remedy, outage.since)
+        return build_problem(BACKUP_UNREACHABLE, description, outage.remedy, outage.since)
     attempts = _attempts(view, job)
     failures = list(takewhile(lambda task: task.status.state is not TaskState.COMPLETE, attempts))
     rerun = f"fix the cause, then run `swarmctl volume backup {ref}`"
@@ -121,24 +131,24 @@ def backup_problem(view: View, job: Service, backup: Backup) -> VolumeProblem | 
         is_unreachable = last.exit_code == UNREACHABLE_EXIT_CODE and max(started_at, default=0.0) <= last.applied_at
         description = f"the last backup of {name} failed: {last.error or f'its task is {last.state.name.lower()}'}"
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED
-        return problem(state, description, rerun, failures[-1].status.applied_at)
+        return build_problem(state, description, rerun, failures[-1].status.applied_at)
     drilled = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if ": bad: " in drilled:
         description = f"the last restore test of {name} failed, {drilled.replace(': bad: ', ': ', 1)}"
-        return problem(BACKUP_UNVERIFIED, description, f"`swarmctl volume test-restore {ref}`")
+        return build_problem(BACKUP_UNVERIFIED, description, f"`swarmctl volume test-restore {ref}`")
     if attempts and attempts[0].status.error:
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
-        return problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)
+        return build_problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)
     return None
 
 
-def saved_at(job: Service) -> float:
+def latest_backup_time(job: Service) -> float:
     """Return the time of the newest backup, or 0 if there is none."""
     saved = (job.job_status or JobStatus()).saved
     return saved[-1].at if saved else 0.0
 
 
-def _missing_store(view: View, backup: Backup, ref: str) -> Outage | None:
+def _find_missing_store_outage(view: StoreView, backup: Backup, ref: str) -> Outage | None:
     """Return the outage for a backup job whose backup store service doesn't exist.
 
     Returns None if the job's destination is outside the cluster, because it then needs no store.
@@ -155,7 +165,7 @@ def _missing_store(view: View, backup: Backup, ref: str) -> Outage | None:
     return Outage(cause="the service that served them was removed", remedy=remedy)
 
 
-def _attempts(view: View, job: Service) -> list[Task]:
+def _attempts(view: StoreView, job: Service) -> list[Task]:
     """Return the finished attempts to back up to the job's current repository, the newest first.
 
     A task that was shut down counts only if nothing has replaced it.
@@ -178,7 +188,7 @@ def _attempts(view: View, job: Service) -> list[Task]:
     ]
 
 
-def _volume_ref(view: View, key: VolumeKey) -> str:
+def _format_volume_reference(view: StoreView, key: VolumeKey) -> str:
     """Return a volume's name for a command, with its engine if another engine has a volume of that name."""
     is_ambiguous = any(each.name == key.name and each.held.engine != key.engine for each in view.local_volumes.values())
-    return key_names(key)[is_ambiguous]
+    return get_volume_reference_names(key)[is_ambiguous]

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.control.refs import listed
+from swarmbus.dispatcher.core.control.refs import format_name_list
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.workloads.system_tasks import Backup, BackupStore, system_task
-from swarmbus.kit.state.view import View
+from swarmbus.kit.model.workloads.system_tasks import Backup, BackupStore, classify_system_task
+from swarmbus.kit.state.view import StoreView
 
 
 class Outage(Struct, frozen=True, kw_only=True):
@@ -26,19 +26,19 @@ class Outage(Struct, frozen=True, kw_only=True):
     is_permanent: bool = False
 
 
-def backup_jobs(view: View) -> Iterator[tuple[Service, Backup]]:
+def iter_backup_jobs(view: StoreView) -> Iterator[tuple[Service, Backup]]:
     for service in view.services.values():
-        if service.spec.task.copies is not None and isinstance(backup := system_task(service.spec), Backup):
+        if service.spec.task.copies is not None and isinstance(backup := classify_system_task(service.spec), Backup):
             yield service, backup
 
 
-def stores(view: View) -> Iterator[tuple[Service, BackupStore]]:
+def iter_backup_stores(view: StoreView) -> Iterator[tuple[Service, BackupStore]]:
     for service in view.services.values():
-        if isinstance(store := system_task(service.spec), BackupStore):
+        if isinstance(store := classify_system_task(service.spec), BackupStore):
             yield service, store
 
 
-def writes_to(backup: Backup, service: Service, store: BackupStore) -> bool:
+def backup_uses_store(backup: Backup, service: Service, store: BackupStore) -> bool:
     """Return whether a backup job writes to a backup store.
 
     Compares the published port instead of the node name, because a new node can reuse a removed node's name.
@@ -50,31 +50,33 @@ def writes_to(backup: Backup, service: Service, store: BackupStore) -> bool:
     return is_same_path and any(str(each.published_port) == port for each in service.endpoint.ports)
 
 
-def volumes_in(view: View, service: Service, store: BackupStore) -> list[str]:
+def list_volumes_in_store(view: StoreView, service: Service, store: BackupStore) -> list[str]:
     """Return the names of the volumes whose backup jobs use a store."""
-    return sorted(backup.volume.name for _, backup in backup_jobs(view) if writes_to(backup, service, store))
+    return sorted(
+        backup.volume.name for _, backup in iter_backup_jobs(view) if backup_uses_store(backup, service, store)
+    )
 
 
-def backups_on(view: View, node_id: NodeId) -> str:
+def describe_backups_on_node(view: StoreView, node_id: NodeId) -> str:
     """Describe the backups that a node stores, and how to stop storing them there.
 
     Returns an empty string if the node stores no backups.
     """
-    found = [(service, store) for service, store in stores(view) if store.node_id == node_id]
+    found = [(service, store) for service, store in iter_backup_stores(view) if store.node_id == node_id]
     if not found:
         return ""
-    volumes = [name for service, store in found for name in volumes_in(view, service, store)]
-    paths = listed(store.path for _, store in found)
+    volumes = [name for service, store in found for name in list_volumes_in_store(view, service, store)]
+    paths = format_name_list(store.path for _, store in found)
     remove = f"`swarmctl service rm {' '.join(sorted(service.name for service, _ in found))}`"
     if not volumes:
         return f"stores backups in {paths} that no job updates: if you don't need them, run {remove}"
     return (
-        f"stores the backups of {listed(volumes)} in {paths}: choose another destination with"
+        f"stores the backups of {format_name_list(volumes)} in {paths}: choose another destination with"
         f" `swarmctl volume backup {volumes[0] if len(volumes) == 1 else 'VOLUME'} --to DESTINATION`, then run {remove}"
     )
 
 
-def node_outage(view: View, service: Service, store: BackupStore, volume: str = "") -> Outage | None:
+def find_store_node_outage(view: StoreView, service: Service, store: BackupStore, volume: str = "") -> Outage | None:
     """Return the outage of a backup store whose node is removed, down, or drained.
 
     If a backup job uses the store, pass the job's volume name as ``volume``, for use in the remedy.
@@ -98,9 +100,9 @@ def node_outage(view: View, service: Service, store: BackupStore, volume: str = 
     return None
 
 
-def store_outage(view: View, service: Service) -> Outage | None:
+def find_backup_store_outage(view: StoreView, service: Service) -> Outage | None:
     """Return the outage of a service, if it is a backup store whose node can't run it."""
-    store = system_task(service.spec)
+    store = classify_system_task(service.spec)
     if not isinstance(store, BackupStore):
         return None
-    return node_outage(view, service, store, next(iter(volumes_in(view, service, store)), ""))
+    return find_store_node_outage(view, service, store, next(iter(list_volumes_in_store(view, service, store)), ""))

@@ -8,17 +8,21 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.refs import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult, check_version
-from swarmbus.dispatcher.core.control.validate_root_ca import root_problems
+from swarmbus.dispatcher.core.control.validate_root_ca import validate_root_ca
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.messages.control import UpdateClusterRequest
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.objects import Cluster, TokenLimits
-from swarmbus.kit.model.security.tokens import SECRET_BYTES, make_token
-from swarmbus.kit.model.validation.cluster_size_limits import REVOKED_GRACE_S, settings_problems, trim_to_size_limit
-from swarmbus.kit.model.validation.validate import cluster_problems
+from swarmbus.kit.model.security.tokens import SECRET_BYTES, build_join_token
+from swarmbus.kit.model.validation.cluster_size_limits import (
+    REVOKED_GRACE_S,
+    trim_to_size_limit,
+    validate_settings_size,
+)
+from swarmbus.kit.model.validation.validate import validate_cluster_spec
 from swarmbus.kit.state.redaction import HIDDEN
-from swarmbus.kit.state.transaction import update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.view import StoreView
 
 Entropy = Callable[[int], bytes]
 """Returns the given number of random bytes."""
@@ -26,41 +30,43 @@ Entropy = Callable[[int], bytes]
 UNLOCK_KEY_BYTES = 32
 
 
-def update_cluster(view: View, request: UpdateClusterRequest, entropy: Entropy, now: float) -> RequestResult:
+def update_cluster(view: StoreView, request: UpdateClusterRequest, entropy: Entropy, now: float) -> RequestResult:
     cluster = find_cluster(view, "")
     check_version("cluster", cluster, request.version)
     known = {signer.url: signer for signer in cluster.spec.ca.external_cas}
-    signers = tuple(_with_secret(signer, known.get(signer.url)) for signer in request.spec.ca.external_cas)
+    signers = tuple(
+        _keep_external_ca_auth_key(signer, known.get(signer.url)) for signer in request.spec.ca.external_cas
+    )
     ca = replace(request.spec.ca, external_cas=signers)
     spec = replace(request.spec, ca=ca)
     current = cluster.root_ca.ca_cert
-    wrong_root = root_problems(ca.signing_ca_cert, ca.signing_ca_key, current=current, now=now, signers=signers)
-    reject(cluster_problems(spec) + settings_problems(spec) + wrong_root)
+    wrong_root = validate_root_ca(ca.signing_ca_cert, ca.signing_ca_key, current=current, now=now, signers=signers)
+    reject(validate_cluster_spec(spec) + validate_settings_size(spec) + wrong_root)
     tokens, digest = cluster.root_ca.join_tokens, cluster.root_ca.digest
-    limits = _limits(request, now)
+    limits = _build_join_token_limits(request, now)
     if request.rotate_worker_token:
-        tokens = replace(tokens, worker=make_token(digest, entropy(SECRET_BYTES)), worker_limits=limits)
+        tokens = replace(tokens, worker=build_join_token(digest, entropy(SECRET_BYTES)), worker_limits=limits)
     if request.rotate_manager_token:
-        tokens = replace(tokens, manager=make_token(digest, entropy(SECRET_BYTES)), manager_limits=limits)
+        tokens = replace(tokens, manager=build_join_token(digest, entropy(SECRET_BYTES)), manager_limits=limits)
     fresh = replace(
         cluster,
         spec=spec,
         root_ca=replace(cluster.root_ca, join_tokens=tokens),
-        unlock_key=_unlock_key(cluster, request, entropy),
+        unlock_key=_resolve_unlock_key(cluster, request, entropy),
         revoked=tuple(each for each in cluster.revoked if each.expires_at + REVOKED_GRACE_S > now),
     )
     fresh = trim_to_size_limit(fresh)
-    return RequestResult(ops=(update(fresh),), obj=fresh)
+    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
 
-def _with_secret(signer: ExternalCa, known: ExternalCa | None) -> ExternalCa:
+def _keep_external_ca_auth_key(signer: ExternalCa, known: ExternalCa | None) -> ExternalCa:
     """Keep an external CA's stored auth key if the client sent back the redacted placeholder that it read."""
     if signer.options.get("auth_key") != HIDDEN or known is None:
         return signer
     return replace(signer, options={**signer.options, "auth_key": known.options.get("auth_key", "")})
 
 
-def _limits(request: UpdateClusterRequest, now: float) -> TokenLimits:
+def _build_join_token_limits(request: UpdateClusterRequest, now: float) -> TokenLimits:
     problems = [
         Problem(path=path, reason="must not be negative", value=str(value))
         for path, value in (("token_lives_s", request.token_lives_s), ("token_uses", request.token_uses))
@@ -74,7 +80,7 @@ def _limits(request: UpdateClusterRequest, now: float) -> TokenLimits:
     return TokenLimits(expires_at=expires_at, uses_left=request.token_uses or None)
 
 
-def _unlock_key(cluster: Cluster, request: UpdateClusterRequest, entropy: Entropy) -> bytes:
+def _resolve_unlock_key(cluster: Cluster, request: UpdateClusterRequest, entropy: Entropy) -> bytes:
     """Return the unlock key. Enabling autolock generates a key, and disabling autolock removes it."""
     if not request.spec.auto_lock_managers:
         if request.rotate_unlock_key:

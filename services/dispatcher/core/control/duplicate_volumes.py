@@ -5,35 +5,41 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from swarmbus.dispatcher.core.control.backup_status import backup_problem, jobs_by_volume, saved_at
+from swarmbus.dispatcher.core.control.backup_status import (
+    backup_jobs_by_volume,
+    find_worst_backup_problem,
+    latest_backup_time,
+)
 from swarmbus.kit.messages.volumes import BACKUP_LOST
 from swarmbus.kit.model.languages.value_parsing import size
 from swarmbus.kit.model.objects import LocalVolume
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of
-from swarmbus.kit.state.view import View, node_name
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.state.view import StoreView, get_node_name
 
 
-def copies_of(view: View, key: VolumeKey) -> list[LocalVolume]:
+def list_volume_copies(view: StoreView, key: VolumeKey) -> list[LocalVolume]:
     """Return the copies of a volume, most recently written first."""
-    found = [each for each in view.local_volumes.values() if each.held.made_at and key_of(each.held) == key]
-    return sorted(found, key=lambda each: (-each.held.written_at, node_name(view, each.node_id)))
+    found = [each for each in view.local_volumes.values() if each.held.made_at and get_volume_key(each.held) == key]
+    return sorted(found, key=lambda each: (-each.held.written_at, get_node_name(view, each.node_id)))
 
 
-def describe_duplicates(view: View, user: str, copies: Sequence[LocalVolume]) -> str:
-    locations = " and ".join(f"{node_name(view, each.node_id)} ({describe_size_and_age(each)})" for each in copies)
+def describe_duplicates(view: StoreView, user: str, copies: Sequence[LocalVolume]) -> str:
+    locations = " and ".join(f"{get_node_name(view, each.node_id)} ({describe_size_and_age(each)})" for each in copies)
     return f"{copies[0].name} is on {locations}, so {user} may start with either"
 
 
-def pin_copy_command(view: View, copies: Sequence[LocalVolume]) -> str:
-    return f"`swarmctl volume pin {copies[0].name} {node_name(view, copies[0].node_id)}`"
+def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) -> str:
+    return f"`swarmctl volume pin {copies[0].name} {get_node_name(view, copies[0].node_id)}`"
 
 
-def stale_copy_remedy(view: View, old: LocalVolume) -> str:
+def stale_copy_remedy(view: StoreView, old: LocalVolume) -> str:
     """Return the user's options when only a stale copy of a volume remains."""
-    node = node_name(view, old.node_id)
-    job = jobs_by_volume(view).get(key_of(old.held))
-    problem = None if job is None else backup_problem(view, *job)
-    has_backup = job is not None and saved_at(job[0]) and (problem is None or problem.backup_state != BACKUP_LOST)
+    node = get_node_name(view, old.node_id)
+    job = backup_jobs_by_volume(view).get(get_volume_key(old.held))
+    problem = None if job is None else find_worst_backup_problem(view, *job)
+    has_backup = (
+        job is not None and latest_backup_time(job[0]) and (problem is None or problem.backup_state != BACKUP_LOST)
+    )
     restore = f". Or restore the newest backup: `swarmctl volume restore {old.name}`" if has_backup else ""
     return (
         f"run `swarmctl volume pin {old.name} {node}` to use this copy ({describe_size_and_age(old)}), or run `swarmctl volume rm "

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_by_name, find_named, listed
-from swarmbus.dispatcher.core.control.results import RequestResult, check_version, creation_result, id_for
+from swarmbus.dispatcher.core.control.refs import find_by_id_or_name, find_by_name, format_name_list
+from swarmbus.dispatcher.core.control.results import (
+    RequestResult,
+    build_idempotent_create,
+    check_version,
+    derive_object_id,
+)
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, Problem, reject
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
@@ -13,64 +18,64 @@ from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.validation.validate import CONFIG_BYTES_MAX, check_labels
-from swarmbus.kit.state.checks import resources_of
+from swarmbus.kit.state.checks import list_extension_resources
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import remove, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from swarmbus.kit.state.view import StoreView
 
 NAME_LENGTH_MAX = 128
 """The maximum length of an extension or resource name. SwarmKit is less strict, and accepts any non-empty name."""
 
 
-def find_extension(view: View, ref: str) -> Extension:
+def find_extension(view: StoreView, ref: str) -> Extension:
     """Return an extension by ID, name, or ID prefix. Raises NotFound, or FailedPrecondition if ``ref`` is ambiguous."""
-    return find_named(Table.EXTENSION, view.extensions, ref)
+    return find_by_id_or_name(Table.EXTENSION, view.extensions, ref)
 
 
-def find_resource(view: View, ref: str) -> Resource:
+def find_resource(view: StoreView, ref: str) -> Resource:
     """Return a resource by ID, name, or ID prefix. Raises NotFound, or FailedPrecondition if ``ref`` is ambiguous."""
-    return find_named(Table.RESOURCE, view.resources, ref)
+    return find_by_id_or_name(Table.RESOURCE, view.resources, ref)
 
 
-def create_extension(view: View, spec: ExtensionSpec, request_id: str, fresh_id: str) -> RequestResult:
+def create_extension(view: StoreView, spec: ExtensionSpec, request_id: str, fresh_id: str) -> RequestResult:
     """Return the write that creates an extension, or no write if this request already created it."""
-    reject(extension_problems(spec))
+    reject(validate_extension_spec(spec))
     name = spec.annotations.name
     if name.lower() in set(Table):
         raise AlreadyExists(f"{name!r} is a built-in object type; choose another name")
-    extension_id = ExtensionId(id_for(Table.EXTENSION, request_id, fresh_id))
-    return creation_result(view.extensions.get(extension_id), Extension(id=extension_id, spec=spec))
+    extension_id = ExtensionId(derive_object_id(Table.EXTENSION, request_id, fresh_id))
+    return build_idempotent_create(view.extensions.get(extension_id), Extension(id=extension_id, spec=spec))
 
 
-def remove_extension(view: View, extension_id: ExtensionId) -> RequestResult:
+def remove_extension(view: StoreView, extension_id: ExtensionId) -> RequestResult:
     """Return the write that removes an extension. The request is rejected while resources of its kind exist."""
     extension = find_extension(view, extension_id)
-    used = resources_of(view, extension)
+    used = list_extension_resources(view, extension)
     if used:
-        reason, hint = f"has resources: {listed(used)}", "remove them first"
+        reason, hint = f"has resources: {format_name_list(used)}", "remove them first"
         raise InvalidArgument.at("extension", reason, value=extension.name, hint=hint)
-    return RequestResult(ops=(remove(extension),), obj=extension)
+    return RequestResult(ops=(build_remove_op(extension),), obj=extension)
 
 
-def create_resource(view: View, spec: ResourceSpec, request_id: str, fresh_id: str) -> RequestResult:
+def create_resource(view: StoreView, spec: ResourceSpec, request_id: str, fresh_id: str) -> RequestResult:
     """Return the write that creates a resource, or no write if this request already created it."""
-    problems = [*resource_problems(spec)]
+    problems = [*validate_resource_spec(spec)]
     extension = find_by_name(view.extensions.values(), spec.kind)
     if spec.kind and extension is None:
         hint = "see `swarmctl extension ls`, or create it first"
         problems.append(Problem(path="kind", reason="no such extension", value=spec.kind, hint=hint))
     if problems or extension is None:
         raise InvalidArgument.of(tuple(problems))
-    resource_id = ResourceId(id_for(Table.RESOURCE, request_id, fresh_id))
+    resource_id = ResourceId(derive_object_id(Table.RESOURCE, request_id, fresh_id))
     resource = Resource(id=resource_id, spec=replace(spec, kind=extension.name))
-    return creation_result(view.resources.get(resource_id), resource)
+    return build_idempotent_create(view.resources.get(resource_id), resource)
 
 
-def update_resource(view: View, resource_id: ResourceId, version: int, spec: ResourceSpec) -> RequestResult:
+def update_resource(view: StoreView, resource_id: ResourceId, version: int, spec: ResourceSpec) -> RequestResult:
     """Return the write that changes a resource's labels and payload. Any other change is rejected."""
     resource = find_resource(view, resource_id)
     check_version(Table.RESOURCE, resource, version)
-    problems = [*resource_problems(spec)]
+    problems = [*validate_resource_spec(spec)]
     for path, old, new in (
         ("annotations.name", resource.name, spec.annotations.name),
         ("kind", resource.spec.kind, spec.kind),
@@ -80,21 +85,21 @@ def update_resource(view: View, resource_id: ResourceId, version: int, spec: Res
             problems.append(Problem(path=path, reason=f"cannot change from {old!r}", value=new, hint=hint))
     reject(problems)
     changed = replace(resource, spec=spec)
-    return RequestResult(ops=(update(changed),), obj=changed)
+    return RequestResult(ops=(build_update_op(changed),), obj=changed)
 
 
-def remove_resource(view: View, resource_id: ResourceId) -> RequestResult:
+def remove_resource(view: StoreView, resource_id: ResourceId) -> RequestResult:
     resource = find_resource(view, resource_id)
-    return RequestResult(ops=(remove(resource),), obj=resource)
+    return RequestResult(ops=(build_remove_op(resource),), obj=resource)
 
 
-def extension_problems(spec: ExtensionSpec) -> tuple[Problem, ...]:
+def validate_extension_spec(spec: ExtensionSpec) -> tuple[Problem, ...]:
     problems = Problems()
     _check_annotations(problems, spec.annotations)
     return tuple(problems.found)
 
 
-def resource_problems(spec: ResourceSpec) -> tuple[Problem, ...]:
+def validate_resource_spec(spec: ResourceSpec) -> tuple[Problem, ...]:
     """Return all errors in a resource's spec. Whether its kind exists is checked separately, against the store."""
     problems = Problems()
     _check_annotations(problems, spec.annotations)

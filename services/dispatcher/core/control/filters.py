@@ -21,7 +21,7 @@ from swarmbus.kit.model.objects import (
     Volume,
 )
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 RequestT = TypeVar("RequestT", bound=Value)
 _LISTS = ("names", "service_ids", "node_ids", "kinds")
@@ -45,30 +45,30 @@ def with_indexed_filters(request: RequestT) -> RequestT:
     return replace(request, filters=replace(filters, **{name: dict.fromkeys(listed[name]) for name in listed}))
 
 
-def list_services(view: View, filters: Filters) -> tuple[Service, ...]:
+def list_services(view: StoreView, filters: Filters) -> tuple[Service, ...]:
     found = (each for each in view.services.values() if matches_any(each.id, filters.service_ids))
-    return _by_name(each for each in found if _matches_name_and_labels(filters, each))
+    return _sort_by_name(each for each in found if _matches_name_and_labels(filters, each))
 
 
-def list_networks(view: View, filters: Filters) -> tuple[Network, ...]:
-    return _by_name(each for each in view.networks.values() if _matches_name_and_labels(filters, each))
+def list_networks(view: StoreView, filters: Filters) -> tuple[Network, ...]:
+    return _sort_by_name(each for each in view.networks.values() if _matches_name_and_labels(filters, each))
 
 
-def list_volumes(view: View, filters: Filters) -> tuple[Volume, ...]:
-    return _by_name(each for each in view.volumes.values() if matches_filters(each, filters))
+def list_volumes(view: StoreView, filters: Filters) -> tuple[Volume, ...]:
+    return _sort_by_name(each for each in view.volumes.values() if matches_filters(each, filters))
 
 
-def list_extensions(view: View, filters: Filters) -> tuple[Extension, ...]:
-    return _by_name(each for each in view.extensions.values() if matches_filters(each, filters))
+def list_extensions(view: StoreView, filters: Filters) -> tuple[Extension, ...]:
+    return _sort_by_name(each for each in view.extensions.values() if matches_filters(each, filters))
 
 
-def list_resources(view: View, filters: Filters) -> tuple[Resource, ...]:
+def list_resources(view: StoreView, filters: Filters) -> tuple[Resource, ...]:
     kinds = {kind.lower() for kind in filters.kinds}
     found = (each for each in view.resources.values() if matches_any(each.spec.kind.lower(), kinds))
-    return _by_name(each for each in found if matches_filters(each, filters))
+    return _sort_by_name(each for each in found if matches_filters(each, filters))
 
 
-def list_nodes(view: View, filters: Filters) -> tuple[Node, ...]:
+def list_nodes(view: StoreView, filters: Filters) -> tuple[Node, ...]:
     """Return nodes sorted by hostname, then ID.
 
     ``labels`` filters on engine labels, ``node_labels`` on user-set labels.
@@ -100,7 +100,7 @@ def matches_filters(obj: Secret | Config | Volume | Extension | Resource, filter
     return matches_labels(filters.labels, obj.spec.annotations.labels)
 
 
-def _by_name(objects: Iterable[NamedT]) -> tuple[NamedT, ...]:
+def _sort_by_name(objects: Iterable[NamedT]) -> tuple[NamedT, ...]:
     return tuple(sorted(objects, key=lambda each: each.name))
 
 

@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_node, listed
+from swarmbus.dispatcher.core.control.refs import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.tasks import is_global, is_wanted, with_state
-from swarmbus.dispatcher.core.volume_affinity import mark_copies_stale, mounted_on, pins_slot
+from swarmbus.dispatcher.core.tasks import is_global, is_task_active, with_task_state
+from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, mark_copies_stale, volume_pins_slot
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import (
@@ -25,22 +25,28 @@ from swarmbus.kit.messages.volumes import (
     OtherCopy,
     RemoveLocalVolumeRequest,
 )
-from swarmbus.kit.model.data_mounts import DataMount, data_mounts
+from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.languages.value_parsing import size
-from swarmbus.kit.model.languages.wildcards import find_slot
+from swarmbus.kit.model.languages.wildcards import extract_slot_number
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, key_names, key_of, local_volume_id
-from swarmbus.kit.state.transaction import OPS_MAX, Op, create, remove, update
-from swarmbus.kit.state.view import View, node_name
+from swarmbus.kit.model.storage.local_volumes import (
+    HeldVolume,
+    VolumeKey,
+    build_local_volume_id,
+    get_volume_key,
+    get_volume_reference_names,
+)
+from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.view import StoreView, get_node_name
 
 VOLUME_ABANDONED_ERROR = "the task's volume was abandoned"
 _ANY_SLOT = NodeId("\0")
 """A placeholder for the slot number in a volume name, used to extract the number from actual names."""
 
 
-class _Use(Struct, frozen=True):
+class _TaskVolumeMount(Struct, frozen=True):
     """A task that has a volume mounted, or is about to."""
 
     service: Service
@@ -49,25 +55,25 @@ class _Use(Struct, frozen=True):
     node: Node
 
 
-def list_local_volumes(view: View, filters: Filters) -> tuple[LocalVolumeEntry, ...]:
+def list_local_volumes(view: StoreView, filters: Filters) -> tuple[LocalVolumeEntry, ...]:
     """Return local volumes with the services and slots that use them, sorted by name and then by node."""
     volumes = [volume for volume in view.local_volumes.values() if _matches_filters(volume, filters)]
     if not volumes:
         return ()
     users: dict[LocalVolumeId, dict[str, None]] = {volume.id: {} for volume in volumes}
-    for volume, slot in _pinned_slots(view):
+    for volume, slot in _iter_pinned_volume_slots(view):
         users.get(volume.id, {})[slot] = None
-    for use in _uses(view):
-        volume_id = local_volume_id(use.node.id, use.mounted.key)
+    for use in _iter_volume_mounts(view):
+        volume_id = build_local_volume_id(use.node.id, use.mounted.key)
         if f"{use.service.name}.{use.task.slot}" not in users.get(volume_id, ()):
             users.get(volume_id, {})[use.service.name] = None
     return tuple(
         LocalVolumeEntry(volume=volume, used_by=tuple(sorted(users[volume.id])))
-        for volume in sorted(volumes, key=lambda each: (each.name, each.held.engine, node_name(view, each.node_id)))
+        for volume in sorted(volumes, key=lambda each: (each.name, each.held.engine, get_node_name(view, each.node_id)))
     )
 
 
-def pin_volume(view: View, request: KeepVolumeRequest) -> tuple[RequestResult, KeepVolumeReply]:
+def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResult, KeepVolumeReply]:
     """Return the writes that pin a volume to one node's copy, and the tasks that currently use another copy."""
     if view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes:
         raise FailedPrecondition(
@@ -80,37 +86,38 @@ def pin_volume(view: View, request: KeepVolumeRequest) -> tuple[RequestResult, K
         raise FailedPrecondition(f"{_not_found_message(view, request.name, node)}; {hint}")
     if volume is not None and volume.missing and not request.force:
         raise FailedPrecondition(
-            f"volume {volume.name} is missing on node {node_name(view, node.id)}: restore its disk, or use "
+            f"volume {volume.name} is missing on node {get_node_name(view, node.id)}: restore its disk, or use "
             "--force to start its tasks on that node with an empty volume"
         )
-    key = key_of(volume.held) if volume is not None else _resolve_volume_key(view, request.name)
+    key = get_volume_key(volume.held) if volume is not None else _resolve_volume_key(view, request.name)
     if volume is None or volume.missing:
         fresh = LocalVolume(
-            id=local_volume_id(node.id, key), node_id=node.id, held=HeldVolume(name=key.name, engine=key.engine)
+            id=build_local_volume_id(node.id, key), node_id=node.id, held=HeldVolume(name=key.name, engine=key.engine)
         )
         volume = fresh if volume is None else replace(fresh, meta=volume.meta)
-    old = view.pinned_volume(key)
+    old = view.find_pinned_volume(key)
     if old is not None:
         _check_not_moving(view, old)
     if old is not None and volume.moved_to is not None and not request.force:
         raise FailedPrecondition(
-            f"node {node_name(view, node.id)} has an old copy of volume {volume.name}: the current data is on "
-            f"{node_name(view, old.node_id)}; move it with `swarmctl volume mv`, or use --force to discard the "
+            f"node {get_node_name(view, node.id)} has an old copy of volume {volume.name}: the current data is on "
+            f"{get_node_name(view, old.node_id)}; move it with `swarmctl volume mv`, or use --force to discard the "
             "newer data"
         )
-    uses = [use for use in _uses(view) if use.mounted.key == key]
-    pinned = replace(volume, kept=True, slot=_slot_of(old, node, uses), moved_to=None)
+    uses = [use for use in _iter_volume_mounts(view) if use.mounted.key == key]
+    pinned = replace(volume, kept=True, slot=_find_owning_slot(old, node, uses), moved_to=None)
     ops: list[Op] = []
     if old is not None and old.id != pinned.id:
-        ops.append(update(replace(old, kept=False, slot=0)))
+        ops.append(build_update_op(replace(old, kept=False, slot=0)))
     if pinned != view.local_volumes.get(pinned.id):
-        ops.append(update(pinned) if pinned.id in view.local_volumes else create(pinned))
+        ops.append(build_update_op(pinned) if pinned.id in view.local_volumes else create(pinned))
     others = [
         OtherCopy(
             service=use.service.name,
             slot=use.task.slot,
-            node=node_name(view, use.node.id),
-            follows=bool(use.task.slot) and pins_slot(view, use.service.spec, use.mounted, pinned, use.task.slot),
+            node=get_node_name(view, use.node.id),
+            follows=bool(use.task.slot)
+            and volume_pins_slot(view, use.service.spec, use.mounted, pinned, use.task.slot),
         )
         for use in uses
         if use.node.id != node.id
@@ -119,7 +126,7 @@ def pin_volume(view: View, request: KeepVolumeRequest) -> tuple[RequestResult, K
     return RequestResult(ops=tuple(ops), obj=pinned), reply
 
 
-def _slot_of(old: LocalVolume | None, node: Node, uses: Iterable[_Use]) -> int:
+def _find_owning_slot(old: LocalVolume | None, node: Node, uses: Iterable[_TaskVolumeMount]) -> int:
     """Return the slot that owns a volume that is being pinned.
 
     Returns 0, which means all slots, unless the volume's name was already pinned for a single slot.
@@ -129,7 +136,7 @@ def _slot_of(old: LocalVolume | None, node: Node, uses: Iterable[_Use]) -> int:
     return next((use.task.slot for use in uses if use.node.id == node.id and use.task.slot), old.slot)
 
 
-def volume_to_remove(view: View, request: RemoveLocalVolumeRequest) -> LocalVolume:
+def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> LocalVolume:
     """Return the volume to remove. Raises FailedPrecondition if it can't be removed."""
     node = find_node(view, request.node)
     volume = _find_on_node(view, request.name, node)
@@ -137,21 +144,21 @@ def volume_to_remove(view: View, request: RemoveLocalVolumeRequest) -> LocalVolu
         raise NotFound(_not_found_message(view, request.name, node))
     _check_not_moving(view, volume)
     is_ready = node.status.state is NodeState.READY
-    uses = list(_uses_of(view, volume)) if is_ready else []
+    uses = list(_find_mounts_of_volume(view, volume)) if is_ready else []
     if uses:
-        users = listed(f"{use.service.name}.{use.task.slot or node.name}" for use in uses)
+        users = format_name_list(f"{use.service.name}.{use.task.slot or node.name}" for use in uses)
         hint = f"first scale {uses[0].service.name} to 0 or remove it"
-        raise FailedPrecondition(f"volume {volume.name} on {node_name(view, node.id)} is used by {users}: {hint}")
+        raise FailedPrecondition(f"volume {volume.name} on {get_node_name(view, node.id)} is used by {users}: {hint}")
     if volume.held.made_at and not is_removable(view, volume) and not request.force:
         reason = "cannot find it" if is_ready else f"is {node.status.state.name.lower()}"
         raise FailedPrecondition(
-            f"node {node_name(view, node.id)} cannot remove volume {volume.name} because it {reason}: use "
+            f"node {get_node_name(view, node.id)} cannot remove volume {volume.name} because it {reason}: use "
             "--force to abandon the volume, so that its tasks start on another node with an empty one"
         )
     return volume
 
 
-def _check_not_moving(view: View, volume: LocalVolume) -> None:
+def _check_not_moving(view: StoreView, volume: LocalVolume) -> None:
     """Raise FailedPrecondition if the volume is being moved."""
     mover = None if volume.move is None else view.services.get(volume.move.service)
     if mover is not None:
@@ -161,30 +168,30 @@ def _check_not_moving(view: View, volume: LocalVolume) -> None:
         )
 
 
-def is_removable(view: View, volume: LocalVolume) -> bool:
+def is_removable(view: StoreView, volume: LocalVolume) -> bool:
     """Return whether the volume's node can remove it now."""
     node = view.nodes.get(volume.node_id)
     is_ready = node is not None and node.status.state is NodeState.READY
     return is_ready and not volume.missing and volume.held.made_at > 0
 
 
-def abandon_volume(view: View, request: RemoveLocalVolumeRequest, now: float) -> RequestResult:
+def abandon_volume(view: StoreView, request: RemoveLocalVolumeRequest, now: float) -> RequestResult:
     """Return the writes that abandon a volume: they delete its record, although its node can't remove its data.
 
     The tasks that use the volume are marked as orphaned. If the node reconnects, it stops them.
     """
     volume = volume_to_remove(view, request)
     orphaned = (
-        with_state(use.task, TaskState.ORPHANED, now, "task orphaned", VOLUME_ABANDONED_ERROR)
-        for use in _uses_of(view, volume)
+        with_task_state(use.task, TaskState.ORPHANED, now, "task orphaned", VOLUME_ABANDONED_ERROR)
+        for use in _find_mounts_of_volume(view, volume)
     )
-    in_use = {use.node.id for use in _uses(view) if use.mounted.key == key_of(volume.held)}
+    in_use = {use.node.id for use in _iter_volume_mounts(view) if use.mounted.key == get_volume_key(volume.held)}
     others = mark_copies_stale(volume, view.local_volumes.values(), in_use) if volume.kept else ()
-    ops = (remove(volume), *map(update, others), *map(update, orphaned))
+    ops = (build_remove_op(volume), *map(build_update_op, others), *map(build_update_op, orphaned))
     return RequestResult(ops=ops[:OPS_MAX], obj=volume)
 
 
-def last_copies(view: View, node_id: NodeId) -> str:
+def describe_volumes_lost_with_node(view: StoreView, node_id: NodeId) -> str:
     """Describe the pinned volumes that would be lost with a node, and the slots that use them.
 
     Returns an empty string if there are none.
@@ -193,28 +200,28 @@ def last_copies(view: View, node_id: NodeId) -> str:
         each for each in view.local_volumes.values() if each.node_id == node_id and each.kept and each.held.made_at
     ]
     users: dict[LocalVolumeId, dict[str, None]] = {volume.id: {} for volume in volumes}
-    for volume, slot in _pinned_slots(view) if volumes else ():
+    for volume, slot in _iter_pinned_volume_slots(view) if volumes else ():
         users.get(volume.id, {})[slot] = None
-    return listed(
-        f"{volume.name} ({', '.join((*users[volume.id], *_size_label(volume))) or 'not used by any service'})"
+    return format_name_list(
+        f"{volume.name} ({', '.join((*users[volume.id], *_format_volume_size(volume))) or 'not used by any service'})"
         for volume in volumes
     )
 
 
-def _size_label(volume: LocalVolume) -> tuple[str, ...]:
+def _format_volume_size(volume: LocalVolume) -> tuple[str, ...]:
     return (size(volume.held.size_bytes),) if volume.held.size_bytes else ()
 
 
-def volume_exists(view: View, volume: LocalVolume) -> bool:
+def volume_exists(view: StoreView, volume: LocalVolume) -> bool:
     """Return whether the node still has this volume, rather than a newer one with the same name."""
     found = view.local_volumes.get(volume.id)
     return found is not None and found.held.made_at == volume.held.made_at
 
 
-def removal_pending_message(view: View, volume: LocalVolume) -> str:
+def removal_pending_message(view: StoreView, volume: LocalVolume) -> str:
     """Return the message for a volume that its node has not removed yet."""
     return (
-        f"node {node_name(view, volume.node_id)} has not yet confirmed the removal of volume {volume.name}: it "
+        f"node {get_node_name(view, volume.node_id)} has not yet confirmed the removal of volume {volume.name}: it "
         "may be large or still in use; `swarmctl volume ls` lists it until it is removed"
     )
 
@@ -222,39 +229,46 @@ def removal_pending_message(view: View, volume: LocalVolume) -> str:
 # -- volume usage
 
 
-def _uses(view: View) -> Iterator[_Use]:
+def _iter_volume_mounts(view: StoreView) -> Iterator[_TaskVolumeMount]:
     """Yield each local volume that a task has mounted or is about to mount."""
     for service in view.services.values():
-        if not any(spec.task.container.mounts for spec in view.specs_of(service.id).values()):
+        if not any(spec.task.container.mounts for spec in view.get_spec_versions(service.id).values()):
             continue
         for task in view.tasks_of_service(service.id).values():
             node = None if task.node_id is None else view.nodes.get(task.node_id)
             template = view.spec(task.service_id, task.spec_version)
             if node is None or template is None or not TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
                 continue
-            for mounted in mounted_on(task, template, node):
-                yield _Use(service, task, mounted, node)
+            for mounted in iter_local_volume_mounts(task, template, node):
+                yield _TaskVolumeMount(service, task, mounted, node)
 
 
-def _uses_of(view: View, volume: LocalVolume) -> Iterator[_Use]:
-    return (use for use in _uses(view) if local_volume_id(use.node.id, use.mounted.key) == volume.id)
+def _find_mounts_of_volume(view: StoreView, volume: LocalVolume) -> Iterator[_TaskVolumeMount]:
+    return (
+        use for use in _iter_volume_mounts(view) if build_local_volume_id(use.node.id, use.mounted.key) == volume.id
+    )
 
 
-def _pinned_slots(view: View) -> Iterator[tuple[LocalVolume, str]]:
+def _iter_pinned_volume_slots(view: StoreView) -> Iterator[tuple[LocalVolume, str]]:
     """Yield each pinned volume with the slots that must run on its node, including slots that have no task."""
-    pinned = {key_of(volume.held): volume for volume in view.local_volumes.values() if volume.kept}
+    pinned = {get_volume_key(volume.held): volume for volume in view.local_volumes.values() if volume.kept}
     for service in view.services.values() if pinned else ():
         if is_global(service.spec) or not service.spec.task.container.mounts:
             continue
-        slots = {task.slot for task in view.tasks_of_service(service.id).values() if is_wanted(task)} or {1}
-        for mounted in data_mounts(service.spec, service.id, _ANY_SLOT):
+        slots = {task.slot for task in view.tasks_of_service(service.id).values() if is_task_active(task)} or {1}
+        for mounted in list_slot_volume_mounts(service.spec, service.id, _ANY_SLOT):
             if not mounted.is_slots_own:
                 found = [(pinned[mounted.key], slot) for slot in slots if mounted.key in pinned]
             else:
-                matches = ((volume, find_slot(mounted.key.name, _ANY_SLOT, key.name)) for key, volume in pinned.items())
+                matches = (
+                    (volume, extract_slot_number(mounted.key.name, _ANY_SLOT, key.name))
+                    for key, volume in pinned.items()
+                )
                 found = [(volume, slot) for volume, slot in matches if slot is not None]
             for volume, slot in found:
-                if volume.held.engine == mounted.key.engine and pins_slot(view, service.spec, mounted, volume, slot):
+                if volume.held.engine == mounted.key.engine and volume_pins_slot(
+                    view, service.spec, mounted, volume, slot
+                ):
                     yield volume, f"{service.name}.{slot}"
 
 
@@ -266,7 +280,7 @@ def _matches_filters(volume: LocalVolume, filters: Filters) -> bool:
         return False
     if not (filters.names or filters.name_prefixes or filters.id_prefixes):
         return True
-    names = key_names(key_of(volume.held))
+    names = get_volume_reference_names(get_volume_key(volume.held))
     return (
         any(name in filters.names for name in names)
         or any(volume.name.startswith(prefix) for prefix in filters.name_prefixes)
@@ -274,14 +288,14 @@ def _matches_filters(volume: LocalVolume, filters: Filters) -> bool:
     )
 
 
-def _find_on_node(view: View, ref: str, node: Node) -> LocalVolume | None:
+def _find_on_node(view: StoreView, ref: str, node: Node) -> LocalVolume | None:
     """Return the node's volume that ``ref`` names, or None. Raises FailedPrecondition if ``ref`` is ambiguous."""
     volumes = [each for each in view.local_volumes.values() if each.node_id == node.id]
-    keys = [key for each in volumes if ref in key_names(key := key_of(each.held))]
-    return view.local_volumes[local_volume_id(node.id, _require_unique(ref, keys))] if keys else None
+    keys = [key for each in volumes if ref in get_volume_reference_names(key := get_volume_key(each.held))]
+    return view.local_volumes[build_local_volume_id(node.id, _require_unambiguous_volume(ref, keys))] if keys else None
 
 
-def _resolve_volume_key(view: View, ref: str) -> VolumeKey:
+def _resolve_volume_key(view: StoreView, ref: str) -> VolumeKey:
     """Resolve a reference to a volume that the node has not reported.
 
     The volume can be one that a service mounts or has just restored, or one on another node.
@@ -290,33 +304,37 @@ def _resolve_volume_key(view: View, ref: str) -> VolumeKey:
         each.key
         for service in view.services.values()
         for slot in {task.slot for task in view.tasks_of_service(service.id).values()} | {1}
-        for each in data_mounts(service.spec, service.id, slot)
+        for each in list_slot_volume_mounts(service.spec, service.id, slot)
     }
     copied = (service.spec.task.copies for service in view.services.values())
     mounted |= {VolumeKey(engine=each.engine, name=each.name) for each in copied if each is not None}
     keys = [
-        key for key in mounted | {key_of(each.held) for each in view.local_volumes.values()} if ref in key_names(key)
+        key
+        for key in mounted | {get_volume_key(each.held) for each in view.local_volumes.values()}
+        if ref in get_volume_reference_names(key)
     ]
     if not keys:
         raise NotFound(f"no such volume: {ref!r} is not mounted by any service and does not exist on any node")
-    return _require_unique(ref, keys)
+    return _require_unambiguous_volume(ref, keys)
 
 
-def _require_unique(ref: str, keys: Iterable[VolumeKey]) -> VolumeKey:
+def _require_unambiguous_volume(ref: str, keys: Iterable[VolumeKey]) -> VolumeKey:
     found = sorted(set(keys))
     if len(found) > 1:
-        names = " or ".join(key_names(key)[1] for key in found)
+        names = " or ".join(get_volume_reference_names(key)[1] for key in found)
         raise FailedPrecondition(
             f"volume {ref!r} is ambiguous, because a Docker volume and a node volume have that name: use {names}"
         )
     return found[0]
 
 
-def _not_found_message(view: View, ref: str, node: Node) -> str:
+def _not_found_message(view: StoreView, ref: str, node: Node) -> str:
     """Return the message for a volume that a node doesn't have, naming the nodes that do have it."""
-    elsewhere = [each for each in view.local_volumes.values() if ref in key_names(key_of(each.held))]
-    text = f"node {node_name(view, node.id)} has no volume {ref!r}"
+    elsewhere = [
+        each for each in view.local_volumes.values() if ref in get_volume_reference_names(get_volume_key(each.held))
+    ]
+    text = f"node {get_node_name(view, node.id)} has no volume {ref!r}"
     if elsewhere:
-        return f"{text}: it is on {listed({node_name(view, each.node_id) for each in elsewhere})}"
+        return f"{text}: it is on {format_name_list({get_node_name(view, each.node_id) for each in elsewhere})}"
     close = difflib.get_close_matches(ref, {each.name for each in view.local_volumes.values()}, n=1)
     return f"{text}; did you mean {close[0]!r}?" if close else text

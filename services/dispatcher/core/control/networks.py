@@ -10,88 +10,90 @@ from ipaddress import ip_address, ip_network
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.networks import ingress_network
-from swarmbus.dispatcher.core.allocator.pools import PoolsExhausted, ranges_for
-from swarmbus.dispatcher.core.control.refs import find_named, listed
-from swarmbus.dispatcher.core.control.results import RequestResult, id_for
+from swarmbus.dispatcher.core.allocator.networks import build_ingress_network
+from swarmbus.dispatcher.core.allocator.pools import PoolsExhausted, allocate_ipam_ranges
+from swarmbus.dispatcher.core.control.refs import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.control.results import RequestResult, derive_object_id
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.network_rules import OVERLAY, WITHOUT_ENGINE
-from swarmbus.kit.model.networking.subnets import contains_address, overlap
+from swarmbus.kit.model.networking.subnets import contains_address, find_overlapping_subnets
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
-from swarmbus.kit.model.validation.validate import network_problems
-from swarmbus.kit.state.checks import is_attached, networks_of
-from swarmbus.kit.state.state import State
+from swarmbus.kit.model.validation.validate import validate_network_spec
+from swarmbus.kit.state.checks import blocks_network_removal, get_service_network_ids
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import create, remove
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import build_remove_op, create
+from swarmbus.kit.state.view import StoreView
 
 
-def create_network(state: State, request: CreateNetworkRequest, fresh_id: NetworkId) -> RequestResult:
+def create_network(state: StoreState, request: CreateNetworkRequest, fresh_id: NetworkId) -> RequestResult:
     """Return the write that creates a network with its subnets, or no write if this request already created it.
 
     A user-defined ingress network replaces the predefined one, which is recreated when no other exists.
     """
     spec = request.spec
-    reject((*network_problems(spec), *_overlap_problems(state, spec.ipam), *_node_address_conflicts(state, spec)))
-    network_id = NetworkId(id_for("network", request.request_id, fresh_id))
+    reject(
+        (*validate_network_spec(spec), *_find_subnet_overlaps(state, spec.ipam), *_node_address_conflicts(state, spec))
+    )
+    network_id = NetworkId(derive_object_id("network", request.request_id, fresh_id))
     known = state.networks.get(network_id)
     if known is not None:
         return RequestResult(obj=known)
     holder = next((each for each in state.networks.values() if each.spec.ingress), None)
-    predefined = None if state.cluster is None else ingress_network(state.cluster).id
+    predefined = None if state.cluster is None else build_ingress_network(state.cluster).id
     if spec.ingress and holder is not None and holder.id != predefined:
         raise AlreadyExists(f"an ingress network already exists: {holder.name!r}")
     try:
-        ipam = ranges_for(state, spec)
+        ipam = allocate_ipam_ranges(state, spec)
     except PoolsExhausted:
         hint = "specify a subnet, remove networks, or add address pools with `swarmctl cluster update`"
         raise FailedPrecondition(f"no subnet is left in the default address pools; {hint}") from None
     network = Network(id=network_id, spec=spec, ipam=ipam)
-    replaced = (remove(holder),) if spec.ingress and holder is not None else ()
+    replaced = (build_remove_op(holder),) if spec.ingress and holder is not None else ()
     return RequestResult(ops=(*replaced, create(network)), obj=network)
 
 
-def remove_network(state: State, request: RemoveNetworkRequest) -> RequestResult:
+def remove_network(state: StoreState, request: RemoveNetworkRequest) -> RequestResult:
     """Return the write that removes a network. The request is rejected while the network is in use."""
     network = find_network(state, request.network_id)
     name = network.name
-    users = [service.name for service in state.services.values() if network.id in networks_of(service)]
+    users = [service.name for service in state.services.values() if network.id in get_service_network_ids(service)]
     if users:
-        raise FailedPrecondition(f"network {name!r} is used by: {listed(users)}")
+        raise FailedPrecondition(f"network {name!r} is used by: {format_name_list(users)}")
     holders = (state.tasks.get(TaskId(holder)) for holder in state.addresses.holders(network.id))
-    left = sum(task is not None and is_attached(state, task) for task in holders)
+    left = sum(task is not None and blocks_network_removal(state, task) for task in holders)
     if left:
         raise FailedPrecondition(f"network {name!r} still has {left} tasks of an earlier version of their service")
-    return RequestResult(ops=(remove(network),), obj=network)
+    return RequestResult(ops=(build_remove_op(network),), obj=network)
 
 
-def find_network(view: View, ref: str) -> Network:
-    return find_named(Table.NETWORK, view.networks, ref)
+def find_network(view: StoreView, ref: str) -> Network:
+    return find_by_id_or_name(Table.NETWORK, view.networks, ref)
 
 
-def with_network_ids(view: View, spec: ServiceSpec) -> ServiceSpec:
+def with_network_ids(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with network references resolved to IDs.
 
-    Unknown references are left for ``attachment_problems`` to report.
+    Unknown references are left for ``validate_network_attachments`` to report.
     """
     if not spec.task.networks:
         return spec
 
-    def resolved(target: NetworkId) -> NetworkId:
+    def resolve_network_id(target: NetworkId) -> NetworkId:
         try:
             return find_network(view, target).id
         except (NotFound, FailedPrecondition):
             return target
 
-    networks = tuple(replace(each, target=resolved(each.target)) for each in spec.task.networks)
+    networks = tuple(replace(each, target=resolve_network_id(each.target)) for each in spec.task.networks)
     return replace(spec, task=replace(spec.task, networks=networks))
 
 
-def attachment_problems(view: View, spec: ServiceSpec) -> Iterable[Problem]:
+def validate_network_attachments(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:
     """Yield the problems with a service's networks that can only be detected against the store."""
     for index, attachment in enumerate(spec.task.networks):
         path = f"task.networks[{index}].target"
@@ -129,7 +131,7 @@ def _has_several_ranges(network: Network) -> bool:
     return len(families) > len(set(families))
 
 
-def _node_address_conflicts(view: View, spec: NetworkSpec) -> Iterable[Problem]:
+def _node_address_conflicts(view: StoreView, spec: NetworkSpec) -> Iterable[Problem]:
     """Yield a problem for each subnet that contains a node's address.
 
     Other nodes that are attached to such a network couldn't reach that node.
@@ -146,13 +148,13 @@ def _node_address_conflicts(view: View, spec: NetworkSpec) -> Iterable[Problem]:
                 yield Problem(path=f"ipam[{index}].subnet", reason=reason, value=config.subnet, hint=hint)
 
 
-def _overlap_problems(view: View, ipam: tuple[IpamConfig, ...]) -> Iterable[Problem]:
+def _find_subnet_overlaps(view: StoreView, ipam: tuple[IpamConfig, ...]) -> Iterable[Problem]:
     for index, config in enumerate(ipam):
         for other in view.networks.values():
             try:
-                shared = overlap((config,), other.ipam)
+                shared = find_overlapping_subnets((config,), other.ipam)
             except ValueError:
-                return  # Skip this check, because ``network_problems`` reports the invalid subnet.
+                return  # Skip this check, because ``validate_network_spec`` reports the invalid subnet.
             if shared is not None:
                 name = other.name
                 reason = f"overlaps {shared[1]} of network {name!r}"

@@ -6,22 +6,22 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.backup_stores import backups_on
-from swarmbus.dispatcher.core.control.drain_quorum import quorum_losses
-from swarmbus.dispatcher.core.control.local_volumes import last_copies
+from swarmbus.dispatcher.core.control.backup_stores import describe_backups_on_node
+from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
+from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.control.refs import find_node
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
-from swarmbus.dispatcher.core.tasks import is_standalone_container_task, with_state
+from swarmbus.dispatcher.core.tasks import is_standalone_container_task, with_task_state
 from swarmbus.kit.errors import FailedPrecondition, Unavailable, reject
 from swarmbus.kit.messages.control import RemoveNodeRequest, UpdateNodeRequest
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerStatus, Node
 from swarmbus.kit.model.states import Availability, NodeState, Reachability, Role, TaskState
-from swarmbus.kit.model.validation.validate import node_problems
-from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, remove, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.model.validation.validate import validate_node_spec
+from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, build_remove_op, build_update_op
+from swarmbus.kit.state.view import StoreView
 
 _OP_BYTES = 128
 """The maximum size of a store operation in bytes, excluding the object that it writes."""
@@ -32,56 +32,56 @@ _MOVE_VOLUMES_HINT = "run `swarmctl node drain --move-volumes` first to move the
 
 def with_manager_status(node: Node, raft: RaftStatus | None) -> Node:
     """Return a node with its Raft status, for display to users."""
-    return replace(node, manager_status=manager_status(node, raft))
+    return replace(node, manager_status=get_manager_status(node, raft))
 
 
-def update_node(view: View, request: UpdateNodeRequest, raft: RaftStatus | None) -> RequestResult:
+def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | None) -> RequestResult:
     node = find_node(view, request.node_id)
     check_version("node", node, request.version)
-    reject(node_problems(request.spec))
+    reject(validate_node_spec(request.spec))
     if node.spec.desired_role is Role.MANAGER and request.spec.desired_role is Role.WORKER:
         check_demotion(node, raft, _count_managers(view))
     is_being_drained = (
         request.spec.availability is Availability.DRAIN and node.spec.availability is not Availability.DRAIN
     )
-    losses = list(quorum_losses(view, node)) if is_being_drained and not request.force else []
+    losses = list(describe_quorum_losses(view, node)) if is_being_drained and not request.force else []
     if losses:
         hint = "wait for the other slots to recover, or accept the outage: swarmctl node drain --force"
         raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
     fresh = replace(node, spec=request.spec, manager_status=None)
-    return RequestResult(ops=(update(fresh),), obj=fresh)
+    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
 
-def _count_managers(view: View) -> int:
+def _count_managers(view: StoreView) -> int:
     return sum(node.spec.desired_role is Role.MANAGER for node in view.nodes.values())
 
 
-def drain_and_demote_node(view: View, node_id: NodeId, raft: RaftStatus | None) -> RequestResult:
+def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | None) -> RequestResult:
     """Return the write that drains and demotes a node that is about to leave the cluster."""
     node = find_node(view, node_id)
     if node.spec.desired_role is Role.MANAGER:
         check_demotion(node, raft, _count_managers(view))
-    lost = last_copies(view, node.id)
+    lost = describe_volumes_lost_with_node(view, node.id)
     if lost:
         raise FailedPrecondition(f"node {node.name or node.id} has the last copy of {lost}: {_MOVE_VOLUMES_HINT}")
-    if backups := backups_on(view, node.id):
+    if backups := describe_backups_on_node(view, node.id):
         raise FailedPrecondition(f"node {node.name or node.id} {backups}{_ABANDON_BACKUPS_HINT}")
     spec = replace(node.spec, availability=Availability.DRAIN, desired_role=Role.WORKER)
     if node.spec == spec:
         return RequestResult(ops=(), obj=node)
     fresh = replace(node, spec=spec)
-    return RequestResult(ops=(update(fresh),), obj=fresh)
+    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
 
-def _data_losses(view: View, node: Node, volume_hint: str) -> Iterator[str]:
+def _describe_data_lost_with_node(view: StoreView, node: Node, volume_hint: str) -> Iterator[str]:
     """Yield the data that the cluster would lose with a node, each with its remedy."""
-    if lost := last_copies(view, node.id):
+    if lost := describe_volumes_lost_with_node(view, node.id):
         yield f"has the last copy of {lost}{volume_hint}"
-    if backups := backups_on(view, node.id):
+    if backups := describe_backups_on_node(view, node.id):
         yield f"{backups}{_ABANDON_BACKUPS_HINT}"
 
 
-def count_live_tasks(view: View, node_id: NodeId) -> int:
+def count_live_tasks(view: StoreView, node_id: NodeId) -> int:
     """Return the number of tasks that a node still has to stop.
 
     Standalone containers aren't counted: users stop them.
@@ -90,7 +90,7 @@ def count_live_tasks(view: View, node_id: NodeId) -> int:
     return sum(not is_standalone_container_task(view, task) for task in live)
 
 
-def remove_node(view: View, request: RemoveNodeRequest, raft: RaftStatus | None, now: float) -> RequestResult:
+def remove_node(view: StoreView, request: RemoveNodeRequest, raft: RaftStatus | None, now: float) -> RequestResult:
     """Return the writes that remove a node, revoke its access, and mark its tasks as orphaned.
 
     With ``request.force``, a manager that is down can be removed, unless the quorum depends on it. It then loses its
@@ -101,9 +101,9 @@ def remove_node(view: View, request: RemoveNodeRequest, raft: RaftStatus | None,
     """
     node = find_node(view, request.node_id)
     name = node.name or node.id
-    losses = [] if request.force else list(_data_losses(view, node, ", which --force abandons"))
+    losses = [] if request.force else list(_describe_data_lost_with_node(view, node, ", which --force abandons"))
     more = "".join(f"; it {loss}" for loss in losses)
-    member = member_of(raft, node.id)
+    member = find_raft_member(raft, node.id)
     if member is not None:
         is_gone = member.reachability is Reachability.UNREACHABLE and node.status.state is not NodeState.READY
         if not is_gone:
@@ -115,14 +115,16 @@ def remove_node(view: View, request: RemoveNodeRequest, raft: RaftStatus | None,
     if node.status.state is NodeState.READY and not request.force:
         raise FailedPrecondition(f"node {name} is ready: stop it first, or use --force{more}")
     if losses:
-        raise FailedPrecondition(f"node {name} " + "; it ".join(_data_losses(view, node, f": {_ABANDON_VOLUMES_HINT}")))
-    ops: list[Op] = [remove(node)]
+        raise FailedPrecondition(
+            f"node {name} " + "; it ".join(_describe_data_lost_with_node(view, node, f": {_ABANDON_VOLUMES_HINT}"))
+        )
+    ops: list[Op] = [build_remove_op(node)]
     if view.cluster is not None and node.certificate.public_key:
-        ops.append(update(with_node_revoked(view.cluster, node, now)))
+        ops.append(build_update_op(with_node_revoked(view.cluster, node, now)))
     size = sum(len(op.object) for op in ops)
     for task in view.tasks_of_node(node.id).values():
         if task.status.state < TaskState.COMPLETE:
-            op = update(with_state(task, TaskState.ORPHANED, now, "task orphaned", NODE_REMOVED_ERROR))
+            op = build_update_op(with_task_state(task, TaskState.ORPHANED, now, "task orphaned", NODE_REMOVED_ERROR))
             size += len(op.object) + _OP_BYTES
             if size > BYTES_MAX - ENVELOPE_BYTES or len(ops) == OPS_MAX:
                 break
@@ -130,8 +132,8 @@ def remove_node(view: View, request: RemoveNodeRequest, raft: RaftStatus | None,
     return RequestResult(ops=tuple(ops), obj=node)
 
 
-def manager_status(node: Node, raft: RaftStatus | None) -> ManagerStatus | None:
-    member = member_of(raft, node.id)
+def get_manager_status(node: Node, raft: RaftStatus | None) -> ManagerStatus | None:
+    member = find_raft_member(raft, node.id)
     if member is None:
         return None
     return ManagerStatus(
@@ -142,7 +144,7 @@ def manager_status(node: Node, raft: RaftStatus | None) -> ManagerStatus | None:
     )
 
 
-def member_of(raft: RaftStatus | None, node_id: NodeId) -> Member | None:
+def find_raft_member(raft: RaftStatus | None, node_id: NodeId) -> Member | None:
     members = () if raft is None else raft.members
     return next((member for member in members if member.node_id == node_id), None)
 
@@ -157,7 +159,7 @@ def check_demotion(node: Node, raft: RaftStatus | None, managers: int) -> None:
         raise FailedPrecondition("cannot demote the last manager of the cluster")
     if raft is None:
         raise Unavailable("cannot check the quorum: this manager does not know the Raft membership yet")
-    if member_of(raft, node.id) is None:
+    if find_raft_member(raft, node.id) is None:
         return
     others = [other for other in raft.members if other.node_id != node.id]
     reachable = sum(other.reachability is not Reachability.UNREACHABLE for other in others)

@@ -23,22 +23,22 @@ from msgspec.structs import asdict, replace
 
 from swarmbus.dispatcher.core.control.refs import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.specs import needs_update
-from swarmbus.dispatcher.core.tasks import is_job, is_wanted
+from swarmbus.dispatcher.core.specs import needs_task_update
+from swarmbus.dispatcher.core.tasks import is_job, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.quotas import CheckQuotasReply, CheckQuotasRequest, PlannedService, QuotaList
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Config, Network, Secret, Service, UpdateStatus, Volume, stack_of
+from swarmbus.kit.model.objects import Config, Network, Secret, Service, UpdateStatus, Volume, get_stack_name
 from swarmbus.kit.model.quotas import RESOURCES, Quota, QuotaStatus, QuotaUsage, format_amount
 from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.stacks import is_stack_pattern, matches_any_stack
 from swarmbus.kit.model.states import FailureAction, Overlap, UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.checks import is_being_updated
 from swarmbus.kit.state.tables import TABLE_OF
-from swarmbus.kit.state.transaction import Action, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.transaction import Action, build_update_op
+from swarmbus.kit.state.view import StoreView
 
 QUOTAS_MAX: Final = 256
 """The maximum number of quotas. They are stored in the cluster object, which must fit in one transaction."""
@@ -62,12 +62,12 @@ Change = tuple[Usage, Usage]
 # -- managing quotas
 
 
-def set_quota(view: View, quota: Quota) -> RequestResult:
+def set_quota(view: StoreView, quota: Quota) -> RequestResult:
     """Return the write that creates or replaces a quota. Its limits may be lower than the current usage."""
     if not is_stack_pattern(quota.stack):
         hint = "use a stack name such as site, or a pattern such as 'site-pr-*'"
         raise InvalidArgument.at("stack", "must be a stack name or a pattern", quota.stack, hint)
-    limits = _limits_of(quota)
+    limits = _get_quota_limits(quota)
     if not limits:
         raise InvalidArgument.at(
             "limits", "must limit at least one resource", hint="to lift all limits, remove the quota"
@@ -80,29 +80,29 @@ def set_quota(view: View, quota: Quota) -> RequestResult:
     if len(others) >= QUOTAS_MAX:
         raise FailedPrecondition(f"cannot create more than {QUOTAS_MAX} quotas: remove one, or use a pattern")
     fresh = trim_to_size_limit(replace(cluster, quotas=tuple(sorted((*others, quota), key=lambda each: each.stack))))
-    return RequestResult(ops=(update(fresh),), obj=fresh)
+    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
 
-def remove_quota(view: View, stack: str) -> RequestResult:
+def remove_quota(view: StoreView, stack: str) -> RequestResult:
     """Return the write that removes a quota."""
     cluster = find_cluster(view, "")
     fresh = replace(cluster, quotas=tuple(each for each in cluster.quotas if each.stack != stack))
     if fresh == cluster:
         raise NotFound(f"there is no quota for {stack!r}: see `swarmctl quota ls`")
-    return RequestResult(ops=(update(fresh),), obj=fresh)
+    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
 
 
-def list_quotas(view: View) -> QuotaList:
+def list_quotas(view: StoreView) -> QuotaList:
     """Return every quota with its usage."""
-    meter = _Meter(view)
+    meter = _QuotaUsageMeter(view)
     return QuotaList(
         quotas=tuple(
             QuotaStatus(
                 stack=quota.stack,
                 limits=quota.limits,
-                usage=QuotaUsage(**{name: min(used, _AMOUNT_MAX) for name, used in meter.total(quota).items()}),
+                usage=QuotaUsage(**{name: min(used, _AMOUNT_MAX) for name, used in meter.total_usage(quota).items()}),
             )
-            for quota in _quotas(view)
+            for quota in _get_cluster_quotas(view)
         )
     )
 
@@ -110,10 +110,10 @@ def list_quotas(view: View) -> QuotaList:
 # -- checking writes
 
 
-def is_subject_to_quota(view: View, result: RequestResult) -> bool:
+def is_subject_to_quota(view: StoreView, result: RequestResult) -> bool:
     """Return whether a write creates or updates an object in a stack that has a quota."""
     item = result.obj
-    if not isinstance(item, Counted) or not _quotas_of(view, stack_of(item)):
+    if not isinstance(item, Counted) or not _find_stack_quotas(view, get_stack_name(item)):
         return False
     if isinstance(item, Secret | Config) and item.number > 1 and _stored(view, item) is None:
         # This write rotates a secret or config. All versions of a name count as one object, so usage doesn't change.
@@ -121,26 +121,26 @@ def is_subject_to_quota(view: View, result: RequestResult) -> bool:
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
 
 
-def check_write(view: View, result: RequestResult) -> None:
+def check_write_within_quota(view: StoreView, result: RequestResult) -> None:
     """Raise FailedPrecondition if a write exceeds a quota. Call this only if ``is_subject_to_quota`` is true."""
     new = result.obj
     assert isinstance(new, Counted), "the write is subject to a quota"
-    old, meter = _stored(view, new), _Meter(view)
+    old, meter = _stored(view, new), _QuotaUsageMeter(view)
     excess: list[str] = []
-    for quota in _quotas_of(view, stack_of(new)):
-        before = old if old is not None and matches_any_stack(stack_of(old), (quota.stack,)) else None
+    for quota in _find_stack_quotas(view, get_stack_name(new)):
+        before = old if old is not None and matches_any_stack(get_stack_name(old), (quota.stack,)) else None
         if isinstance(new, Service):
-            _check_overlap(quota, new.spec, before.spec if isinstance(before, Service) else None)
-        excess += _excess(quota, meter, [(meter.usage(before), meter.usage(new))])
-    _reject(f"{'create' if old is None else 'update'} {TABLE_OF[type(new)]} {new.name}", excess)
+            _reject_overlapping_job_runs(quota, new.spec, before.spec if isinstance(before, Service) else None)
+        excess += _describe_exceeded_limits(quota, meter, [(meter.object_usage(before), meter.object_usage(new))])
+    _raise_if_quota_exceeded(f"{'create' if old is None else 'update'} {TABLE_OF[type(new)]} {new.name}", excess)
 
 
-def check_deployment(view: View, request: CheckQuotasRequest) -> CheckQuotasReply:
-    """Check a deployment's writes in order, as ``check_write`` would when they arrive.
+def check_deployment_quotas(view: StoreView, request: CheckQuotasRequest) -> CheckQuotasReply:
+    """Check a deployment's writes in order, as ``check_write_within_quota`` would when they arrive.
 
     If the given order exceeds a quota, check again with the changes that only reduce usage moved to the front.
     """
-    quotas, meter = _quotas_of(view, request.stack), _Meter(view)
+    quotas, meter = _find_stack_quotas(view, request.stack), _QuotaUsageMeter(view)
     if not quotas:
         return CheckQuotasReply()
     _check_plan_size(request.services)
@@ -149,20 +149,20 @@ def check_deployment(view: View, request: CheckQuotasRequest) -> CheckQuotasRepl
     payloads: Change = (Counter(), created)
     changes: dict[str, Change] = {}
     for planned in request.services:
-        old = view.service_named(planned.name)
-        old = old if old is not None and stack_of(old) == request.stack else None
+        old = view.find_service_by_name(planned.name)
+        old = old if old is not None and get_stack_name(old) == request.stack else None
         for quota in quotas if planned.spec is not None else ():
-            _check_overlap(quota, planned.spec, None if old is None else old.spec)
-        changes[planned.name] = (meter.usage(old), meter.usage(_after(old, planned)))
+            _reject_overlapping_job_runs(quota, planned.spec, None if old is None else old.spec)
+        changes[planned.name] = (meter.object_usage(old), meter.object_usage(_apply_planned_change(old, planned)))
 
-    def excess_of(names: Iterable[str]) -> list[str]:
+    def describe_violations(names: Iterable[str]) -> list[str]:
         ordered = [payloads, *(changes[name] for name in names)]
-        return [line for quota in quotas for line in _excess(quota, meter, ordered)]
+        return [line for quota in quotas for line in _describe_exceeded_limits(quota, meter, ordered)]
 
-    if not excess_of(changes):
+    if not describe_violations(changes):
         return CheckQuotasReply()
     first = [name for name, (before, after) in changes.items() if after < before]
-    _reject(f"deploy stack {request.stack}", excess_of(dict.fromkeys((*first, *changes))))
+    _raise_if_quota_exceeded(f"deploy stack {request.stack}", describe_violations(dict.fromkeys((*first, *changes))))
     return CheckQuotasReply(first=tuple(first))
 
 
@@ -185,23 +185,23 @@ def _check_plan_size(services: Sequence[PlannedService]) -> None:
         raise InvalidArgument.at("services", reason, str(total), hint)
 
 
-def _after(old: Service | None, planned: PlannedService) -> Service | None:
+def _apply_planned_change(old: Service | None, planned: PlannedService) -> Service | None:
     """Return the service as it would be after a planned change. Only the fields that affect usage are accurate."""
     if planned.spec is None:
         return None
     if old is None:
         return Service(id=ServiceId(""), spec=planned.spec)
-    is_rolling = not is_job(planned.spec) and (needs_update(old.spec, planned.spec) or is_being_updated(old))
+    is_rolling = not is_job(planned.spec) and (needs_task_update(old.spec, planned.spec) or is_being_updated(old))
     status = UpdateStatus(state=UpdateState.UPDATING, started_at=0.0) if is_rolling else None
     return replace(old, spec=planned.spec, previous_spec=old.spec, update_status=status)
 
 
-def _excess(quota: Quota, meter: _Meter, changes: Sequence[Change]) -> Iterator[str]:
+def _describe_exceeded_limits(quota: Quota, meter: _QuotaUsageMeter, changes: Sequence[Change]) -> Iterator[str]:
     """Yield a description of each limit that one of the changes exceeds, with the highest usage that they reach."""
-    for resource, limit in _limits_of(quota).items():
+    for resource, limit in _get_quota_limits(quota).items():
         if all(after[resource] <= before[resource] for before, after in changes):
             continue
-        used = total = meter.total(quota)[resource]
+        used = total = meter.total_usage(quota)[resource]
         peak = 0
         for before, after in changes:
             total += after[resource] - before[resource]
@@ -212,21 +212,21 @@ def _excess(quota: Quota, meter: _Meter, changes: Sequence[Change]) -> Iterator[
             yield "{} would be {} (limit {}, in use {})".format(RESOURCES[resource], *amounts) + f" for {quota.stack}"
 
 
-def _reject(action: str, excess: Sequence[str]) -> None:
+def _raise_if_quota_exceeded(action: str, excess: Sequence[str]) -> None:
     if excess:
         raise FailedPrecondition(
             f"cannot {action}: quota exceeded: {'; '.join(excess)}. Reduce the usage, or ask an admin to raise the quota"
         )
 
 
-def _check_overlap(quota: Quota, new: ServiceSpec | None, old: ServiceSpec | None) -> None:
+def _reject_overlapping_job_runs(quota: Quota, new: ServiceSpec | None, old: ServiceSpec | None) -> None:
     """Reject a scheduled job that allows overlapping runs, if the quota limits tasks, CPU, or memory.
 
     The leader starts scheduled runs without a quota check, so the usage of overlapping runs would be unlimited.
     """
-    if new is None or not _overlaps(new) or (old is not None and _overlaps(old)):
+    if new is None or not _allows_overlapping_runs(new) or (old is not None and _allows_overlapping_runs(old)):
         return
-    if _limits_of(quota).keys() & _TASK_RESOURCES:
+    if _get_quota_limits(quota).keys() & _TASK_RESOURCES:
         raise FailedPrecondition(
             f"service {new.annotations.name} allows overlapping runs, which the quota for {quota.stack} can't limit:"
             " set its overlap policy to forbid or replace"
@@ -236,10 +236,10 @@ def _check_overlap(quota: Quota, new: ServiceSpec | None, old: ServiceSpec | Non
 # -- measuring usage
 
 
-class _Meter:
+class _QuotaUsageMeter:
     """Measures quota usage for one version of the store."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: StoreView) -> None:
         self._view = view
         self._node_counts: dict[tuple[str, ...], int] = {}
         self._stack_totals: dict[str, Usage] = {}
@@ -247,23 +247,23 @@ class _Meter:
         tables = (view.services, view.secrets, view.configs, view.networks, view.volumes)
         objects: Iterable[Counted] = chain.from_iterable(table.values() for table in tables)
         for item in objects:
-            self._by_stack.setdefault(stack_of(item), []).append(item)
+            self._by_stack.setdefault(get_stack_name(item), []).append(item)
 
-    def total(self, quota: Quota) -> Usage:
+    def total_usage(self, quota: Quota) -> Usage:
         """Return the usage of all stacks that a quota covers."""
         total: Usage = Counter()
         for stack, objects in self._by_stack.items():
             if matches_any_stack(stack, (quota.stack,)):
                 if stack not in self._stack_totals:
-                    self._stack_totals[stack] = sum(map(self.usage, objects), Counter())
+                    self._stack_totals[stack] = sum(map(self.object_usage, objects), Counter())
                 total += self._stack_totals[stack]
         return total
 
-    def usage(self, item: Counted | None) -> Usage:
+    def object_usage(self, item: Counted | None) -> Usage:
         """Return the usage of one object."""
         match item:
             case Service():
-                return self._task_usage(item) + Counter(services=1, objects=1)
+                return self._peak_service_usage(item) + Counter(services=1, objects=1)
             case Secret(superseded_by=None):
                 return Counter(secrets=1, objects=1)
             case Config(superseded_by=None):
@@ -275,7 +275,7 @@ class _Meter:
             case _:
                 return Counter()
 
-    def _task_usage(self, service: Service) -> Usage:
+    def _peak_service_usage(self, service: Service) -> Usage:
         """Return the largest usage among the spec, the spec of a possible automatic rollback, and the current tasks.
 
         If only the spec counted, a paused or failing update to a tiny reservation would free quota that is still in
@@ -298,11 +298,11 @@ class _Meter:
                 # Count the job's tasks even between runs, because the job can run again at any time.
                 tasks = min(concurrent, completions)
             case _:
-                tasks = self._count_nodes(spec.task.placement.constraints)
+                tasks = self._count_eligible_nodes(spec.task.placement.constraints)
         reserved = spec.task.resources.reservations
         return Counter(tasks=tasks, nano_cpus=tasks * reserved.nano_cpus, memory_bytes=tasks * reserved.memory_bytes)
 
-    def _count_nodes(self, constraints: tuple[str, ...]) -> int:
+    def _count_eligible_nodes(self, constraints: tuple[str, ...]) -> int:
         """Return the number of tasks of a global service with these constraints.
 
         Nodes that are down or drained are counted, because they can become available again.
@@ -313,7 +313,7 @@ class _Meter:
             except ValueError as error:  # This happens only for a planned spec, which the leader hasn't validated.
                 raise InvalidArgument.at("task.placement.constraints", f"must be valid: {error}") from None
             nodes = (node for node in self._view.nodes.values() if not node.status.archived)
-            self._node_counts[constraints] = max(1, sum(satisfies(node, parsed) for node in nodes))
+            self._node_counts[constraints] = max(1, sum(satisfies_all_constraints(node, parsed) for node in nodes))
         return self._node_counts[constraints]
 
     def _held_by_tasks(self, service: Service, desired: int) -> Usage:
@@ -322,15 +322,16 @@ class _Meter:
         Unless runs can overlap, at most ``desired`` tasks are counted, because any others are about to stop.
         """
         reservations = {
-            version: each.task.resources.reservations for version, each in self._view.specs_of(service.id).items()
+            version: each.task.resources.reservations
+            for version, each in self._view.get_spec_versions(service.id).items()
         }
-        overlaps = _overlaps(service.spec)
+        overlaps = _allows_overlapping_runs(service.spec)
         if not overlaps and all(each == service.spec.task.resources.reservations for each in reservations.values()):
             return Counter()
         held = [
             reservations[task.spec_version]
             for task in self._view.tasks_of_service(service.id).values()
-            if is_wanted(task) and not task.status.state.terminal
+            if is_task_active(task) and not task.status.state.terminal
         ]
         count = len(held) if overlaps else min(desired, len(held))
         return Counter(
@@ -340,12 +341,12 @@ class _Meter:
         )
 
 
-def _overlaps(spec: ServiceSpec) -> bool:
+def _allows_overlapping_runs(spec: ServiceSpec) -> bool:
     schedule = spec.mode.schedule if isinstance(spec.mode, ReplicatedJob | GlobalJob) else None
     return schedule is not None and schedule.overlap is Overlap.ALLOW
 
 
-def _stored(view: View, item: Counted) -> Counted | None:
+def _stored(view: StoreView, item: Counted) -> Counted | None:
     match item:
         case Service():
             return view.services.get(item.id)
@@ -359,13 +360,13 @@ def _stored(view: View, item: Counted) -> Counted | None:
             return view.volumes.get(item.id)
 
 
-def _quotas(view: View) -> tuple[Quota, ...]:
+def _get_cluster_quotas(view: StoreView) -> tuple[Quota, ...]:
     return () if view.cluster is None else view.cluster.quotas
 
 
-def _quotas_of(view: View, stack: str) -> list[Quota]:
-    return [quota for quota in _quotas(view) if matches_any_stack(stack, (quota.stack,))]
+def _find_stack_quotas(view: StoreView, stack: str) -> list[Quota]:
+    return [quota for quota in _get_cluster_quotas(view) if matches_any_stack(stack, (quota.stack,))]
 
 
-def _limits_of(quota: Quota) -> dict[str, int]:
+def _get_quota_limits(quota: Quota) -> dict[str, int]:
     return {resource: limit for resource, limit in asdict(quota.limits).items() if limit is not None}

@@ -6,17 +6,22 @@ from itertools import zip_longest
 
 from swarmbus.dispatcher.core.control.refs import find_cluster, find_service
 from swarmbus.dispatcher.core.control.results import RequestResult
-from swarmbus.dispatcher.core.orchestrator.rebalance import TaskMove, can_rebalance, find_moves, is_rebalancing
+from swarmbus.dispatcher.core.orchestrator.rebalance import (
+    TaskMove,
+    can_rebalance,
+    find_best_task_moves,
+    is_rebalancing,
+)
 from swarmbus.dispatcher.core.planning.loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import NewId, is_wanted, new_task
+from swarmbus.dispatcher.core.tasks import NewId, is_task_active, new_task
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
 from swarmbus.kit.messages.rebalance import PARALLELISM_MAX, Move, RebalanceReply, RebalanceRequest
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.transaction import create
-from swarmbus.kit.state.view import node_name
+from swarmbus.kit.state.view import get_node_name
 
 
 def rebalance(
@@ -30,21 +35,21 @@ def rebalance(
         hint = f"0 to {PARALLELISM_MAX}"
         raise InvalidArgument.at("at_once", "is out of range", value=str(request.at_once), hint=hint)
     cluster = find_cluster(view, "")
-    services = _services(view, request.services)
+    services = _select_services_to_rebalance(view, request.services)
     in_progress = [task for service in services for task in _replacement_tasks(view, service)]
     limit = PARALLELISM_MAX
     if not request.plan:
         limit = max(0, (request.at_once or cluster.spec.scheduling.moves_max or 1) - len(in_progress))
-    found = find_moves(scheduler or build_scheduler_state(view), view, services, limit, now) if limit else []
+    found = find_best_task_moves(scheduler or build_scheduler_state(view), view, services, limit, now) if limit else []
     fresh: list[Task] = []
     if not request.plan:
         fresh = [new_task(view, view.services[each.task.service_id], each.task.slot, new_id(), now) for each in found]
-    moves = tuple(_to_reply_move(view, *pair) for pair in zip_longest(found, fresh))
+    moves = tuple(_build_move_for_reply(view, *pair) for pair in zip_longest(found, fresh))
     reply = RebalanceReply(moves=moves, under_way=tuple(task.id for task in in_progress), version=view.version)
     return reply, RequestResult(ops=tuple(create(task) for task in fresh), obj=fresh[0] if fresh else cluster)
 
 
-def _services(view: PlannerView, refs: tuple[str, ...]) -> list[Service]:
+def _select_services_to_rebalance(view: PlannerView, refs: tuple[str, ...]) -> list[Service]:
     if not refs:
         return [service for service in view.services.values() if can_rebalance(service)]
     named = {service.id: service for service in (find_service(view, ref) for ref in refs)}
@@ -62,14 +67,14 @@ def _replacement_tasks(view: PlannerView, service: Service) -> list[Task]:
     """Return a service's replacement tasks for moves that are in progress."""
     return [
         task
-        for slot in view.slots_of(service.id)
+        for slot in view.get_tasks_by_slot(service.id)
         if is_rebalancing(view, service.id, slot)
-        for task in [task for task in view.slot(service.id, slot) if is_wanted(task)][1:]
+        for task in [task for task in view.get_slot_tasks(service.id, slot) if is_task_active(task)][1:]
         if task.status.state < TaskState.RUNNING
     ]
 
 
-def _to_reply_move(view: PlannerView, move: TaskMove, successor: Task | None) -> Move:
+def _build_move_for_reply(view: PlannerView, move: TaskMove, successor: Task | None) -> Move:
     task = move.task
     assert task.node_id is not None
     return Move(
@@ -77,8 +82,8 @@ def _to_reply_move(view: PlannerView, move: TaskMove, successor: Task | None) ->
         service_name=view.services[task.service_id].spec.annotations.name,
         slot=task.slot,
         source=task.node_id,
-        source_name=node_name(view, task.node_id),
+        source_name=get_node_name(view, task.node_id),
         target=move.target,
-        target_name=node_name(view, move.target),
+        target_name=get_node_name(view, move.target),
         successor=None if successor is None else successor.id,
     )

@@ -21,7 +21,7 @@ from swarmbus.kit.model.objects import (
     Volume,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 PREFIX_MIN = 1
 LISTED_MAX = 5
@@ -38,13 +38,13 @@ NamedT = TypeVar("NamedT", Service, Secret, Config, Network, Volume, Extension, 
 KeyT = TypeVar("KeyT", bound=str)
 
 
-def find_service(view: View, ref: str) -> Service:
+def find_service(view: StoreView, ref: str) -> Service:
     """Return the service that ``ref`` names. Raises NotFound, or FailedPrecondition if ``ref`` is ambiguous."""
-    check_length("service", ref)
-    found = view.services.get(ServiceId(ref)) or view.service_named(ref)
+    check_reference_length("service", ref)
+    found = view.services.get(ServiceId(ref)) or view.find_service_by_name(ref)
     if found is not None:
         return found
-    return _by_prefix("service", view.services, ref, lambda service: service.name)
+    return _find_by_id_prefix("service", view.services, ref, lambda service: service.name)
 
 
 def find_by_name(objects: Iterable[NamedT], name: str) -> NamedT | None:
@@ -52,21 +52,21 @@ def find_by_name(objects: Iterable[NamedT], name: str) -> NamedT | None:
     return next((each for each in objects if each.name.lower() == name.lower()), None)
 
 
-def find_named(
+def find_by_id_or_name(
     object_type: str, objects: Mapping[KeyT, NamedT], ref: str, current: Iterable[NamedT] | None = None
 ) -> NamedT:
     """Return an object by ID, name, or ID prefix. If ``current`` is given, names are looked up only there."""
-    check_length(object_type, ref)
+    check_reference_length(object_type, ref)
     found = objects.get(cast("KeyT", ref)) or find_by_name(objects.values() if current is None else current, ref)
-    return found if found is not None else _by_prefix(object_type, objects, ref, lambda each: each.name)
+    return found if found is not None else _find_by_id_prefix(object_type, objects, ref, lambda each: each.name)
 
 
-def find_node(view: View, ref: str) -> Node:
+def find_node(view: StoreView, ref: str) -> Node:
     """Return a node by ID, name, hostname, or ID prefix. Nodes that aren't archived take precedence.
 
     Names are matched case-insensitively. If several nodes match, an exact match takes precedence.
     """
-    check_length("node", ref)
+    check_reference_length("node", ref)
     found = view.nodes.get(NodeId(ref))
     if found is not None:
         return found
@@ -78,18 +78,18 @@ def find_node(view: View, ref: str) -> Node:
     if len(named) == 1:
         return named[0]
     if named:
-        raise _ambiguous("node", ref, (node.id for node in named))
-    return _by_prefix("node", view.nodes, ref, lambda node: node.name)
+        raise _ambiguous_reference_error("node", ref, (node.id for node in named))
+    return _find_by_id_prefix("node", view.nodes, ref, lambda node: node.name)
 
 
-def find_task(view: View, ref: str) -> Task:
+def find_task(view: StoreView, ref: str) -> Task:
     """Return a task by ID, name (``service.slot`` or ``service.slot.id``), or ID prefix."""
-    check_length("task", ref)
+    check_reference_length("task", ref)
     found = view.tasks.get(TaskId(ref))
     if found is not None:
         return found
     service_name, _, rest = ref.rpartition(".") if ref.count(".") == 1 else ref.partition(".")
-    service = view.service_named(service_name) if rest else None
+    service = view.find_service_by_name(service_name) if rest else None
     if service is not None:
         slot, _, task_id = rest.partition(".")
         tasks = [
@@ -99,16 +99,16 @@ def find_task(view: View, ref: str) -> Task:
         ]
         if tasks:
             return max(tasks, key=lambda t: (t.desired_state <= TaskState.RUNNING, t.meta.created_at, t.id))
-    return _by_prefix("task", view.tasks, ref, lambda task: task_name(view, task))
+    return _find_by_id_prefix("task", view.tasks, ref, lambda task: format_full_task_name(view, task))
 
 
-def check_length(object_type: str, ref: str) -> None:
+def check_reference_length(object_type: str, ref: str) -> None:
     """Raise NotFound if a reference is too long to be a name or ID."""
     if len(ref) > LENGTH_MAX:
         raise NotFound(f"there is no {object_type} with a name of {len(ref)} characters that starts with {ref[:60]!r}")
 
 
-def find_cluster(view: View, ref: str) -> Cluster:
+def find_cluster(view: StoreView, ref: str) -> Cluster:
     """Return the cluster. ``ref`` must be empty, the cluster's name, or a prefix of its ID."""
     cluster = view.cluster
     if cluster is None:
@@ -119,30 +119,32 @@ def find_cluster(view: View, ref: str) -> Cluster:
     return cluster
 
 
-def task_name(view: View, task: Task) -> str:
+def format_full_task_name(view: StoreView, task: Task) -> str:
     """Return a task's full name, ``service.slot.id``. For a global service, the node ID replaces the slot."""
     service = view.services.get(task.service_id)
     prefix = task.service_id if service is None else service.name
     return f"{prefix}.{task.slot or task.node_id or 0}.{task.id}"
 
 
-def _by_prefix(object_type: str, objects: Mapping[KeyT, ObjectT], ref: str, name: Callable[[ObjectT], str]) -> ObjectT:
+def _find_by_id_prefix(
+    object_type: str, objects: Mapping[KeyT, ObjectT], ref: str, name: Callable[[ObjectT], str]
+) -> ObjectT:
     matches = [obj for key, obj in objects.items() if len(ref) >= PREFIX_MIN and key.startswith(ref)]
     if len(matches) == 1:
         return matches[0]
     if matches:
-        raise _ambiguous(object_type, ref, (obj.id for obj in matches))
+        raise _ambiguous_reference_error(object_type, ref, (obj.id for obj in matches))
     names = {name(obj).lower(): name(obj) for obj in (objects.values() if len(objects) <= HINTS_MAX else ())}
     close = difflib.get_close_matches(ref.lower(), names, n=1)
     hint = f"; did you mean {names[close[0]]!r}?" if close else ""
     raise NotFound(f"there is no {object_type} {ref!r}{hint}")
 
 
-def _ambiguous(object_type: str, ref: str, ids: Iterable[str]) -> FailedPrecondition:
-    return FailedPrecondition(f"{object_type} {ref!r} is ambiguous: it matches {listed(ids)}")
+def _ambiguous_reference_error(object_type: str, ref: str, ids: Iterable[str]) -> FailedPrecondition:
+    return FailedPrecondition(f"{object_type} {ref!r} is ambiguous: it matches {format_name_list(ids)}")
 
 
-def listed(names: Iterable[str]) -> str:
+def format_name_list(names: Iterable[str]) -> str:
     """Format the first few names as a sorted, comma-separated list."""
     found = sorted(names)
     return ", ".join(found[:LISTED_MAX]) + (", …" if len(found) > LISTED_MAX else "")

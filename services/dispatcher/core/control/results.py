@@ -12,7 +12,7 @@ from swarmbus.kit.errors import (
     NotFound,
     SwarmError,
 )
-from swarmbus.kit.model.ids import ENTROPY_BYTES, form_id
+from swarmbus.kit.model.ids import ENTROPY_BYTES, id_from_entropy
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import ConflictReason, Op, TxConflict, create
@@ -28,14 +28,14 @@ class RequestResult(Value, frozen=True, kw_only=True):
     obj: Object | None = None
 
 
-def id_for(object_type: str, request_id: str, fresh_id: str) -> str:
+def derive_object_id(object_type: str, request_id: str, fresh_id: str) -> str:
     """Return the ID for a new object. It is derived from the request ID, if any, so that retries are idempotent."""
     if not request_id:
         return fresh_id
-    return form_id(hashlib.sha256(f"{object_type}/{request_id}".encode()).digest()[:ENTROPY_BYTES])
+    return id_from_entropy(hashlib.sha256(f"{object_type}/{request_id}".encode()).digest()[:ENTROPY_BYTES])
 
 
-def creation_result(existing: Object | None, obj: Object) -> RequestResult:
+def build_idempotent_create(existing: Object | None, obj: Object) -> RequestResult:
     """Return the write that creates an object, or no write if this request already created it."""
     return RequestResult(ops=(create(obj),), obj=obj) if existing is None else RequestResult(obj=existing)
 
@@ -49,7 +49,7 @@ def check_version(object_type: str, obj: Object, given: int) -> None:
         )
 
 
-def conflict_error(conflict: TxConflict) -> SwarmError:
+def conflict_to_user_error(conflict: TxConflict) -> SwarmError:
     """Convert a store conflict to a user-facing error."""
     match conflict.reason:
         case ConflictReason.NAME | ConflictReason.EXISTS:

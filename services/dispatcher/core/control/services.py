@@ -8,22 +8,22 @@ from functools import cache
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.diagnosis.certificates import acme_setup_problems, too_many_orders
-from swarmbus.dispatcher.core.control.networks import attachment_problems, with_network_ids
+from swarmbus.dispatcher.core.control.networks import validate_network_attachments, with_network_ids
 from swarmbus.dispatcher.core.control.refs import find_service, find_task
-from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, id_for
-from swarmbus.dispatcher.core.control.secrets_configs import with_newest
-from swarmbus.dispatcher.core.orchestrator.backups import is_same_repository, without_backups
+from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
+from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs
+from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history, is_same_repository
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
-from swarmbus.dispatcher.core.orchestrator.jobs import schedule_of
+from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.orchestrator.update import IN_PROGRESS
 from swarmbus.dispatcher.core.specs import (
+    build_spec_version,
+    get_unstored_spec_version,
     needs_new_version,
-    needs_update,
-    next_version,
+    needs_task_update,
+    next_spec_version,
     preserve_rollback_target,
-    roll_back,
-    stored_spec,
-    template_of,
+    roll_back_service,
 )
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
@@ -37,23 +37,23 @@ from swarmbus.kit.messages.control import (
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import (
-    certificates_of,
     effective_port,
-    ordered_certificates,
+    get_acme_hosts_by_secret,
+    get_tls_secret_names,
     port_limit_problems,
 )
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Service, UpdateStatus
-from swarmbus.kit.model.security.certificates import certificate_problem
+from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateState
-from swarmbus.kit.model.validation.spec_size_limits import endpoint_growth, too_large
+from swarmbus.kit.model.validation.spec_size_limits import build_spec_too_large_problem, estimate_endpoint_bytes
 from swarmbus.kit.model.validation.template_limits import MountedPayload, mounted_payload_problems
-from swarmbus.kit.model.validation.validate import service_errors
+from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.state.checks import is_being_updated
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.transaction import BYTES_MAX, Op, create, remove, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.view import StoreView
 
 PAUSED_STATES = {
     UpdateState.UPDATING: UpdateState.PAUSED,
@@ -62,59 +62,59 @@ PAUSED_STATES = {
 
 
 def create_service(
-    view: View, request: CreateServiceRequest, fresh_id: ServiceId, now: float, raft: RaftStatus | None = None
+    view: StoreView, request: CreateServiceRequest, fresh_id: ServiceId, now: float, raft: RaftStatus | None = None
 ) -> RequestResult:
     """Return the writes that create a service, or no writes if this request already created it."""
-    spec = with_default_isolation(with_newest(view, with_network_ids(view, request.spec)), None)
+    spec = with_default_isolation(use_latest_secrets_and_configs(view, with_network_ids(view, request.spec)), None)
     _validate_spec(view, spec, raft)
-    service_id = ServiceId(id_for("service", request.request_id, fresh_id))
+    service_id = ServiceId(derive_object_id("service", request.request_id, fresh_id))
     known = view.services.get(service_id)
     if known is not None:
         return RequestResult(obj=known)
     job_status = JobStatus(last_execution=now) if is_job(spec) else None
     service = Service(id=service_id, spec=spec, job_status=job_status)
-    return RequestResult(ops=(create(service), create(template_of(service))), obj=service)
+    return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
 
 
 def update_service(
-    view: View, request: UpdateServiceRequest, now: float, raft: RaftStatus | None = None
+    view: StoreView, request: UpdateServiceRequest, now: float, raft: RaftStatus | None = None
 ) -> RequestResult:
     """Return the writes that replace a service's spec, roll it back, or pause or resume its update."""
     service = find_service(view, request.service_id)
     check_version("service", service, request.version)
     if request.rollback:
-        fresh = _rolled_back(view, service, now)
+        fresh = _roll_back_service(view, service, now)
     elif request.pause:
-        fresh = _paused(service)
+        fresh = _pause_update(service)
     elif request.resume:
-        fresh = _resumed(service, now)
+        fresh = _resume_update(service, now)
     else:
         if request.spec is None:
             raise InvalidArgument.at("spec", "is required", hint="provide a spec, or request a rollback")
-        fresh = _updated(view, service, request.spec, now, raft)
-    template = stored_spec(view, fresh)
-    ops: tuple[Op, ...] = (update(fresh, base=service.meta.version),)
+        fresh = _apply_new_spec(view, service, request.spec, now, raft)
+    template = get_unstored_spec_version(view, fresh)
+    ops: tuple[Op, ...] = (build_update_op(fresh, base=service.meta.version),)
     ops = ops if template is None else (*ops, create(template))
-    size = sum(len(op.object) for op in ops) + endpoint_growth(fresh.spec, fresh.endpoint)
+    size = sum(len(op.object) for op in ops) + estimate_endpoint_bytes(fresh.spec, fresh.endpoint)
     if size > BYTES_MAX - ENVELOPE_BYTES:
         why = f"{size:,} bytes including the previous version, which is stored for rollback; the limit is {BYTES_MAX:,}"
-        raise InvalidArgument.of((too_large(fresh.spec, why),))
+        raise InvalidArgument.of((build_spec_too_large_problem(fresh.spec, why),))
     return RequestResult(ops=ops, obj=fresh)
 
 
-def remove_service(view: View, request: RemoveServiceRequest) -> RequestResult:
+def remove_service(view: StoreView, request: RemoveServiceRequest) -> RequestResult:
     """Return the write that removes a service. Its tasks are removed afterward."""
     service = find_service(view, request.service_id)
-    return RequestResult(ops=(remove(service),), obj=service)
+    return RequestResult(ops=(build_remove_op(service),), obj=service)
 
 
-def service_status(state: State, service: Service) -> ServiceStatus:
+def compute_service_status(state: StoreState, service: Service) -> ServiceStatus:
     """Return a service's desired, running, and completed task counts.
 
     Tasks that are stopping don't count as running.
     """
     iteration = 0 if service.job_status is None else service.job_status.iteration
-    outlines = state.tasks.of_service(service.id).values().outlines()
+    outlines = state.tasks.get_service_tasks(service.id).values().iter_task_summaries()
     current = [(task, node) for task, _, node in outlines if task.job_iteration == iteration]
     live = [
         node
@@ -133,7 +133,7 @@ def service_status(state: State, service: Service) -> ServiceStatus:
             completed = len(done)
             if any(task.desired_state > TaskState.COMPLETE for task in done):
                 # Count each slot once. A task on a lost node and its replacement may both have completed.
-                tasks = state.tasks.of_service(service.id).values()
+                tasks = state.tasks.get_service_tasks(service.id).values()
                 ended = tasks.filter_by_template(
                     lambda t: t.status.state is TaskState.COMPLETE and t.job_iteration == iteration
                 )
@@ -151,7 +151,9 @@ def service_status(state: State, service: Service) -> ServiceStatus:
     )
 
 
-def _updated(view: View, service: Service, spec: ServiceSpec, now: float, raft: RaftStatus | None) -> Service:
+def _apply_new_spec(
+    view: StoreView, service: Service, spec: ServiceSpec, now: float, raft: RaftStatus | None
+) -> Service:
     old, new = service.name, spec.annotations.name
     if old != new:
         raise Unimplemented(f"a service cannot be renamed ({old!r} to {new!r}); create a new service instead")
@@ -163,18 +165,20 @@ def _updated(view: View, service: Service, spec: ServiceSpec, now: float, raft: 
         service,
         endpoint=_without_released_ports(service.endpoint, spec.endpoint),
         spec=spec,
-        spec_version=next_version(view, service) if needs_new_version(service.spec, spec) else service.spec_version,
+        spec_version=next_spec_version(view, service)
+        if needs_new_version(service.spec, spec)
+        else service.spec_version,
         previous_spec=service.spec,
         previous_spec_version=service.spec_version,
         update_status=None,
-        job_status=_next_run(service, spec, now),
+        job_status=_job_status_after_update(service, spec, now),
     )
     if not is_same_repository(service.spec.task, spec.task):
-        fresh = without_backups(fresh)
-    return fresh if is_job(spec) else _with_update(service, fresh, now)
+        fresh = clear_backup_history(fresh)
+    return fresh if is_job(spec) else _mark_updating_if_needed(service, fresh, now)
 
 
-def _with_update(old: Service, new: Service, now: float) -> Service:
+def _mark_updating_if_needed(old: Service, new: Service, now: float) -> Service:
     """Return the changed service, marked as updating if its tasks must be replaced.
 
     The status is set in the same write, because it marks the previous spec as needed for a rollback.
@@ -182,7 +186,7 @@ def _with_update(old: Service, new: Service, now: float) -> Service:
     updating = replace(new, update_status=UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=IN_PROGRESS))
     if is_being_updated(old):
         return updating if new.spec_version != old.spec_version else preserve_rollback_target(old, updating)
-    return updating if needs_update(old.spec, new.spec) else new
+    return updating if needs_task_update(old.spec, new.spec) else new
 
 
 def _without_released_ports(endpoint: Endpoint | None, wanted: EndpointSpec) -> Endpoint | None:
@@ -196,7 +200,7 @@ def _without_released_ports(endpoint: Endpoint | None, wanted: EndpointSpec) -> 
     return replace(endpoint, ports=ports)
 
 
-def _next_run(service: Service, spec: ServiceSpec, now: float) -> JobStatus | None:
+def _job_status_after_update(service: Service, spec: ServiceSpec, now: float) -> JobStatus | None:
     """Return a job's status after an update.
 
     An unscheduled job runs again on every update. A scheduled job runs when it is due or on a forced update. An
@@ -205,14 +209,14 @@ def _next_run(service: Service, spec: ServiceSpec, now: float) -> JobStatus | No
     if not is_job(spec):
         return None
     known = service.job_status or JobStatus()
-    schedule = schedule_of(replace(service, spec=spec))
+    schedule = get_cron_schedule(replace(service, spec=spec))
     is_forced = spec.task.force_update > service.spec.task.force_update
     if is_forced or (schedule is None and (spec.task.copies is None or not is_job(service.spec))):
         return replace(known, iteration=known.iteration + 1, last_execution=now)
-    return known if schedule == schedule_of(service) else replace(known, last_execution=now)
+    return known if schedule == get_cron_schedule(service) else replace(known, last_execution=now)
 
 
-def _paused(service: Service) -> Service:
+def _pause_update(service: Service) -> Service:
     status = service.update_status
     name = service.name
     if status is None or status.state not in PAUSED_STATES:
@@ -222,7 +226,7 @@ def _paused(service: Service) -> Service:
     )
 
 
-def _resumed(service: Service, now: float) -> Service:
+def _resume_update(service: Service, now: float) -> Service:
     """Return the service with its update resumed.
 
     Failures from before the pause don't count toward the failure limit.
@@ -236,34 +240,36 @@ def _resumed(service: Service, now: float) -> Service:
     return replace(service, update_status=fresh)
 
 
-def _rolled_back(view: View, service: Service, now: float) -> Service:
+def _roll_back_service(view: StoreView, service: Service, now: float) -> Service:
     name = service.name
     if service.previous_spec is None:
         raise FailedPrecondition(f"service {name!r} has no previous spec to roll back to")
-    missing = tuple(_dangling_references(view, service.previous_spec))
+    missing = tuple(_find_dangling_references(view, service.previous_spec))
     if missing:
         raise FailedPrecondition(f"cannot roll back service {name!r}: {missing[0].reason} {missing[0].value!r}")
-    restored = roll_back(service, keep_previous=True)
+    restored = roll_back_service(service, keep_previous=True)
     if is_job(service.spec):
-        return replace(restored, update_status=None, job_status=_next_run(service, restored.spec, now))
+        return replace(restored, update_status=None, job_status=_job_status_after_update(service, restored.spec, now))
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message="manually requested rollback")
     return replace(restored, update_status=status)
 
 
-def _validate_spec(view: View, spec: ServiceSpec, raft: RaftStatus | None, before: ServiceSpec | None = None) -> None:
+def _validate_spec(
+    view: StoreView, spec: ServiceSpec, raft: RaftStatus | None, before: ServiceSpec | None = None
+) -> None:
     """Raise InvalidArgument with all errors in a spec, including those that are detected against the store.
 
     Certificates that the service already had aren't validated again, so that an invalid one doesn't block scaling.
     """
     reject(port_limit_problems(spec))
-    existing = set() if before is None else certificates_of(before)
+    existing = set() if before is None else get_tls_secret_names(before)
     reject(
         (
-            *service_errors(spec),
-            *_dangling_references(view, spec),
-            *mounted_payload_problems(spec, _mounted_payloads(view, spec)),
-            *_dependency_cycle_problems(view, spec),
-            *_invalid_certificates(view, spec, existing),
+            *find_service_errors(spec),
+            *_find_dangling_references(view, spec),
+            *mounted_payload_problems(spec, _mounted_secrets_and_configs(view, spec)),
+            *_validate_no_dependency_cycle(view, spec),
+            *_find_invalid_certificates(view, spec, existing),
             *acme_setup_problems(view, spec, existing),
             *too_many_orders(view, spec, existing),
             *manager_port_conflicts(spec, before, raft),
@@ -271,7 +277,7 @@ def _validate_spec(view: View, spec: ServiceSpec, raft: RaftStatus | None, befor
     )
 
 
-def _mounted_payloads(view: View, spec: ServiceSpec) -> Iterable[MountedPayload]:
+def _mounted_secrets_and_configs(view: StoreView, spec: ServiceSpec) -> Iterable[MountedPayload]:
     for secret in spec.task.container.secrets:
         if secret.secret_id in view.secrets:
             yield MountedPayload("secret", secret.target.name, view.secrets[secret.secret_id].spec)
@@ -280,39 +286,39 @@ def _mounted_payloads(view: View, spec: ServiceSpec) -> Iterable[MountedPayload]
             yield MountedPayload("config", config.target.name, view.configs[config.config_id].spec)
 
 
-def _dependency_cycle_problems(view: View, spec: ServiceSpec) -> Iterable[Problem]:
+def _validate_no_dependency_cycle(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:
     waits = find_dependency_cycle(view, spec)
     if waits:
         hint = "remove one of these dependencies"
         yield Problem(path="depends_on", reason="has a dependency cycle", value=" → ".join(waits), hint=hint)
 
 
-def _dangling_references(view: View, spec: ServiceSpec) -> Iterable[Problem]:
+def _find_dangling_references(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:
     container = spec.task.container
     for index, secret in enumerate(container.secrets):
         found = view.secrets.get(secret.secret_id)
         path = f"task.container.secrets[{index}]"
-        yield from _reference_problems(path, "secret", secret.secret_name, "" if found is None else found.name)
+        yield from _validate_reference(path, "secret", secret.secret_name, "" if found is None else found.name)
     for index, config in enumerate(container.configs):
         known = view.configs.get(config.config_id)
         path = f"task.container.configs[{index}]"
-        yield from _reference_problems(path, "config", config.config_name, "" if known is None else known.name)
-    yield from _missing_certificates(view, spec)
-    yield from attachment_problems(view, spec)
+        yield from _validate_reference(path, "config", config.config_name, "" if known is None else known.name)
+    yield from _find_missing_certificates(view, spec)
+    yield from validate_network_attachments(view, spec)
 
 
-def _missing_certificates(view: View, spec: ServiceSpec) -> Iterable[Problem]:
+def _find_missing_certificates(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:
     """Yield a problem for each port whose certificate is neither in the store nor ordered through ACME."""
-    ordered = set(ordered_certificates(spec))
-    for path, name, secret in _secrets_of_ports(view, spec):
+    ordered = set(get_acme_hosts_by_secret(spec))
+    for path, name, secret in _iter_port_tls_secrets(view, spec):
         if secret is None and name.lower() not in ordered:
             yield Problem(path=path, reason="there is no such secret", value=name)
 
 
-def _invalid_certificates(view: View, spec: ServiceSpec, existing: Container[str]) -> Iterable[Problem]:
+def _find_invalid_certificates(view: StoreView, spec: ServiceSpec, existing: Container[str]) -> Iterable[Problem]:
     """Yield a problem for each certificate that gateways can't use. Secrets that a driver stores can't be checked."""
-    check = cache(certificate_problem)  # Cache the check, because many ports can use the same certificate.
-    for path, name, secret in _secrets_of_ports(view, spec):
+    check = cache(find_certificate_problem)  # Cache the check, because many ports can use the same certificate.
+    for path, name, secret in _iter_port_tls_secrets(view, spec):
         if secret is None or secret.driver.name or name.lower() in existing:
             continue
         reason = check(secret.data)
@@ -321,7 +327,7 @@ def _invalid_certificates(view: View, spec: ServiceSpec, existing: Container[str
             yield Problem(path=path, reason=f"is not a certificate with its key: {reason}", value=name, hint=hint)
 
 
-def _secrets_of_ports(view: View, spec: ServiceSpec) -> Iterable[tuple[str, str, SecretSpec | None]]:
+def _iter_port_tls_secrets(view: StoreView, spec: ServiceSpec) -> Iterable[tuple[str, str, SecretSpec | None]]:
     current = {s.name.lower(): s.spec for s in view.secrets.values() if s.superseded_by is None}
     for index, port in enumerate(spec.endpoint.ports):
         name = effective_port(port, spec.annotations.labels).ingress.tls_secret
@@ -329,7 +335,7 @@ def _secrets_of_ports(view: View, spec: ServiceSpec) -> Iterable[tuple[str, str,
             yield f"endpoint.ports[{index}].ingress.tls_secret", name, current.get(name.lower())
 
 
-def _reference_problems(path: str, noun: str, given: str, real: str) -> Iterable[Problem]:
+def _validate_reference(path: str, noun: str, given: str, real: str) -> Iterable[Problem]:
     if not real:
         yield Problem(path=path, reason=f"there is no such {noun}", value=given)
     elif real != given:
@@ -338,10 +344,10 @@ def _reference_problems(path: str, noun: str, given: str, real: str) -> Iterable
         )
 
 
-def remove_task(view: View, request: RemoveTaskRequest) -> RequestResult:
+def remove_task(view: StoreView, request: RemoveTaskRequest) -> RequestResult:
     """Return the write that deletes a task in any state. The orchestrator creates a new task for its slot."""
     task = find_task(view, request.task_id)
-    return RequestResult(ops=(remove(task),), obj=task)
+    return RequestResult(ops=(build_remove_op(task),), obj=task)
 
 
 def manager_port_conflicts(spec: ServiceSpec, before: ServiceSpec | None, raft: RaftStatus | None) -> Iterable[Problem]:

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.networks import attachment_problems, find_network
-from swarmbus.dispatcher.core.control.results import RequestResult, id_for
+from swarmbus.dispatcher.core.control.networks import find_network, validate_network_attachments
+from swarmbus.dispatcher.core.control.results import RequestResult, derive_object_id
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
-from swarmbus.dispatcher.core.specs import template_of
+from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.core.tasks import is_standalone_container_task
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, ResourceExhausted, reject
 from swarmbus.kit.messages.overlay import to_overlay_network
@@ -25,7 +25,7 @@ from swarmbus.kit.messages.standalone_containers import (
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.network_drivers import describe_unsupported_nodes, is_overlay
-from swarmbus.kit.model.networking.network_rules import task_network_problems
+from swarmbus.kit.model.networking.network_rules import check_task_networks
 from swarmbus.kit.model.objects import JobStatus, Network, NetworkAddresses, Service, Task
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import (
@@ -41,9 +41,9 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Availability, EndpointMode, RestartCondition, TaskState
 from swarmbus.kit.model.workloads.standalone_containers import STANDALONE_OPTION, is_standalone
-from swarmbus.kit.state.checks import networks_of
+from swarmbus.kit.state.checks import get_service_network_ids
 from swarmbus.kit.state.transaction import create
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 CONTAINERS_PER_NODE_MAX = 1000
 """The maximum number of attached containers per node, so that one node can't fill the store."""
@@ -53,14 +53,16 @@ _NAME_MAX = 50
 _NOT_IN_NAMES = re.compile("[^a-zA-Z0-9_-]+")
 
 
-def attach_container(view: View, request: AttachContainer, node_id: NodeId, fresh_id: str, now: float) -> RequestResult:
+def attach_container(
+    view: StoreView, request: AttachContainer, node_id: NodeId, fresh_id: str, now: float
+) -> RequestResult:
     """Return the writes that attach a container to networks, or no writes if this request already attached it."""
-    service_id = ServiceId(id_for("service", request.request_id, fresh_id))
+    service_id = ServiceId(derive_object_id("service", request.request_id, fresh_id))
     known = view.services.get(service_id)
     if known is not None:
         return RequestResult(obj=known)
-    networks = tuple(_attachments(view, request))
-    _check_node(view, node_id, networks)
+    networks = tuple(_resolve_network_attachments(view, request))
+    _check_node_can_attach(view, node_id, networks)
     name = _NOT_IN_NAMES.sub("-", request.name)[:_NAME_MAX].strip("-_") or "container"
     task = TaskSpec(
         driver_options={STANDALONE_OPTION: request.name},
@@ -82,13 +84,13 @@ def attach_container(view: View, request: AttachContainer, node_id: NodeId, fres
         endpoint=EndpointSpec(mode=EndpointMode.DNSRR),
     )
     problems = Problems()
-    task_network_problems(problems, "task", task)
-    reject((*problems.found, *attachment_problems(view, spec)))
+    check_task_networks(problems, "task", task)
+    reject((*problems.found, *validate_network_attachments(view, spec)))
     service = Service(id=service_id, spec=spec, job_status=JobStatus(last_execution=now))
-    return RequestResult(ops=(create(service), create(template_of(service))), obj=service)
+    return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
 
 
-def _check_node(view: View, node_id: NodeId, networks: Iterable[NetworkAttachmentConfig]) -> None:
+def _check_node_can_attach(view: StoreView, node_id: NodeId, networks: Iterable[NetworkAttachmentConfig]) -> None:
     """Raise an error if the node can't accept a container now, so that the request fails instead of waiting."""
     node = view.nodes.get(node_id)
     if node is None:
@@ -111,7 +113,7 @@ def _check_node(view: View, node_id: NodeId, networks: Iterable[NetworkAttachmen
         )
 
 
-def _attachments(view: View, request: AttachContainer) -> Iterator[NetworkAttachmentConfig]:
+def _resolve_network_attachments(view: StoreView, request: AttachContainer) -> Iterator[NetworkAttachmentConfig]:
     """Yield the container's networks by ID, with its name as an alias. Raises NotFound or PermissionDenied."""
     for attachment in request.networks:
         network = find_network(view, attachment.target)
@@ -121,25 +123,25 @@ def _attachments(view: View, request: AttachContainer) -> Iterator[NetworkAttach
                 "with --attachable (in a stack file, attachable: true)"
             )
         taken = _names_of_services(view, network)
-        aliases = tuple(name for name in _names(request, attachment) if name.lower() not in taken)
+        aliases = tuple(name for name in _container_name_and_aliases(request, attachment) if name.lower() not in taken)
         yield replace(attachment, target=network.id, aliases=aliases)
 
 
-def warnings(view: View, request: AttachContainer) -> Iterator[str]:
+def find_name_conflict_warnings(view: StoreView, request: AttachContainer) -> Iterator[str]:
     """Yield a warning for each container name or alias that a service already uses. The service takes precedence."""
     for attachment in request.networks:
         network = find_network(view, attachment.target)
         taken = _names_of_services(view, network)
-        for name in _names(request, attachment):
+        for name in _container_name_and_aliases(request, attachment):
             if name.lower() in taken:
                 yield f"{name} resolves to the service of that name on network {network.name}, not to this container"
 
 
-def _names(request: AttachContainer, attachment: NetworkAttachmentConfig) -> Iterable[str]:
+def _container_name_and_aliases(request: AttachContainer, attachment: NetworkAttachmentConfig) -> Iterable[str]:
     return dict.fromkeys(filter(None, (request.name, *attachment.aliases)))
 
 
-def _names_of_services(view: View, network: Network) -> frozenset[str]:
+def _names_of_services(view: StoreView, network: Network) -> frozenset[str]:
     """Return the lowercase names that resolve to services on a network."""
     return frozenset(
         name.lower()
@@ -151,25 +153,27 @@ def _names_of_services(view: View, network: Network) -> frozenset[str]:
     )
 
 
-def is_settled(view: View, service_id: ServiceId) -> bool:
+def is_attachment_ready_or_failed(view: StoreView, service_id: ServiceId) -> bool:
     """Return whether the node is ready for a standalone container, or the attachment has failed."""
-    task = _task_of(view, service_id)
+    task = _find_attachment_task(view, service_id)
     return service_id not in view.services or (task is not None and task.status.state >= TaskState.READY)
 
 
-def attachment_reply(view: View, service_id: ServiceId) -> AttachContainerReply:
+def build_attachment_reply(view: StoreView, service_id: ServiceId) -> AttachContainerReply:
     """Return a container's network attachments. Raises FailedPrecondition with the reason if it has none."""
-    task = _task_of(view, service_id)
+    task = _find_attachment_task(view, service_id)
     if task is None:
         raise FailedPrecondition(
             "the container has not been attached yet: check that this node is in the cluster and active"
         )
     if task.status.state < TaskState.READY or task.status.state.terminal:
         raise FailedPrecondition(describe_exit(task) or task.status.message)
-    return AttachContainerReply(task_id=task.id, places=tuple(_attachment_info(view, each) for each in task.networks))
+    return AttachContainerReply(
+        task_id=task.id, places=tuple(_build_container_attachment(view, each) for each in task.networks)
+    )
 
 
-def _attachment_info(view: View, held: NetworkAddresses) -> ContainerAttachment:
+def _build_container_attachment(view: StoreView, held: NetworkAddresses) -> ContainerAttachment:
     network = view.networks[held.network_id]
     routers = [each.router for each in to_overlay_network(network).subnets] if is_overlay(network) else []
     # Prefer an IPv4 address, because the engine's embedded DNS server forwards queries only over IPv4.
@@ -177,17 +181,17 @@ def _attachment_info(view: View, held: NetworkAddresses) -> ContainerAttachment:
     return ContainerAttachment(network_id=network.id, addresses=held.addresses, name_server=name_server)
 
 
-def has_only_standalone_containers(view: View, network: str) -> bool:
+def has_only_standalone_containers(view: StoreView, network: str) -> bool:
     """Return whether a network is in use, but only by standalone containers.
 
     Such a network may soon be unused, because a container is detached shortly after it exits.
     """
     found = find_network(view, network)
-    users = [service for service in view.services.values() if found.id in networks_of(service)]
+    users = [service for service in view.services.values() if found.id in get_service_network_ids(service)]
     return bool(users) and all(is_standalone(service.spec.task) for service in users)
 
 
-def find_attachment_service(view: View, request: DetachContainer, node_id: NodeId) -> ServiceId | None:
+def find_attachment_service(view: StoreView, request: DetachContainer, node_id: NodeId) -> ServiceId | None:
     """Return the service that represents a container's attachment, or None.
 
     A node can detach only its own containers.
@@ -201,5 +205,5 @@ def find_attachment_service(view: View, request: DetachContainer, node_id: NodeI
     return service.id
 
 
-def _task_of(view: View, service_id: ServiceId) -> Task | None:
+def _find_attachment_task(view: StoreView, service_id: ServiceId) -> Task | None:
     return next(iter(view.tasks_of_service(service_id).values()), None)

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, product
 
 from swarmbus.dispatcher.core.control.filters import matches_any, matches_id_prefix, matches_labels
-from swarmbus.dispatcher.core.planning.time_slicing import batches
+from swarmbus.dispatcher.core.planning.time_slicing import iter_batches
 from swarmbus.kit.messages.control import Filters, ListRequest, TaskCount, TaskCounts, TaskList
-from swarmbus.kit.model.ids import ServiceId, SpecVersionId, spec_version_id
+from swarmbus.kit.model.ids import ServiceId, SpecVersionId, build_spec_version_id
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import State
-from swarmbus.kit.state.tasks import TaskValues
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.tasks import LazyTaskCollection
 
 GROUPING_BATCH_SIZE = 5000
 """The number of tasks to group by service before yielding to other work. Grouping doesn't load the full tasks."""
@@ -26,21 +26,23 @@ EMPTY_BATCH = TaskList()
 TaskPredicate = Callable[[Task], bool]
 
 
-def list_tasks(state: State, request: ListRequest) -> Iterator[TaskList]:
+def list_tasks(state: StoreState, request: ListRequest) -> Iterator[TaskList]:
     """Yield tasks sorted by service name, slot, and age (newest first), followed by the templates that they refer to.
 
     If the request has a limit, tasks that should be running but aren't come first, and finished tasks come last.
     """
     yield EMPTY_BATCH  # Always yield at least one batch, even if there are no tasks.
     services, templates = dict(state.services), dict(state.templates)
-    groups: defaultdict[ServiceId, list[TaskValues]] = defaultdict(list)
-    for chunk in _snapshot(state, request.filters).chunks(GROUPING_BATCH_SIZE):
-        for service_id, service_tasks in chunk.by_service().items():
+    groups: defaultdict[ServiceId, list[LazyTaskCollection]] = defaultdict(list)
+    for chunk in _snapshot_tasks(state, request.filters).iter_chunks(GROUPING_BATCH_SIZE):
+        for service_id, service_tasks in chunk.group_by_service().items():
             groups[service_id].append(service_tasks)
         yield EMPTY_BATCH
-    owners = sorted((_Owner(each, services.get(each)) for each in groups), key=lambda owner: (owner.name, owner.id))
+    owners = sorted(
+        (_ServiceTaskLister(each, services.get(each)) for each in groups), key=lambda owner: (owner.name, owner.id)
+    )
     predicates: tuple[TaskPredicate, ...] = (
-        (_is_not_yet_running, _is_running, _is_finished) if request.most > 0 else (_is_any,)
+        (_is_not_yet_running, _is_running, _is_finished) if request.most > 0 else (_match_any_task,)
     )
     used: dict[SpecVersionId, None] = {}
     left = request.most if request.most > 0 else sys.maxsize
@@ -48,22 +50,22 @@ def list_tasks(state: State, request: ListRequest) -> Iterator[TaskList]:
         for batch in owner.tasks(groups[owner.id], request.filters, predicate):
             tasks = tuple(batch[:left])
             left -= len(tasks)
-            used.update(dict.fromkeys(spec_version_id(task.service_id, task.spec_version) for task in tasks))
+            used.update(dict.fromkeys(build_spec_version_id(task.service_id, task.spec_version) for task in tasks))
             yield TaskList(tasks=tasks)
         if not left:
             break
-    for ids in batches(() if request.bare else used):
+    for ids in iter_batches(() if request.bare else used):
         yield TaskList(specs=tuple(templates[each] for each in ids if each in templates))
 
 
-def count_tasks(state: State) -> Iterator[TaskCounts]:
+def count_tasks(state: StoreState) -> Iterator[TaskCounts]:
     """Yield the number of tasks per service and state."""
     yield TaskCounts()  # Always yield at least one batch, even if there are no tasks.
     counts: Counter[tuple[ServiceId, TaskState]] = Counter()
-    for chunk in state.tasks.frozen().chunks(GROUPING_BATCH_SIZE):
-        counts.update((service_id, task.status.state) for task, service_id, _ in chunk.outlines())
+    for chunk in state.tasks.snapshot_all().iter_chunks(GROUPING_BATCH_SIZE):
+        counts.update((service_id, task.status.state) for task, service_id, _ in chunk.iter_task_summaries())
         yield TaskCounts()
-    for batch in batches(counts.items()):
+    for batch in iter_batches(counts.items()):
         yield TaskCounts(
             counts=tuple(
                 TaskCount(service_id=service_id, state=state, tasks=tasks) for (service_id, state), tasks in batch
@@ -84,20 +86,20 @@ def _is_not_yet_running(task: Task) -> bool:
     return not _is_finished(task) and task.status.state is not TaskState.RUNNING
 
 
-def _is_any(task: Task) -> bool:
+def _match_any_task(task: Task) -> bool:
     return True
 
 
-def _snapshot(state: State, filters: Filters) -> TaskValues:
+def _snapshot_tasks(state: StoreState, filters: Filters) -> LazyTaskCollection:
     """Return a snapshot of the tasks to search."""
     if filters.service_ids:
-        return state.tasks.frozen_of_services(filters.service_ids)
+        return state.tasks.snapshot_for_services(filters.service_ids)
     if filters.node_ids:
-        return state.tasks.frozen_of_nodes(filters.node_ids)
-    return state.tasks.frozen()
+        return state.tasks.snapshot_for_nodes(filters.node_ids)
+    return state.tasks.snapshot_all()
 
 
-class _Owner:
+class _ServiceTaskLister:
     """A service whose tasks are listed. The service may have been removed."""
 
     def __init__(self, service_id: ServiceId, service: Service | None) -> None:
@@ -105,7 +107,9 @@ class _Owner:
         self.name = service_id if service is None else service.name
         self._labels = {} if service is None else service.spec.annotations.labels
 
-    def tasks(self, chunks: Iterable[TaskValues], filters: Filters, predicate: TaskPredicate) -> Iterator[list[Task]]:
+    def tasks(
+        self, chunks: Iterable[LazyTaskCollection], filters: Filters, predicate: TaskPredicate
+    ) -> Iterator[list[Task]]:
         """Yield the service's matching tasks in batches."""
         if not matches_labels(filters.labels, self._labels):
             return
@@ -114,11 +118,11 @@ class _Owner:
             return matches_any(outline.desired_state, filters.desired_states) and predicate(outline)
 
         found: list[Task] = []
-        for batch in batches(chain.from_iterable(chunk.filter_by_template(is_selected) for chunk in chunks)):
+        for batch in iter_batches(chain.from_iterable(chunk.filter_by_template(is_selected) for chunk in chunks)):
             found += [task for task in batch if self._matches_filters(task, filters)]
             yield []
         found.sort(key=lambda task: (task.slot, task.node_id or "", -task.meta.created_at, task.id))
-        yield from batches(found)
+        yield from iter_batches(found)
 
     def _matches_filters(self, task: Task, filters: Filters) -> bool:
         return (

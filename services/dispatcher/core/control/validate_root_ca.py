@@ -23,7 +23,7 @@ CERTIFICATE_PATH = "ca.signing_ca_cert"
 KEY_PATH = "ca.signing_ca_key"
 
 
-def root_problems(
+def validate_root_ca(
     certificate: bytes, key: bytes, *, current: bytes, now: float, signers: Sequence[ExternalCa] = ()
 ) -> tuple[Problem, ...]:
     """Return the problems that prevent rotating to this root certificate.
@@ -32,47 +32,51 @@ def root_problems(
     in progress. The key can be omitted if an external CA holds it.
     """
     if not certificate:
-        return (_problem(KEY_PATH, "is given without its certificate"),) if key else ()
+        return (_build_validation_problem(KEY_PATH, "is given without its certificate"),) if key else ()
     if certificate == current:
         return ()
     try:
         found = x509.load_pem_x509_certificates(certificate)
     except ValueError:
-        return (_problem(CERTIFICATE_PATH, "is not a PEM certificate"),)
+        return (_build_validation_problem(CERTIFICATE_PATH, "is not a PEM certificate"),)
     if len(found) != 1:
-        return (_problem(CERTIFICATE_PATH, f"must contain one certificate, but contains {len(found)}"),)
+        return (
+            _build_validation_problem(CERTIFICATE_PATH, f"must contain one certificate, but contains {len(found)}"),
+        )
     root = found[0]
     is_external = not key and any(signer.ca_cert.split() == certificate.split() for signer in signers)
-    return (*_certificate_problems(root, now), *(() if is_external else _key_problems(root, key, current)))
+    return (*_validate_root_certificate(root, now), *(() if is_external else _validate_root_key(root, key, current)))
 
 
-def _certificate_problems(root: x509.Certificate, now: float) -> list[Problem]:
+def _validate_root_certificate(root: x509.Certificate, now: float) -> list[Problem]:
     problems = []
     try:
         constraints = root.extensions.get_extension_for_class(x509.BasicConstraints).value
     except (x509.ExtensionNotFound, ValueError):
         constraints = None
     if constraints is None or not constraints.ca:
-        problems.append(_problem(CERTIFICATE_PATH, "cannot sign certificates: it is not a CA certificate"))
+        problems.append(
+            _build_validation_problem(CERTIFICATE_PATH, "cannot sign certificates: it is not a CA certificate")
+        )
     elif constraints.path_length == 0:
         problems.append(
-            _problem(
+            _build_validation_problem(
                 CERTIFICATE_PATH,
                 "does not allow an intermediate CA",
                 "set the path length to 1, because the next rotation needs an intermediate CA",
             )
         )
     if root.not_valid_before_utc > datetime.fromtimestamp(now, UTC):
-        problems.append(_problem(CERTIFICATE_PATH, "is not valid yet"))
+        problems.append(_build_validation_problem(CERTIFICATE_PATH, "is not valid yet"))
     if root.not_valid_after_utc < datetime.fromtimestamp(now + REMAINING_VALIDITY_MIN_S, UTC):
-        problems.append(_problem(CERTIFICATE_PATH, "expires in less than a year"))
+        problems.append(_build_validation_problem(CERTIFICATE_PATH, "expires in less than a year"))
     return problems
 
 
-def _key_problems(root: x509.Certificate, key: bytes, current: bytes) -> list[Problem]:
+def _validate_root_key(root: x509.Certificate, key: bytes, current: bytes) -> list[Problem]:
     if not key:
         return [
-            _problem(
+            _build_validation_problem(
                 KEY_PATH,
                 "is missing, but the cluster needs it to sign certificates",
                 "provide the key, or specify the external CA that holds it",
@@ -81,15 +85,19 @@ def _key_problems(root: x509.Certificate, key: bytes, current: bytes) -> list[Pr
     try:
         private = serialization.load_pem_private_key(key, None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        return [_problem(KEY_PATH, "is not a PEM private key without a passphrase")]
+        return [_build_validation_problem(KEY_PATH, "is not a PEM private key without a passphrase")]
     if not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-        return [_problem(KEY_PATH, "is neither an elliptic curve key nor an RSA key")]
+        return [_build_validation_problem(KEY_PATH, "is neither an elliptic curve key nor an RSA key")]
     if isinstance(private, rsa.RSAPrivateKey) and private.key_size < RSA_BITS_MIN:
-        return [_problem(KEY_PATH, f"is shorter than {RSA_BITS_MIN} bits")]
+        return [_build_validation_problem(KEY_PATH, f"is shorter than {RSA_BITS_MIN} bits")]
     if _public_key_der(private.public_key()) != _public_key_der(root.public_key()):
-        return [_problem(KEY_PATH, "does not match the certificate")]
+        return [_build_validation_problem(KEY_PATH, "does not match the certificate")]
     if _public_key_der(private.public_key()) == _public_key_der(x509.load_pem_x509_certificate(current).public_key()):
-        return [_problem(KEY_PATH, "is the key of the current root", "use a different key for the new root")]
+        return [
+            _build_validation_problem(
+                KEY_PATH, "is the key of the current root", "use a different key for the new root"
+            )
+        ]
     return []
 
 
@@ -99,5 +107,5 @@ def _public_key_der(key: object) -> bytes:
     return key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def _problem(path: str, reason: str, hint: str = "") -> Problem:
+def _build_validation_problem(path: str, reason: str, hint: str = "") -> Problem:
     return Problem(path=path, reason=reason, hint=hint)

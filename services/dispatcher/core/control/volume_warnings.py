@@ -11,35 +11,35 @@ from collections.abc import Iterable, Iterator
 from msgspec.msgpack import encode
 
 from swarmbus.dispatcher.core.control.duplicate_volumes import (
-    copies_of,
     describe_duplicates,
     describe_size_and_age,
-    pin_copy_command,
+    format_volume_pin_command,
+    list_volume_copies,
     stale_copy_remedy,
 )
 from swarmbus.dispatcher.core.control.local_volumes import list_local_volumes
-from swarmbus.dispatcher.core.control.refs import listed
+from swarmbus.dispatcher.core.control.refs import format_name_list
 from swarmbus.dispatcher.core.tasks import is_global, is_job
 from swarmbus.dispatcher.core.volume_affinity import (
     describe_stale_copy,
-    is_unpinned,
+    get_volume_pin_setting,
+    is_volume_unpinned,
     max_concurrent_tasks,
-    pin_preference,
-    pins_slot,
+    volume_pins_slot,
 )
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.data_mounts import DataMount, data_mounts
+from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import LocalVolume, Node, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import local_mounts
-from swarmbus.kit.model.workloads.constraints import meets, parse_constraint
-from swarmbus.kit.state.view import View, node_name
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.workloads.constraints import parse_constraint, satisfies_constraint
+from swarmbus.kit.state.view import StoreView, get_node_name
 
 SLOTS_MAX = 100
 """The maximum number of slots per service whose volumes are checked."""
 WORK_MAX = 20_000_000
-"""The limit on the estimated cost of one request (see ``_work``).
+"""The limit on the estimated cost of one request (see ``_estimate_check_cost``).
 
 It is needed because even a user with the viewer role can send specs, which aren't validated, and checking them blocks
 the leader's other work.
@@ -48,26 +48,26 @@ _SPEC_BYTES_MIN = 10_000
 TOO_LARGE = "the volumes of some services were not checked, because the services are too large or too many"
 
 
-def volume_notices(view: View, specs: Iterable[ServiceSpec]) -> tuple[str, ...]:
+def collect_volume_warnings(view: StoreView, specs: Iterable[ServiceSpec]) -> tuple[str, ...]:
     """Return one sentence for each new warning about the volumes of these specs."""
     notices: dict[str, None] = {}
     work = 0
     for spec in specs:
-        if is_global(spec) or not any(True for _ in local_mounts(spec.task)):
+        if is_global(spec) or not any(True for _ in find_local_volume_mounts(spec.task)):
             continue
         if view.cluster is not None and not view.cluster.spec.orchestration.keep_volumes:
             continue
-        service = view.service_named(spec.annotations.name)
-        work += _work(spec) + (0 if service is None else _work(service.spec))
+        service = view.find_service_by_name(spec.annotations.name)
+        work += _estimate_check_cost(spec) + (0 if service is None else _estimate_check_cost(service.spec))
         if work > WORK_MAX:
             return (*notices, TOO_LARGE)
-        known = set() if service is None else set(_spec_notices(view, service.spec, service))
-        notices |= {fact: None for fact in _spec_notices(view, spec, service) if fact not in known}
+        known = set() if service is None else set(_collect_spec_warnings(view, service.spec, service))
+        notices |= {fact: None for fact in _collect_spec_warnings(view, spec, service) if fact not in known}
         notices |= dict.fromkeys(_empty_volume_notices(view, spec, service))
     return tuple(notices)
 
 
-def _work(spec: ServiceSpec) -> int:
+def _estimate_check_cost(spec: ServiceSpec) -> int:
     """Estimate the cost of checking a spec for warnings. Checking one mount of one slot can process the whole spec."""
     return len(spec.task.container.mounts) * max(1, _slots_to_check(spec)) * max(_SPEC_BYTES_MIN, len(encode(spec)))
 
@@ -80,39 +80,39 @@ def _slots_to_check(spec: ServiceSpec) -> int:
 # -- notices about the effects of a service spec
 
 
-def _spec_notices(view: View, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
+def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
     name, service_id = spec.annotations.name, "" if service is None else service.id
     auto_pinned = []
-    for mounted in data_mounts(spec, service_id, 1):
-        if is_unpinned(view, spec, mounted):
-            yield from _unpinned_notices(view, spec, mounted)
+    for mounted in list_slot_volume_mounts(spec, service_id, 1):
+        if is_volume_unpinned(view, spec, mounted):
+            yield from _unpinned_volume_warnings(view, spec, mounted)
             continue
         if spec.update.order is UpdateOrder.START_FIRST and not is_job(spec):
             yield f"{name}: start-first acts as stop-first, because only one task at a time can write to {_source(mounted)}"
-        pinned = view.pinned_volume(mounted.key)
-        copies = copies_of(view, mounted.key) if pinned is None else [pinned]
+        pinned = view.find_pinned_volume(mounted.key)
+        copies = list_volume_copies(view, mounted.key) if pinned is None else [pinned]
         old = next((each for each in copies if pinned is None and each.moved_to is not None), None)
         if old is not None:
             yield f"{name} waits for {describe_stale_copy(view, old)}: {stale_copy_remedy(view, old)}"
         elif len(copies) > 1:
-            yield f"{describe_duplicates(view, name, copies)}: run {pin_copy_command(view, copies)} to use that copy"
-        elif pin_preference(spec, mounted) is None:
+            yield f"{describe_duplicates(view, name, copies)}: run {format_volume_pin_command(view, copies)} to use that copy"
+        elif get_volume_pin_setting(spec, mounted) is None:
             auto_pinned.append(_describe_volume(view, mounted, next(iter(copies), None)))
     if auto_pinned:
         noun = "volume" if len(auto_pinned) == 1 else "volumes"
         yield (
-            f"{name} is pinned to its {noun} {listed(auto_pinned)}: if that node is unavailable, {name} waits for it. "
+            f"{name} is pinned to its {noun} {format_name_list(auto_pinned)}: if that node is unavailable, {name} waits for it. "
             # Use the old option name, which clients of every release understand.
             "For a cache, set volume-keep=no on the mount"
         )
     yield from _unmet_constraint_notices(view, spec, service_id)
 
 
-def _unpinned_notices(view: View, spec: ServiceSpec, mounted: DataMount) -> Iterator[str]:
+def _unpinned_volume_warnings(view: StoreView, spec: ServiceSpec, mounted: DataMount) -> Iterator[str]:
     """Yield warnings for a volume that is unpinned because of the service's settings, not by the user's choice."""
-    if pin_preference(spec, mounted) is not None:
+    if get_volume_pin_setting(spec, mounted) is not None:
         return
-    name, volume, pinned = spec.annotations.name, _source(mounted), view.pinned_volume(mounted.key)
+    name, volume, pinned = spec.annotations.name, _source(mounted), view.find_pinned_volume(mounted.key)
     if max_concurrent_tasks(spec) == 1 or mounted.is_slots_own:
         yield (
             f"{name}: start-first lets two tasks write to {volume} concurrently, and tasks are not pinned to it: "
@@ -129,22 +129,22 @@ def _source(mounted: DataMount) -> str:
     return mounted.mount.source
 
 
-def _describe_volume(view: View, mounted: DataMount, volume: LocalVolume | None) -> str:
+def _describe_volume(view: StoreView, mounted: DataMount, volume: LocalVolume | None) -> str:
     if volume is None or mounted.is_slots_own:
         return _source(mounted)
-    return f"{mounted.key.name} on {node_name(view, volume.node_id)} ({describe_size_and_age(volume)})"
+    return f"{mounted.key.name} on {get_node_name(view, volume.node_id)} ({describe_size_and_age(volume)})"
 
 
-def _unmet_constraint_notices(view: View, spec: ServiceSpec, service_id: str) -> Iterator[str]:
+def _unmet_constraint_notices(view: StoreView, spec: ServiceSpec, service_id: str) -> Iterator[str]:
     """Yield the constraints that prevent slots from running on the node that has their volumes."""
     name = spec.annotations.name
     for slot in range(1, _slots_to_check(spec) + 1):
-        for mounted in data_mounts(spec, service_id, slot):
-            volume = view.pinned_volume(mounted.key)
+        for mounted in list_slot_volume_mounts(spec, service_id, slot):
+            volume = view.find_pinned_volume(mounted.key)
             node = None if volume is None else view.nodes.get(volume.node_id)
-            if volume is None or node is None or not pins_slot(view, spec, mounted, volume, slot):
+            if volume is None or node is None or not volume_pins_slot(view, spec, mounted, volume, slot):
                 continue
-            unmet = [text for text in spec.task.placement.constraints if not _is_met(node, text)]
+            unmet = [text for text in spec.task.placement.constraints if not _node_meets_constraint(node, text)]
             if unmet:
                 yield (
                     f"{name}.{slot} will wait: its volume {volume.name} is on {node.name or node.id}, which does not satisfy"
@@ -152,9 +152,9 @@ def _unmet_constraint_notices(view: View, spec: ServiceSpec, service_id: str) ->
                 )
 
 
-def _is_met(node: Node, text: str) -> bool:
+def _node_meets_constraint(node: Node, text: str) -> bool:
     try:
-        return meets(node, parse_constraint(text))
+        return satisfies_constraint(node, parse_constraint(text))
     except ValueError:
         return True  # Don't warn about an invalid constraint, because validation rejects it anyway.
 
@@ -162,14 +162,14 @@ def _is_met(node: Node, text: str) -> bool:
 # -- warnings about likely configuration errors
 
 
-def _empty_volume_notices(view: View, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
+def _empty_volume_notices(view: StoreView, spec: ServiceSpec, service: Service | None) -> Iterator[str]:
     """Yield a warning if a service would start with an empty volume while its data is under another name."""
     name = spec.annotations.name
-    for mounted in data_mounts(spec, "" if service is None else service.id, 1):
+    for mounted in list_slot_volume_mounts(spec, "" if service is None else service.id, 1):
         if (
-            is_unpinned(view, spec, mounted)
-            or view.pinned_volume(mounted.key) is not None
-            or copies_of(view, mounted.key)
+            is_volume_unpinned(view, spec, mounted)
+            or view.find_pinned_volume(mounted.key) is not None
+            or list_volume_copies(view, mounted.key)
         ):
             continue
         old = (
@@ -181,21 +181,21 @@ def _empty_volume_notices(view: View, spec: ServiceSpec, service: Service | None
             lead_in = "its data is in" if service is not None else "no service uses"
             yield (
                 f"{name} starts with a new, empty volume {_source(mounted)}; {lead_in} {old.name} on"
-                f" {node_name(view, old.node_id)} ({describe_size_and_age(old)})"
+                f" {get_node_name(view, old.node_id)} ({describe_size_and_age(old)})"
             )
 
 
-def _previous_volume_at_target(view: View, mounted: DataMount, service: Service) -> LocalVolume | None:
+def _previous_volume_at_target(view: StoreView, mounted: DataMount, service: Service) -> LocalVolume | None:
     """Return the volume that the service currently mounts at this target."""
-    if any(each.mount.source == mounted.mount.source for each in data_mounts(service.spec, service.id, 1)):
+    if any(each.mount.source == mounted.mount.source for each in list_slot_volume_mounts(service.spec, service.id, 1)):
         return None
-    for each in data_mounts(service.spec, service.id, 1):
+    for each in list_slot_volume_mounts(service.spec, service.id, 1):
         if each.mount.target == mounted.mount.target:
-            return view.pinned_volume(each.key) or next(iter(copies_of(view, each.key)), None)
+            return view.find_pinned_volume(each.key) or next(iter(list_volume_copies(view, each.key)), None)
     return None
 
 
-def _unused_volume_with_similar_name(view: View, mounted: DataMount) -> LocalVolume | None:
+def _unused_volume_with_similar_name(view: StoreView, mounted: DataMount) -> LocalVolume | None:
     """Return an unused pinned volume that has the same name apart from the stack prefix."""
     short = mounted.key.name.rpartition("_")[2]
     for entry in list_local_volumes(view, Filters()):

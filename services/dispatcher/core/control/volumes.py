@@ -9,29 +9,34 @@ import re
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_named
-from swarmbus.dispatcher.core.control.results import RequestResult, check_version, creation_result, id_for
+from swarmbus.dispatcher.core.control.refs import find_by_id_or_name
+from swarmbus.dispatcher.core.control.results import (
+    RequestResult,
+    build_idempotent_create,
+    check_version,
+    derive_object_id,
+)
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.storage.volumes import AccessMode, CapacityRange, VolumeSpec
-from swarmbus.kit.model.validation.validate import relabel_problems
-from swarmbus.kit.state.transaction import remove, update
-from swarmbus.kit.state.view import View
+from swarmbus.kit.model.validation.validate import validate_label_update
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from swarmbus.kit.state.view import StoreView
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _NAME_HINT = "use at most 64 letters, digits, underscores, periods, and hyphens"
 
 
-def find_volume(view: View, ref: str) -> Volume:
+def find_volume(view: StoreView, ref: str) -> Volume:
     """Return a volume by ID, name, or ID prefix. Raises NotFound, or FailedPrecondition if ``ref`` is ambiguous."""
-    return find_named("volume", view.volumes, ref)
+    return find_by_id_or_name("volume", view.volumes, ref)
 
 
-def create_volume(view: View, spec: VolumeSpec, request_id: str, fresh_id: str) -> RequestResult:
+def create_volume(view: StoreView, spec: VolumeSpec, request_id: str, fresh_id: str) -> RequestResult:
     """Return the write that creates a volume, or no write if this request already created it."""
-    problems = [*volume_spec_problems(spec)]
+    problems = [*validate_volume_spec(spec)]
     problems += [
         Problem(path=f"secrets[{index}]", reason="there is no such secret", value=secret.secret_id)
         for index, secret in enumerate(spec.secrets)
@@ -47,11 +52,11 @@ def create_volume(view: View, spec: VolumeSpec, request_id: str, fresh_id: str) 
         if secret.secret_id in view.secrets and view.secrets[secret.secret_id].spec.driver.name
     ]
     reject(problems)
-    volume_id = VolumeId(id_for("volume", request_id, fresh_id))
-    return creation_result(view.volumes.get(volume_id), Volume(id=volume_id, spec=spec))
+    volume_id = VolumeId(derive_object_id("volume", request_id, fresh_id))
+    return build_idempotent_create(view.volumes.get(volume_id), Volume(id=volume_id, spec=spec))
 
 
-def update_volume(view: View, volume_id: VolumeId, version: int, spec: VolumeSpec) -> RequestResult:
+def update_volume(view: StoreView, volume_id: VolumeId, version: int, spec: VolumeSpec) -> RequestResult:
     """Return the write that changes labels and availability. Any other change is rejected."""
     volume = find_volume(view, volume_id)
     check_version("volume", volume, version)
@@ -60,19 +65,19 @@ def update_volume(view: View, volume_id: VolumeId, version: int, spec: VolumeSpe
     if fresh != spec:
         hint = "only the labels and the availability can be changed"
         raise InvalidArgument.at("spec", "changes an immutable field", hint=hint)
-    reject(relabel_problems(spec.annotations.labels))
+    reject(validate_label_update(spec.annotations.labels))
     changed = replace(volume, spec=fresh)
-    return RequestResult(ops=(update(changed),), obj=changed)
+    return RequestResult(ops=(build_update_op(changed),), obj=changed)
 
 
-def remove_volume(view: View, volume_id: VolumeId, *, force: bool) -> RequestResult:
+def remove_volume(view: StoreView, volume_id: VolumeId, *, force: bool) -> RequestResult:
     """Return the write that marks a volume for removal. The request is rejected while a task uses the volume.
 
     With ``force``, the volume object is deleted immediately.
     """
     volume = find_volume(view, volume_id)
     if force:
-        return RequestResult(ops=(remove(volume),), obj=volume)
+        return RequestResult(ops=(build_remove_op(volume),), obj=volume)
     users = sorted(
         task.id
         for task in view.tasks.values()
@@ -81,10 +86,10 @@ def remove_volume(view: View, volume_id: VolumeId, *, force: bool) -> RequestRes
     if users:
         raise FailedPrecondition(f"volume {volume.name!r} is used by task {users[0]}")
     pending_removal = replace(volume, pending_delete=True)
-    return RequestResult(ops=(update(pending_removal),), obj=pending_removal)
+    return RequestResult(ops=(build_update_op(pending_removal),), obj=pending_removal)
 
 
-def volume_spec_problems(spec: VolumeSpec) -> tuple[Problem, ...]:
+def validate_volume_spec(spec: VolumeSpec) -> tuple[Problem, ...]:
     problems = Problems()
     _check_name(problems, "annotations.name", spec.annotations.name)
     if spec.driver.name:
@@ -93,7 +98,7 @@ def volume_spec_problems(spec: VolumeSpec) -> tuple[Problem, ...]:
         problems.add("driver.name", "is missing", "", "specify a volume driver that is installed on the nodes")
     if spec.group:
         _check_name(problems, "group", spec.group)
-    _check_access(problems, spec.access_mode)
+    _check_access_mode(problems, spec.access_mode)
     _check_capacity(problems, spec.capacity)
     keys = [secret.key for secret in spec.secrets]
     for index, key in enumerate(keys):
@@ -107,7 +112,7 @@ def _check_name(problems: Problems, path: str, name: str) -> None:
         problems.add(path, "is not a valid name", name, _NAME_HINT)
 
 
-def _check_access(problems: Problems, mode: AccessMode) -> None:
+def _check_access_mode(problems: Problems, mode: AccessMode) -> None:
     if mode.block and (mode.fs_type or mode.mount_flags):
         problems.add("access_mode", "a block device cannot have file system options", mode.fs_type)
 

@@ -16,24 +16,24 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import successor
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import NewId, is_job, is_wanted, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import mounted_on
+from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import NewId, is_job, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL
-from swarmbus.kit.model.workloads.system_tasks import Backup, system_task
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 
-class Backups:
+class VolumeBackupLoop:
     name = "backups"
     tables = frozenset({Table.TASK})
 
@@ -42,20 +42,20 @@ class Backups:
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         keys: list[Key] = []
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
-            keys += [task.id for task in batch if _is_relevant(task)]
+            keys += [task.id for task in batch if _is_starting_or_has_snapshots(task)]
         return keys
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return no keys: only task events affect this loop."""
         return ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
-        return (task.id,) if new is not None and _is_relevant(task) else ()
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+        return (task.id,) if new is not None and _is_starting_or_has_snapshots(task) else ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
             task = view.tasks.get(TaskId(str(key)))
@@ -64,14 +64,16 @@ class Backups:
             if task is None or service is None or template is None or template.task.copies is None:
                 continue
             is_current = task.status.saved and is_same_repository(template.task, service.spec.task)
-            if is_current and (fresh := _with_snapshots(service, task.status.saved)) is not service:
-                steps.append(Step(key=key, puts=(fresh,)))
-            is_stopping = template.task.copies.stop and task.status.state is TaskState.STARTING and is_wanted(task)
-            if is_stopping and isinstance(backup := system_task(template.task), Backup):
-                steps += self._stop_writers(view, task, backup.volume, now)
-        return Plan(steps=steps)
+            if is_current and (fresh := _record_backup_snapshots(service, task.status.saved)) is not service:
+                steps.append(AtomicWriteStep(key=key, puts=(fresh,)))
+            is_stopping = template.task.copies.stop and task.status.state is TaskState.STARTING and is_task_active(task)
+            if is_stopping and isinstance(backup := classify_system_task(template.task), Backup):
+                steps += self._stop_tasks_writing_volume(view, task, backup.volume, now)
+        return ReconcilePlan(steps=steps)
 
-    def _stop_writers(self, view: PlannerView, copier: Task, volume: VolumeKey, now: float) -> Iterator[Step]:
+    def _stop_tasks_writing_volume(
+        self, view: PlannerView, copier: Task, volume: VolumeKey, now: float
+    ) -> Iterator[AtomicWriteStep]:
         assert copier.node_id is not None, "a starting task has a node"
         reason = f"volume {volume.name} is being backed up"
         for task in view.tasks_of_node(copier.node_id).values():
@@ -79,26 +81,26 @@ class Backups:
             if service is None or not _writes_to_volume(view, task, volume) or is_job(service.spec):
                 # Don't stop a job's task. It exits on its own, and stopping it would restart its work from scratch.
                 continue
-            fresh = successor(view, service, task, self._new_id, now, desired=TaskState.READY)
-            yield Step(key=copier.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
+            fresh = build_replacement_task(view, service, task, self._new_id, now, desired=TaskState.READY)
+            yield AtomicWriteStep(key=copier.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
 
 
 def is_same_repository(one: TaskSpec, other: TaskSpec) -> bool:
     """Return False if both templates are backups, and they write to different repositories."""
-    match system_task(one), system_task(other):
+    match classify_system_task(one), classify_system_task(other):
         case Backup() as first, Backup() as second:
             return (first.repository, first.destination) == (second.repository, second.destination)
         case _:
             return True
 
 
-def is_for_current_repository(view: View, job: Service, task: Task) -> bool:
+def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool:
     """Return whether a task of a backup job used the repository that the job uses now."""
     template = view.spec(task.service_id, task.spec_version)
     return template is not None and is_same_repository(template.task, job.spec.task)
 
 
-def without_backups(job: Service) -> Service:
+def clear_backup_history(job: Service) -> Service:
     """Return a backup job without the snapshots and the restore test result of its previous repository."""
     annotations = job.spec.annotations
     labels = {key: value for key, value in annotations.labels.items() if key != RESTORE_TEST_LABEL}
@@ -109,7 +111,7 @@ def without_backups(job: Service) -> Service:
     )
 
 
-def _is_relevant(task: Task) -> bool:
+def _is_starting_or_has_snapshots(task: Task) -> bool:
     return bool(task.status.saved) or task.status.state is TaskState.STARTING
 
 
@@ -117,14 +119,14 @@ def _writes_to_volume(view: PlannerView, task: Task, key: VolumeKey) -> bool:
     """Return whether a task is running with a volume mounted read-write."""
     template = view.spec(task.service_id, task.spec_version)
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if template is None or node is None or not template.task.container.mounts or not is_wanted(task):
+    if template is None or node is None or not template.task.container.mounts or not is_task_active(task):
         return False
     if task.status.state is not TaskState.RUNNING:
         return False
-    return any(each.key == key and not each.mount.read_only for each in mounted_on(task, template, node))
+    return any(each.key == key and not each.mount.read_only for each in iter_local_volume_mounts(task, template, node))
 
 
-def _with_snapshots(service: Service, saved: tuple[SavedVolume, ...]) -> Service:
+def _record_backup_snapshots(service: Service, saved: tuple[SavedVolume, ...]) -> Service:
     """Return the backup job's service, updated with the snapshot list that a task reported.
 
     The service is unchanged unless the reported list has a newer snapshot than the stored list.

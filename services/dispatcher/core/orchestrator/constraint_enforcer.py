@@ -12,18 +12,18 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import eviction_step
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
+from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.index import reservable_resources
-from swarmbus.dispatcher.core.tasks import NewId, is_wanted
+from swarmbus.dispatcher.core.tasks import NewId, is_task_active
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.specs import GenericResource, Resources
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.state.checks import is_being_updated
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 
@@ -36,12 +36,12 @@ class ConstraintEnforcer:
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         keys: list[Key] = []
-        for batch in batches(view.nodes):
+        for batch in iter_batches(view.nodes):
             yield
             keys += batch
         return keys
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return a node whose attributes changed, or all nodes if the overcommit settings changed."""
         old, new = event.old, event.new
         if isinstance(old, Cluster) and isinstance(new, Cluster):
@@ -51,16 +51,16 @@ class ConstraintEnforcer:
         before = (old.spec, old.role, old.description, old.status.addr)
         return (new.id,) if before != (new.spec, new.role, new.description, new.status.addr) else ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
             node = view.nodes.get(NodeId(str(key)))
             if node is None or node.spec.availability is not Availability.ACTIVE or node.status.state is NodeState.DOWN:
                 continue
             for task, reason in tasks_to_evict(view, node):
-                steps.append(eviction_step(view, key, task, self._new_id, now, reason))
-        return Plan(steps=steps)
+                steps.append(plan_task_eviction(view, key, task, self._new_id, now, reason))
+        return ReconcilePlan(steps=steps)
 
 
 def _overcommit_factors(cluster: Cluster | None) -> tuple[float, float]:
@@ -83,7 +83,7 @@ def tasks_to_evict(view: PlannerView, node: Node) -> Iterator[tuple[Task, str]]:
     tasks = [
         task
         for task in view.tasks_of_node(node.id).values()
-        if is_wanted(task) and task.status.state >= TaskState.ASSIGNED and not task.status.state.terminal
+        if is_task_active(task) and task.status.state >= TaskState.ASSIGNED and not task.status.state.terminal
     ]
     have = node.description.resources
     nano_cpus, memory_bytes = reservable_resources(have, _overcommit_factors(view.cluster))
@@ -122,7 +122,7 @@ def _meets_constraints(view: PlannerView, node: Node, task: Task) -> bool:
         template = service.spec.task
     else:
         return True
-    return satisfies(node, parse_constraints(template.placement.constraints))
+    return satisfies_all_constraints(node, parse_constraints(template.placement.constraints))
 
 
 def _has_generic_resources(

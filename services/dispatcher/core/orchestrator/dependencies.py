@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from swarmbus.dispatcher.core.planning.loop import slot_of
-from swarmbus.dispatcher.core.tasks import is_wanted, iteration_of
+from swarmbus.dispatcher.core.planning.loop import get_slot_key
+from swarmbus.dispatcher.core.tasks import get_job_iteration, is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import (
     Dependency,
@@ -21,63 +21,65 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
 )
 from swarmbus.kit.model.states import DependencyCondition, TaskState
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 WAITING = "waiting for "
 
 
-def unmet_dependencies(view: View, service: Service) -> list[str]:
+def describe_unmet_dependencies(view: StoreView, service: Service) -> list[str]:
     """Describe each unmet dependency of a service. The list is empty if its tasks can be scheduled."""
-    return [reason for each in service.spec.depends_on if (reason := _unmet_reason(view, each))]
+    return [reason for each in service.spec.depends_on if (reason := _describe_unmet_dependency(view, each))]
 
 
-def find_dependency_cycle(view: View, spec: ServiceSpec) -> tuple[str, ...]:
+def find_dependency_cycle(view: StoreView, spec: ServiceSpec) -> tuple[str, ...]:
     """Return the services in a dependency cycle that this spec would create, if any."""
     start = spec.annotations.name.lower()
     required_by: dict[str, str] = {}
     found = [start]
     for name in found:  # This is a breadth-first search: the loop appends unvisited services to ``found``.
-        service = None if name == start else view.service_named(name)
+        service = None if name == start else view.find_service_by_name(name)
         depends_on = spec.depends_on if name == start else (() if service is None else service.spec.depends_on)
         for dependency in depends_on:
             following = dependency.service.lower()
             if following == start:
-                return (*_path_to(name, required_by), start)
+                return (*_trace_dependency_path(name, required_by), start)
             if following not in required_by:
                 required_by[following] = name
                 found.append(following)
     return ()
 
 
-def _path_to(name: str, required_by: Mapping[str, str]) -> tuple[str, ...]:
+def _trace_dependency_path(name: str, required_by: Mapping[str, str]) -> tuple[str, ...]:
     path = [name]
     while path[-1] in required_by:
         path.append(required_by[path[-1]])
     return tuple(reversed(path))
 
 
-def _unmet_reason(view: View, dependency: Dependency) -> str:
+def _describe_unmet_dependency(view: StoreView, dependency: Dependency) -> str:
     name = dependency.service
-    service = view.service_named(name)
+    service = view.find_service_by_name(name)
     if service is None:
         return f"service {name} to exist"
-    tasks = [task for task in view.tasks_of_service(service.id).values() if task.job_iteration == iteration_of(service)]
+    tasks = [
+        task for task in view.tasks_of_service(service.id).values() if task.job_iteration == get_job_iteration(service)
+    ]
     match dependency.condition:
         case DependencyCondition.COMPLETED:
-            return _missing_completions(service, tasks)
+            return _describe_missing_completions(service, tasks)
         case DependencyCondition.HEALTHY:
-            return _missing_tasks(service, tasks, TaskState.RUNNING, "be running and healthy")
+            return _describe_missing_tasks(service, tasks, TaskState.RUNNING, "be running and healthy")
         case DependencyCondition.STARTED:
-            return _missing_tasks(service, tasks, TaskState.STARTING, "start")
+            return _describe_missing_tasks(service, tasks, TaskState.STARTING, "start")
 
 
-def _missing_tasks(service: Service, tasks: list[Task], min_state: TaskState, goal_text: str) -> str:
+def _describe_missing_tasks(service: Service, tasks: list[Task], min_state: TaskState, goal_text: str) -> str:
     """Describe the unmet dependency on a service if too few of its tasks have reached ``min_state``.
 
     A completed job task counts as started and healthy.
     """
     ready_count = sum(
-        is_wanted(task)
+        is_task_active(task)
         and (min_state <= task.status.state <= TaskState.RUNNING or task.status.state is TaskState.COMPLETE)
         for task in tasks
     )
@@ -87,14 +89,14 @@ def _missing_tasks(service: Service, tasks: list[Task], min_state: TaskState, go
     return f"service {service.name} to {goal_text}"
 
 
-def _missing_completions(service: Service, tasks: list[Task]) -> str:
+def _describe_missing_completions(service: Service, tasks: list[Task]) -> str:
     name = service.name
-    done = len({slot_of(task) for task in tasks if task.status.state is TaskState.COMPLETE})
+    done = len({get_slot_key(task) for task in tasks if task.status.state is TaskState.COMPLETE})
     match service.spec.mode:
         case ReplicatedJob(total_completions=total):
             return "" if done >= total else f"service {name} to complete"
         case GlobalJob():
-            unfinished = sum(is_wanted(task) and task.status.state is not TaskState.COMPLETE for task in tasks)
+            unfinished = sum(is_task_active(task) and task.status.state is not TaskState.COMPLETE for task in tasks)
             return "" if done and not unfinished else f"service {name} to complete"
         case _:
             return f"service {name} to complete, but that service is not a job and never completes"
@@ -107,4 +109,4 @@ def _expected_task_count(mode: ServiceMode, tasks: list[Task]) -> int:
         case ReplicatedJob(max_concurrent=most, total_completions=total):
             return min(most, total)
         case Global() | GlobalJob():
-            return sum(is_wanted(task) for task in tasks)
+            return sum(is_task_active(task) for task in tasks)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 _EXIT = re.compile(r"^(?:task: )?non-zero exit \((\d+)\)")
 
@@ -22,7 +22,7 @@ def describe_exit(task: Task) -> str:
     return text
 
 
-def describe_task_location(view: View, task: Task) -> str:
+def describe_task_location(view: StoreView, task: Task) -> str:
     """Return a task's short name and its node: ``web.1 on n2``."""
     service, node = view.services.get(task.service_id), None if task.node_id is None else view.nodes.get(task.node_id)
     name = task.service_id if service is None else service.name

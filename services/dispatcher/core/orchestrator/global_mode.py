@@ -13,16 +13,23 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 
 from swarmbus.dispatcher.core.orchestrator.replicated import is_slot_filled
-from swarmbus.dispatcher.core.orchestrator.task_replacement import next_task
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, SlotKey, Step, is_usable
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import NewId, is_wanted, with_desired_state
+from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    SlotKey,
+    can_node_keep_tasks,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import NewId, is_task_active, with_desired_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.model.workloads.constraints import Constraint, parse_constraints, satisfies
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.model.workloads.constraints import Constraint, parse_constraints, satisfies_all_constraints
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _placement_attributes = attrgetter("spec", "description", "role", "status.state", "status.addr")
@@ -34,7 +41,9 @@ def is_slot_eligible(view: PlannerView, service: Service, slot: SlotKey) -> bool
         return True
     slot_node = view.nodes.get(NodeId(str(slot)))
     constraints = parse_constraints(service.spec.task.placement.constraints)
-    return slot_node is not None and is_usable(slot_node) and satisfies(slot_node, constraints)
+    return (
+        slot_node is not None and can_node_keep_tasks(slot_node) and satisfies_all_constraints(slot_node, constraints)
+    )
 
 
 class FilteredServiceLoop:
@@ -46,12 +55,12 @@ class FilteredServiceLoop:
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._services = {}
-        for batch in batches(view.services.values()):
+        for batch in iter_batches(view.services.values()):
             yield
             self._services.update({service.id: None for service in batch if self._is_selected(service)})
         return list(self._services)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the service that changed, or all managed services if another object changed."""
         obj = event.object
         if isinstance(obj, Service):
@@ -62,15 +71,15 @@ class FilteredServiceLoop:
             return (obj.id,)
         return tuple(self._services)
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         """Return the service of a task that has finished or was deleted."""
         if task.service_id not in self._services:
             return ()
-        is_finished = new is None or task.status.state.terminal or not is_wanted(task)
+        is_finished = new is None or task.status.state.terminal or not is_task_active(task)
         return (task.service_id,) if is_finished else ()
 
 
-class GlobalMode(FilteredServiceLoop):
+class GlobalServiceLoop(FilteredServiceLoop):
     name = "global"
     tables = frozenset({Table.SERVICE, Table.TASK, Table.NODE})
 
@@ -78,42 +87,44 @@ class GlobalMode(FilteredServiceLoop):
         super().__init__(lambda service: isinstance(service.spec.mode, Global))
         self._new_id = new_id
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the service that changed, or all global services if a node changed."""
         if isinstance(event.object, Service):
-            return super().notice(view, event)
+            return super().on_store_event(view, event)
         return tuple(self._services) if self._services and affects_placement(event) else ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
-        gone = new is None and task.service_id in self._services and is_wanted(task)
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+        gone = new is None and task.service_id in self._services and is_task_active(task)
         return (task.service_id,) if gone else ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
             service = view.services.get(ServiceId(str(key)))
             if service is None or not isinstance(service.spec.mode, Global):
                 continue
-            for nodes in batches(view.nodes.values()):
+            for nodes in iter_batches(view.nodes.values()):
                 yield
                 steps += self._create_missing_tasks(view, service, nodes, now)
-            for slots in batches(view.slots_of(service.id).items()):
+            for slots in iter_batches(view.get_tasks_by_slot(service.id).items()):
                 yield
                 steps += _stop_surplus_tasks(view, service, slots)
-        return Plan(steps=steps)
+        return ReconcilePlan(steps=steps)
 
     def _create_missing_tasks(
         self, view: PlannerView, service: Service, nodes: Iterable[Node], now: float
-    ) -> Iterable[Step]:
+    ) -> Iterable[AtomicWriteStep]:
         constraints = parse_constraints(service.spec.task.placement.constraints)
-        slots = view.slots_of(service.id)
+        slots = view.get_tasks_by_slot(service.id)
         for node in nodes:
             slot = slots.get(node.id)
             if is_node_eligible(node, constraints) and (
                 slot is None or not self._is_slot_filled(view, node, slot, now)
             ):
-                yield Step(key=service.id, puts=(next_task(view, service, node.id, self._new_id, now),))
+                yield AtomicWriteStep(
+                    key=service.id, puts=(build_task_for_empty_slot(view, service, node.id, self._new_id, now),)
+                )
 
     def _is_slot_filled(self, view: PlannerView, node: Node, slot: Mapping[TaskId, Task], now: float) -> bool:
         """Return whether a node already has its task, or must not get another one.
@@ -122,7 +133,7 @@ class GlobalMode(FilteredServiceLoop):
         exited on its own prevents a new one if its restart policy doesn't allow a restart.
         """
         last = list(slot.values())[-1]
-        if any(is_wanted(task) for task in slot.values()):
+        if any(is_task_active(task) for task in slot.values()):
             return True
         was_stopped = last.status.state <= TaskState.RUNNING or last.status.state in {
             TaskState.SHUTDOWN,
@@ -133,29 +144,33 @@ class GlobalMode(FilteredServiceLoop):
 
 def _stop_surplus_tasks(
     view: PlannerView, service: Service, slots: Iterable[tuple[SlotKey, Mapping[TaskId, Task]]]
-) -> Iterable[Step]:
+) -> Iterable[AtomicWriteStep]:
     """Stop tasks on nodes that were removed or are no longer eligible, and stop duplicate tasks on a node."""
     constraints = parse_constraints(service.spec.task.placement.constraints)
     for key, slot in slots:
         slot_node = view.nodes.get(NodeId(str(key)))
-        if slot_node is not None and is_usable(slot_node) and satisfies(slot_node, constraints):
-            for task in _duplicate_tasks(slot):
-                yield Step(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),))
+        if (
+            slot_node is not None
+            and can_node_keep_tasks(slot_node)
+            and satisfies_all_constraints(slot_node, constraints)
+        ):
+            for task in _find_duplicate_tasks(slot):
+                yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),))
             continue
         desired = TaskState.REMOVE if slot_node is None else TaskState.SHUTDOWN
         for task in slot.values():
             if task.desired_state < desired:
-                yield Step(key=service.id, puts=(with_desired_state(task, desired),))
+                yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, desired),))
 
 
-def _duplicate_tasks(slot: Mapping[TaskId, Task]) -> Iterable[Task]:
+def _find_duplicate_tasks(slot: Mapping[TaskId, Task]) -> Iterable[Task]:
     """Yield the duplicates among a node's active tasks.
 
     For each spec version, the task that is furthest along is retained.
     """
     by_version: dict[int, list[Task]] = {}
     for task in slot.values():
-        if is_wanted(task):
+        if is_task_active(task):
             by_version.setdefault(task.spec_version, []).append(task)
     for tasks in by_version.values():
         best = max(tasks, key=lambda task: (not task.status.state.terminal, task.status.state, -task.meta.created_at))
@@ -167,11 +182,11 @@ def is_node_eligible(node: Node, constraints: tuple[Constraint, ...]) -> bool:
     return (
         node.status.state is NodeState.READY
         and node.spec.availability is Availability.ACTIVE
-        and satisfies(node, constraints)
+        and satisfies_all_constraints(node, constraints)
     )
 
 
-def affects_placement(event: Event) -> bool:
+def affects_placement(event: ObjectChangeEvent) -> bool:
     """Return whether a node changed in a way that affects task placement."""
     old, new = event.old, event.new
     return (

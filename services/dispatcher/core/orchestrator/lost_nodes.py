@@ -17,15 +17,15 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinning
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import with_state
+from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import with_task_state
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Node, RevokedCertificate
 from swarmbus.kit.model.states import NodeState, Role, TaskState
-from swarmbus.kit.model.validation.cluster_size_limits import with_revocation
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.model.validation.cluster_size_limits import with_revoked_certificate
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 ORPHAN_AFTER_S = 24 * 3600.0
@@ -43,50 +43,50 @@ def with_node_revoked(cluster: Cluster, node: Node, now: float) -> Cluster:
     if not held.public_key:
         return cluster
     revoked = RevokedCertificate(node_id=node.id, public_key=held.public_key, expires_at=held.not_after)
-    return with_revocation(cluster, revoked, now)
+    return with_revoked_certificate(cluster, revoked, now)
 
 
-class LostNodes:
+class LostNodeLoop:
     """Orphans the tasks of lost nodes, archives the nodes, and eventually removes them."""
 
     name = "nodes"
     tables = frozenset({Table.NODE, Table.CLUSTER})
 
-    def __init__(self, pinning: VolumePinning) -> None:
+    def __init__(self, pinning: VolumePinningLoop) -> None:
         self._pinning = pinning
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         unreachable: dict[NodeId, None] = {}
-        for nodes in batches(view.nodes.values()):
+        for nodes in iter_batches(view.nodes.values()):
             yield
             unreachable.update({node.id: None for node in nodes if node.status.state in UNREACHABLE})
         gone: dict[NodeId, None] = {}
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
             with_tasks = dict.fromkeys(task.node_id for task in batch)
             gone.update({node: None for node in with_tasks if node is not None and node not in view.nodes})
         return [*unreachable, *gone]
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         obj = event.object
         if isinstance(obj, Cluster):
             return [node.id for node in view.nodes.values() if node.status.state in UNREACHABLE]
         lost = event.new is None or (isinstance(obj, Node) and obj.status.state in UNREACHABLE)
         return (obj.id,) if lost else ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         cluster, removed = view.cluster, 0
         for key in keys:
             yield
             node = view.nodes.get(NodeId(str(key)))
             if node is None:
-                steps += _orphan_tasks(view, key, now, NODE_REMOVED_ERROR)
+                steps += _mark_tasks_orphaned(view, key, now, NODE_REMOVED_ERROR)
                 continue
             if node.status.state not in UNREACHABLE:
                 continue
-            archive_at, remove_at = _deadlines(cluster, node)
+            archive_at, remove_at = _archive_and_removal_times(cluster, node)
             if self._pinning.has_last_copy(view, node.id):
                 remove_at = float("inf")  # Never remove this node, because the cluster would lose track of its volumes.
             if cluster is not None and now >= remove_at:
@@ -95,22 +95,24 @@ class LostNodes:
                     continue
                 removed += 1
                 cluster = with_node_revoked(cluster, node, now)
-                steps.append(Step(key=key, puts=(cluster,), removes=(node,)))
+                steps.append(AtomicWriteStep(key=key, puts=(cluster,), removes=(node,)))
                 continue
             is_archived = now >= archive_at
             if node.status.archived is not is_archived:
                 status = replace(node.status, archived=is_archived)
-                steps.append(Step(key=key, puts=(replace(node, status=status),)))
+                steps.append(AtomicWriteStep(key=key, puts=(replace(node, status=status),)))
             orphan_at = node.status.since + ORPHAN_AFTER_S
             if is_archived or now >= orphan_at:
-                steps += _orphan_tasks(view, key, now, NODE_ARCHIVED_ERROR if is_archived else NODE_UNREACHABLE_ERROR)
+                steps += _mark_tasks_orphaned(
+                    view, key, now, NODE_ARCHIVED_ERROR if is_archived else NODE_UNREACHABLE_ERROR
+                )
             later = [at for at in (archive_at, remove_at, orphan_at) if now < at < float("inf")]
             if later:
                 wakes[key] = min(later)
-        return Plan(steps=steps, wakes=wakes)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
 
-def _deadlines(cluster: Cluster | None, node: Node) -> tuple[float, float]:
+def _archive_and_removal_times(cluster: Cluster | None, node: Node) -> tuple[float, float]:
     """Return the times when a node is archived and permanently removed. Neither happens to managers."""
     is_worker = node.role is Role.WORKER and node.spec.desired_role is Role.WORKER
     if cluster is None or not is_worker or node.status.state is not NodeState.DOWN:
@@ -123,7 +125,9 @@ def _deadlines(cluster: Cluster | None, node: Node) -> tuple[float, float]:
     return archive_at, remove_at
 
 
-def _orphan_tasks(view: PlannerView, key: Key, now: float, error: str) -> Iterable[Step]:
+def _mark_tasks_orphaned(view: PlannerView, key: Key, now: float, error: str) -> Iterable[AtomicWriteStep]:
     for task in view.tasks_of_node(NodeId(str(key))).values():
         if TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
-            yield Step(key=key, puts=(with_state(task, TaskState.ORPHANED, now, "task orphaned", error),))
+            yield AtomicWriteStep(
+                key=key, puts=(with_task_state(task, TaskState.ORPHANED, now, "task orphaned", error),)
+            )

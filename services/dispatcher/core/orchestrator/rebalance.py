@@ -23,19 +23,26 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.orchestrator.global_mode import affects_placement
-from swarmbus.dispatcher.core.orchestrator.update import is_rolling
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, SlotKey, Step, slot_of
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.scheduler.node_index.rebalance import Move, rebalance, revert
+from swarmbus.dispatcher.core.orchestrator.update import is_update_in_progress
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    SlotKey,
+    get_slot_key,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.scheduler.node_index.rebalance import RebalanceMove, rebalance, revert_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import NewId, is_wanted, new_task, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import pinned_node_of
+from swarmbus.dispatcher.core.tasks import NewId, is_task_active, new_task, with_desired_state
+from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 ROUND = "*"
@@ -45,7 +52,7 @@ CHECK_INTERVAL_S = 1.0
 REBALANCED_REASON = "moved to rebalance the cluster"
 
 
-class Rebalance:
+class RebalanceLoop:
     name = "rebalance"
     tables = frozenset({Table.NODE, Table.SERVICE, Table.TASK, Table.CLUSTER})
 
@@ -61,19 +68,19 @@ class Rebalance:
         self._services, self._in_progress = {}, {}
         for service in view.services.values():
             yield
-            if _may_rebalance(service):
+            if _is_auto_rebalance_enabled(service):
                 self._services[service.id] = None
-            for batch in batches(view.slots_of(service.id)) if can_rebalance(service) else ():
+            for batch in iter_batches(view.get_tasks_by_slot(service.id)) if can_rebalance(service) else ():
                 yield
                 in_progress = (slot for slot in batch if is_rebalancing(view, service.id, slot))
                 self._in_progress.update({(service.id, slot): None for slot in in_progress})
         return [ROUND, *self._in_progress]
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Request a search for moves when a node's placement attributes change or a service enables rebalancing."""
         match event.object:
             case Service():
-                if event.new is None or not _may_rebalance(event.object):
+                if event.new is None or not _is_auto_rebalance_enabled(event.object):
                     self._services.pop(event.object.id, None)
                     return ()
                 self._services[event.object.id] = None
@@ -83,12 +90,12 @@ class Rebalance:
             case _:
                 return (ROUND,) if self._services else ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         """Track the progress of a move."""
         is_new = old is None
         if not task.slot or not (is_new or self._in_progress):
             return ()
-        key = (task.service_id, slot_of(task))
+        key = (task.service_id, get_slot_key(task))
         if (is_new or key in self._in_progress) and is_rebalancing(view, *key):
             self._in_progress[key] = None
             return (key,)
@@ -97,46 +104,46 @@ class Rebalance:
             return () if self._in_progress else (ROUND,)
         return ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Plan:
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
         """Finish the moves that are ready. If none are in progress, search for new ones."""
-        steps: list[Step] = []
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         for key in list(self._in_progress):
             if key in keys:
-                steps += self._finish_move(view, key)
+                steps += self._finish_task_move(view, key)
         if ROUND in keys and not self._in_progress:
             if now < self._next_round:
                 wakes[ROUND] = self._next_round
             else:
-                steps += self._start_round(view, now)
-        return Plan(steps=steps, wakes=wakes)
+                steps += self._start_next_task_moves(view, now)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
-    def _finish_move(self, view: PlannerView, key: tuple[ServiceId, SlotKey]) -> Iterable[Step]:
+    def _finish_task_move(self, view: PlannerView, key: tuple[ServiceId, SlotKey]) -> Iterable[AtomicWriteStep]:
         """Stop a slot's first task when the second is running, or remove the second if it can't be scheduled."""
         if not is_rebalancing(view, *key):
             return
-        first, *others = [task for task in view.slot(*key) if is_wanted(task)]
+        first, *others = [task for task in view.get_slot_tasks(*key) if is_task_active(task)]
         if any(task.status.state is TaskState.RUNNING for task in others):
-            yield Step(key=key, puts=(with_desired_state(first, TaskState.SHUTDOWN, REBALANCED_REASON),))
+            yield AtomicWriteStep(key=key, puts=(with_desired_state(first, TaskState.SHUTDOWN, REBALANCED_REASON),))
             return
         for task in others:
             if task.status.state is TaskState.PENDING and task.status.error:
-                yield Step(key=key, puts=(with_desired_state(task, TaskState.REMOVE, REBALANCED_REASON),))
+                yield AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.REMOVE, REBALANCED_REASON),))
 
-    def _start_round(self, view: PlannerView, now: float) -> Iterable[Step]:
+    def _start_next_task_moves(self, view: PlannerView, now: float) -> Iterable[AtomicWriteStep]:
         cluster = view.cluster
         if cluster is None or not cluster.spec.scheduling.moves_max:
             return
         services = [view.services[service] for service in self._services]
-        found = find_moves(self._scheduler.state, view, services, cluster.spec.scheduling.moves_max, now)
+        found = find_best_task_moves(self._scheduler.state, view, services, cluster.spec.scheduling.moves_max, now)
         delay_s = cluster.spec.scheduling.moves_interval_s
         self._next_round = now + (delay_s if found else min(delay_s, CHECK_INTERVAL_S))
         for move in found:
             service = view.services[move.task.service_id]
-            yield Step(key=ROUND, puts=(new_task(view, service, move.task.slot, self._new_id(), now),))
+            yield AtomicWriteStep(key=ROUND, puts=(new_task(view, service, move.task.slot, self._new_id(), now),))
 
 
-def _may_rebalance(service: Service) -> bool:
+def _is_auto_rebalance_enabled(service: Service) -> bool:
     return service.spec.rebalance and can_rebalance(service)
 
 
@@ -147,39 +154,41 @@ class TaskMove(Struct, frozen=True):
     target: NodeId
 
 
-def find_moves(
+def find_best_task_moves(
     scheduler: SchedulerState, view: PlannerView, services: Iterable[Service], limit: int, now: float
 ) -> list[TaskMove]:
     """Return the best moves for these services' tasks. Services that are being updated are skipped.
 
     The search simulates the moves in the scheduler's node index, and reverts them afterward.
     """
-    keys = [(service.id, service.spec_version) for service in services if not is_rolling(service)]
+    keys = [(service.id, service.spec_version) for service in services if not is_update_in_progress(service)]
     groups = [group for key in keys if (group := scheduler.group(view, key)) is not None]
     improved = scheduler.fleet.improved
     found = rebalance(scheduler.fleet, groups, limit, now)
-    revert(scheduler.fleet, found)
+    revert_moves(scheduler.fleet, found)
     # The simulated moves freed no capacity, so don't trigger a retry of pending tasks.
     scheduler.fleet.improved = improved
     chosen: dict[str, TaskMove] = {}
     for move in found:
-        task = _task_of(scheduler, view, move, chosen)
+        task = _find_task_to_move(scheduler, view, move, chosen)
         if task is not None:
             chosen[task.id] = TaskMove(task, scheduler.fleet.node_ids[move.target])
     return list(chosen.values())
 
 
-def _task_of(scheduler: SchedulerState, view: PlannerView, move: Move, chosen: Iterable[str]) -> Task | None:
+def _find_task_to_move(
+    scheduler: SchedulerState, view: PlannerView, move: RebalanceMove, chosen: Iterable[str]
+) -> Task | None:
     """Return the newest task that matches a move, excluding tasks that are already chosen or pinned to their node."""
     found = [
         task
         for task in view.tasks_of_node(scheduler.fleet.node_ids[move.source]).values()
         if (task.service_id, task.spec_version) == move.group.key
         and task.id not in chosen
-        and is_wanted(task)
+        and is_task_active(task)
         and task.status.state is TaskState.RUNNING
         and not is_rebalancing(view, task.service_id, task.slot)
-        and pinned_node_of(view, view.services[task.service_id], task.slot) is None
+        and find_pinned_node(view, view.services[task.service_id], task.slot) is None
     ]
     return max(found, key=lambda task: (task.meta.created_at, task.id), default=None)
 
@@ -194,7 +203,7 @@ def is_rebalancing(view: PlannerView, service: ServiceId, slot: SlotKey) -> bool
     held = view.services.get(service)
     if held is None or not can_rebalance(held):
         return False
-    versions = [task.spec_version for task in view.slot(service, slot) if is_wanted(task)]
+    versions = [task.spec_version for task in view.get_slot_tasks(service, slot) if is_task_active(task)]
     return len(versions) > 1 and len(set(versions)) == 1
 
 

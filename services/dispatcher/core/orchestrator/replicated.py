@@ -20,16 +20,23 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from itertools import count, islice
 from operator import itemgetter
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import next_task
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, SlotKey, Step, slot_of
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import NewId, is_wanted, may_restart, with_desired_state
+from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    SlotKey,
+    get_slot_key,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import NewId, is_task_active, may_restart, with_desired_state
 from swarmbus.dispatcher.core.volume_affinity import slots_with_data
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated as ReplicatedMode
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 Slot = Mapping[TaskId, Task]
@@ -60,38 +67,38 @@ class Replicated:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._idle = {}
         self._surplus = {}
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
             for task in batch:
-                if not is_wanted(task):
+                if not is_task_active(task):
                     self._track_idle_slot(view, task)
         return list(view.services)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         self._surplus.pop(ServiceId(event.object.id), None)
         return () if event.new is None else (event.new.id,)
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         """Return the service if one of its slots lost its last active task."""
-        if new is not None and is_wanted(new):
+        if new is not None and is_task_active(new):
             if self._idle:
                 self._clear_idle_slot(new)
             return ()
         # Process the service only if the slot has no active task left. That is rare, because most tasks are replaced in
         # the same write that stops them.
-        was_wanted = old is not None and is_wanted(old)
+        was_wanted = old is not None and is_task_active(old)
         return (task.service_id,) if self._track_idle_slot(view, task) and was_wanted else ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         for key in keys:
             yield
             service = view.services.get(ServiceId(str(key)))
             if service is None or not isinstance(service.spec.mode, ReplicatedMode):
                 continue
-            replicas, slots = service.spec.mode.replicas, view.slots_of(service.id)
-            vacant = yield from self._vacant_slots(view, service, now)
+            replicas, slots = service.spec.mode.replicas, view.get_tasks_by_slot(service.id)
+            vacant = yield from self._find_vacant_slots(view, service, now)
             missing = replicas - len(slots) + len(vacant)
             if missing > CREATED_MAX or -missing > REMOVED_SLOTS_MAX:
                 wakes[key] = now
@@ -99,30 +106,36 @@ class Replicated:
             for number in islice(free, min(max(missing, 0), CREATED_MAX)):
                 yield
                 vacant.pop(number, None)
-                steps.append(Step(key=key, puts=(next_task(view, service, number, self._new_id, now),)))
+                steps.append(
+                    AtomicWriteStep(
+                        key=key, puts=(build_task_for_empty_slot(view, service, number, self._new_id, now),)
+                    )
+                )
             surplus: Sequence[SlotKey] = ()
             if missing < 0:
-                surplus = yield from self._next_surplus(
+                surplus = yield from self._next_slots_to_remove(
                     view, service, replicas, vacant, min(-missing, REMOVED_SLOTS_MAX)
                 )
             for slot in (*vacant, *surplus):
                 yield
                 steps += (
-                    Step(key=key, puts=(with_desired_state(task, TaskState.REMOVE),))
-                    for task in view.slot(service.id, slot)
+                    AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.REMOVE),))
+                    for task in view.get_slot_tasks(service.id, slot)
                     if task.desired_state < TaskState.REMOVE
                 )
-        return Plan(steps=steps, wakes=wakes)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
-    def check(self, view: PlannerView) -> None:
+    def check_invariants(self, view: PlannerView) -> None:
         """Assert that ``_idle`` contains exactly the slots that have no active task."""
         known = {(service, slot) for service, slots in self._idle.items() for slot in slots}
-        slot_keys = {(task.service_id, slot_of(task)) for task in view.tasks.values()}
-        assert known == {slot_key for slot_key in slot_keys if not any(map(is_wanted, view.slot(*slot_key)))}
+        slot_keys = {(task.service_id, get_slot_key(task)) for task in view.tasks.values()}
+        assert known == {
+            slot_key for slot_key in slot_keys if not any(map(is_task_active, view.get_slot_tasks(*slot_key)))
+        }
 
-    def _vacant_slots(self, view: PlannerView, service: Service, now: float) -> Slices[dict[SlotKey, None]]:
+    def _find_vacant_slots(self, view: PlannerView, service: Service, now: float) -> Slices[dict[SlotKey, None]]:
         """Return the slots that have old tasks but need a new one (see ``is_slot_filled``)."""
-        slots = view.slots_of(service.id)
+        slots = view.get_tasks_by_slot(service.id)
         vacant: dict[SlotKey, None] = {}
         for slot in self._idle.get(service.id, ()):
             yield
@@ -130,15 +143,15 @@ class Replicated:
                 vacant[slot] = None
         return vacant
 
-    def _next_surplus(
+    def _next_slots_to_remove(
         self, view: PlannerView, service: Service, replicas: int, vacant: Container[SlotKey], count: int
     ) -> Slices[list[SlotKey]]:
         """Return ``count`` filled slots to remove. The service has at least that many surplus slots."""
-        slots = view.slots_of(service.id)
+        slots = view.get_tasks_by_slot(service.id)
         chosen = self._surplus.pop(service.id, [])
         to_remove = [slot for slot in chosen[-count:] if slot in slots and slot not in vacant]
         if len(to_remove) < count:
-            chosen = yield from _surplus(slots, vacant, replicas, slots_with_data(view, service))
+            chosen = yield from _choose_scale_down_slots(slots, vacant, replicas, slots_with_data(view, service))
             to_remove = chosen[-count:]
         del chosen[-count:]
         if chosen:
@@ -147,31 +160,31 @@ class Replicated:
 
     def _track_idle_slot(self, view: PlannerView, task: Task) -> bool:
         """Track the slot of a task that is inactive or deleted. Return whether the slot has no active task."""
-        tasks = view.slot(task.service_id, slot_of(task))
-        if any(is_wanted(each) for each in tasks):
+        tasks = view.get_slot_tasks(task.service_id, get_slot_key(task))
+        if any(is_task_active(each) for each in tasks):
             return False
         if tasks:
-            self._idle.setdefault(task.service_id, {})[slot_of(task)] = None
+            self._idle.setdefault(task.service_id, {})[get_slot_key(task)] = None
         else:
             self._clear_idle_slot(task)
         return True
 
     def _clear_idle_slot(self, task: Task) -> None:
         idle = self._idle.get(task.service_id)
-        if idle is not None and idle.pop(slot_of(task), 0) is None and not idle:
+        if idle is not None and idle.pop(get_slot_key(task), 0) is None and not idle:
             del self._idle[task.service_id]
 
 
 def is_slot_filled(view: PlannerView, slot: Slot, now: float) -> bool:
     """Return whether a slot is filled: it has an active task, or its last task exited and won't be restarted."""
     tasks = list(slot.values())
-    if any(is_wanted(task) for task in tasks):
+    if any(is_task_active(task) for task in tasks):
         return True
     last = tasks[-1]
     return last.desired_state is TaskState.SHUTDOWN and not may_restart(view, last, tasks, now)
 
 
-def _surplus(
+def _choose_scale_down_slots(
     slots: Mapping[SlotKey, Slot], vacant: Container[SlotKey], replicas: int, with_data: Collection[SlotKey] | None
 ) -> Slices[list[SlotKey]]:
     """Return the filled slots to remove in a scale-down: all except the ``replicas`` slots with the highest priority.
@@ -186,7 +199,7 @@ def _surplus(
     for key, slot in slots.items():
         yield
         if key not in vacant:
-            tasks = [task for task in slot.values() if is_wanted(task)]
+            tasks = [task for task in slot.values() if is_task_active(task)]
             is_running = any(task.status.state is TaskState.RUNNING for task in tasks)
             live.append((not is_running, key, tasks[0].node_id if len(tasks) == 1 else None))
     live.sort(key=itemgetter(0, 1))

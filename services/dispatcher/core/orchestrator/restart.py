@@ -19,20 +19,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running, replacement_step
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, SlotKey, Step, is_usable, slot_of
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
+from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running, plan_task_replacement
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    SlotKey,
+    can_node_keep_tasks,
+    get_slot_key,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import (
     NewId,
     exited_on_its_own,
+    get_restart_policy,
+    get_target_task_state,
     is_in_future,
     is_job,
     is_job_task,
     is_on_unusable_node,
-    is_wanted,
+    is_task_active,
     restart_delay,
-    restart_policy,
-    target_state,
     with_desired_state,
 )
 from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed, is_waiting_for_pinned_node
@@ -40,7 +48,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Service, Task
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 STOP_WAIT_S = 60.0
@@ -52,7 +60,7 @@ If the node was only paused or partitioned, the task can still complete.
 """
 
 
-class Restart:
+class TaskRestartLoop:
     name = "restart"
     tables = frozenset({Table.TASK, Table.NODE, Table.LOCAL_VOLUME, Table.SERVICE, Table.CLUSTER})
 
@@ -63,38 +71,40 @@ class Restart:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._waiting = {}
         keys: list[Key] = []
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
             ready = (task for task in batch if task.desired_state is TaskState.READY)
-            self._waiting.update({(task.service_id, slot_of(task)): task.id for task in ready})
-            keys += [task.id for task in batch if is_wanted(task)]
+            self._waiting.update({(task.service_id, get_slot_key(task)): task.id for task in ready})
+            keys += [task.id for task in batch if is_task_active(task)]
         return keys
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the tasks of a node that is no longer usable or no longer has their pinned volume."""
         obj = event.object
         if isinstance(obj, LocalVolume):
             was_pinned = isinstance(event.old, LocalVolume) and event.old.kept
             if not was_pinned or (isinstance(event.new, LocalVolume) and event.new.kept):
                 return ()
-            return [task.id for task in view.tasks_of_node(obj.node_id).values() if is_wanted(task)]
+            return [task.id for task in view.tasks_of_node(obj.node_id).values() if is_task_active(task)]
         if isinstance(obj, Service):
             return _tasks_affected_by_mount_change(view, event)
         if isinstance(obj, Cluster):
-            unusable = (node.id for node in view.nodes.values() if not is_usable(node))
-            waiting = (task for node in unusable for task in view.tasks_of_node(node).values() if is_wanted(task))
+            unusable = (node.id for node in view.nodes.values() if not can_node_keep_tasks(node))
+            waiting = (task for node in unusable for task in view.tasks_of_node(node).values() if is_task_active(task))
             return [task.id for task in waiting] if is_pinning_setting_changed(event.old, obj) else ()
-        if isinstance(obj, Node) and (event.new is None or not is_usable(obj)):
-            concerned = [task.id for task in view.tasks_of_node(obj.id).values() if is_wanted(task)]
+        if isinstance(obj, Node) and (event.new is None or not can_node_keep_tasks(obj)):
+            concerned = [task.id for task in view.tasks_of_node(obj.id).values() if is_task_active(task)]
             predecessors = view.tasks_of_node(obj.id).values()
             return concerned + [
-                self._waiting[slot_key] for slot_key in map(_slot_key, predecessors) if slot_key in self._waiting
+                self._waiting[slot_key]
+                for slot_key in map(_service_and_slot_key, predecessors)
+                if slot_key in self._waiting
             ]
         return ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         """Return the tasks that have terminated or are waiting to start."""
-        slot_key = _slot_key(task)
+        slot_key = _service_and_slot_key(task)
         if new is not None and task.desired_state is TaskState.READY:
             self._waiting[slot_key] = task.id
             return (task.id,)
@@ -104,47 +114,49 @@ class Restart:
             waiting = None
         is_finished = new is None or task.status.state.terminal
         keys = () if waiting is None or not is_finished else (waiting,)
-        if new is None or not is_wanted(task):
+        if new is None or not is_task_active(task):
             return keys
         return (task.id, *keys) if task.status.state.terminal else keys
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         for key in keys:
             yield
             task = view.tasks.get(TaskId(str(key)))
             service = None if task is None else view.services.get(task.service_id)
-            if task is None or service is None or not is_wanted(task) or _is_done(service, task):
+            if task is None or service is None or not is_task_active(task) or _is_completed_job_task(service, task):
                 continue
             lost = is_on_unusable_node(view, task) and not is_waiting_for_pinned_node(view, task)
             if task.desired_state is TaskState.READY and not lost:
-                release_at = self._release_at(view, task, now)
+                release_at = self._earliest_start_time(view, task, now)
                 if now < release_at:
                     wakes[key] = release_at
                     continue
                 if not task.status.state.terminal:
-                    steps.append(Step(key=key, puts=(with_desired_state(task, target_state(service)),)))
+                    steps.append(
+                        AtomicWriteStep(key=key, puts=(with_desired_state(task, get_target_task_state(service)),))
+                    )
                     continue
             if lost and now < (until := job_reschedule_time(view, task, now)):
                 wakes[key] = until
                 continue
             if lost or task.status.state.terminal:
-                steps.append(replacement_step(view, service, task, self._new_id, now, lost=lost))
-        return Plan(steps=steps, wakes=wakes)
+                steps.append(plan_task_replacement(view, service, task, self._new_id, now, lost=lost))
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
-    def _release_at(self, view: PlannerView, task: Task, now: float) -> float:
+    def _earliest_start_time(self, view: PlannerView, task: Task, now: float) -> float:
         """Return when a waiting task can start. The time is in the past if nothing delays it."""
         since = task.meta.created_at or now
         if is_in_future(since, now):
             return 0.0
-        before = [other for other in view.slot(task.service_id, slot_of(task)) if other.id != task.id]
+        before = [other for other in view.get_slot_tasks(task.service_id, get_slot_key(task)) if other.id != task.id]
         delay_s = 0.0
         if before and before[-1].spec_version == task.spec_version and not _was_evicted(view, before[-1]):
-            delay_s = restart_delay(restart_policy(view, before[-1]), before[-1])
+            delay_s = restart_delay(get_restart_policy(view, before[-1]), before[-1])
         # Wait only for tasks that are being stopped. Any other active task in the slot belongs to an overlapping run of
         # a job.
-        stops = any(may_still_be_running(view, other) and not is_wanted(other) for other in before)
+        stops = any(may_still_be_running(view, other) and not is_task_active(other) for other in before)
         return since + delay_s + (STOP_WAIT_S if stops else 0.0)
 
 
@@ -161,20 +173,24 @@ def job_reschedule_time(view: PlannerView, task: Task, now: float) -> float:
     return 0.0 if is_in_future(node.status.since, now) else node.status.since + JOBS_WAIT_S
 
 
-def _tasks_affected_by_mount_change(view: PlannerView, event: Event) -> Iterable[Key]:
+def _tasks_affected_by_mount_change(view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
     """Return a service's tasks on unusable nodes if its mounts changed, because the change may have unpinned them."""
     old, new = event.old, event.new
-    if not isinstance(old, Service) or not isinstance(new, Service) or _mounts(old) == _mounts(new):
+    if (
+        not isinstance(old, Service)
+        or not isinstance(new, Service)
+        or _get_service_mounts(old) == _get_service_mounts(new)
+    ):
         return ()
     return [task.id for task in view.tasks_of_service(new.id).values() if is_on_unusable_node(view, task)]
 
 
-def _mounts(service: Service) -> tuple[Mount, ...]:
+def _get_service_mounts(service: Service) -> tuple[Mount, ...]:
     return service.spec.task.container.mounts
 
 
-def _slot_key(task: Task) -> tuple[ServiceId, SlotKey]:
-    return task.service_id, slot_of(task)
+def _service_and_slot_key(task: Task) -> tuple[ServiceId, SlotKey]:
+    return task.service_id, get_slot_key(task)
 
 
 def _was_evicted(view: PlannerView, task: Task) -> bool:
@@ -182,6 +198,6 @@ def _was_evicted(view: PlannerView, task: Task) -> bool:
     return bool(task.reason) or not exited_on_its_own(task) or is_on_unusable_node(view, task)
 
 
-def _is_done(service: Service, task: Task) -> bool:
+def _is_completed_job_task(service: Service, task: Task) -> bool:
     """Return whether a job's task has completed. Completed tasks are left unchanged."""
     return is_job(service.spec) and task.status.state is TaskState.COMPLETE

@@ -25,18 +25,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
-from swarmbus.dispatcher.core.specs import payloads_of
-from swarmbus.dispatcher.core.volume_affinity import mounted_on
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
+from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
 from swarmbus.kit.model.ids import ConfigId, NodeId
-from swarmbus.kit.model.networking.ingress import certificates_of
+from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of, may_mount
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_key
 from swarmbus.kit.model.workloads.stack_expiry import LEFT, StackEnd, expires_with_stack, parse_expiry_record
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 REMOVED_MAX: Final = 100
@@ -73,7 +73,7 @@ class StackExpiryLoop:
         }
         return list(self._records.values())
 
-    def apply_clock(self, node_id: NodeId, ahead_s: float) -> None:
+    def record_node_clock_offset(self, node_id: NodeId, ahead_s: float) -> None:
         """Record how many seconds a node's clock is ahead."""
         self._clock_offsets[node_id] = ahead_s
 
@@ -82,7 +82,7 @@ class StackExpiryLoop:
         volumes, self._volumes_to_remove = self._volumes_to_remove, {}
         return volumes.values()
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the IDs of the expiry records to process after a store change.
 
         A record is processed when it changes, or when an unlabeled service appears in its stack. While a stack is being
@@ -94,16 +94,16 @@ class StackExpiryLoop:
             self._records[expiry.stack] = obj.id
             return (obj.id,)
         if isinstance(obj, Service) and event.new is not None:
-            stack = _labels(obj).get(STACK_LABEL, "")
+            stack = _get_labels(obj).get(STACK_LABEL, "")
             return (
                 (self._records[stack],)
-                if stack in self._records and not expires_with_stack(_labels(obj), stack)
+                if stack in self._records and not expires_with_stack(_get_labels(obj), stack)
                 else ()
             )
         return tuple(self._expiring) if event.new is None or isinstance(obj, Node | LocalVolume) else ()
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Plan:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         for key in keys:
             record = view.configs.get(ConfigId(str(key)))
@@ -111,8 +111,10 @@ class StackExpiryLoop:
             self._expiring.pop(str(key), None)
             if record is None or expiry is None:
                 continue
-            if not all(expires_with_stack(_labels(each), expiry.stack) for each in _services(view, expiry)):
-                steps.append(Step(key=record.id, removes=(record,)))
+            if not all(
+                expires_with_stack(_get_labels(each), expiry.stack) for each in _find_stack_services(view, expiry)
+            ):
+                steps.append(AtomicWriteStep(key=record.id, removes=(record,)))
             elif now < expiry.at:
                 wakes[key] = expiry.at
             elif not self._has_expired(view, expiry, now):
@@ -120,9 +122,9 @@ class StackExpiryLoop:
             else:
                 self._expiring[record.id] = None
                 reports_due_at = record.meta.updated_at + VOLUME_REPORT_S if expiry.volumes else now
-                steps += self._next_steps(view, record, expiry, has_reports=now >= reports_due_at)
+                steps += self._plan_next_removal(view, record, expiry, has_reports=now >= reports_due_at)
                 wakes[key] = reports_due_at if now < reports_due_at else now + VOLUME_REMOVAL_RETRY_S
-        return Plan(steps=steps, wakes=wakes)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
     def _has_expired(self, view: PlannerView, expiry: StackEnd, now: float) -> bool:
         """Return whether a stack has expired according to most nodes' clocks.
@@ -132,61 +134,71 @@ class StackExpiryLoop:
         ahead = [seconds for node_id, seconds in self._clock_offsets.items() if node_id in view.nodes]
         return bool(ahead) and now + median_low(ahead) >= expiry.at
 
-    def _next_steps(self, view: PlannerView, record: Config, expiry: StackEnd, *, has_reports: bool) -> Iterator[Step]:
+    def _plan_next_removal(
+        self, view: PlannerView, record: Config, expiry: StackEnd, *, has_reports: bool
+    ) -> Iterator[AtomicWriteStep]:
         """Yield the next removal step. The remaining objects are checked again after it is committed."""
-        services = _services(view, expiry)
-        found: list[Service | Network | Secret | Config] = [*services] or list(_unused_objects(view, record, expiry))
+        services = _find_stack_services(view, expiry)
+        found: list[Service | Network | Secret | Config] = [*services] or list(
+            _find_unused_stack_objects(view, record, expiry)
+        )
         if found:
-            yield _removal_step(record, found, "services" if services else "networks, secrets and configs")
+            yield _build_removal_step(record, found, "services" if services else "networks, secrets and configs")
             return
         volumes = [each for each in view.local_volumes.values() if _expires_with_stack(view, record, expiry, each)]
-        idle = [each for each in volumes if not _is_mounted(view, each)]
+        idle = [each for each in volumes if not _is_volume_in_use(view, each)]
         self._volumes_to_remove.update({each.id: each for each in idle if each.held.made_at and not each.missing})
         if not has_reports:
             return
         if never_created := [each for each in idle if not each.held.made_at]:
-            yield _removal_step(record, never_created, "volumes")
+            yield _build_removal_step(record, never_created, "volumes")
         elif not volumes:
-            yield Step(key=record.id, removes=(record,))
+            yield AtomicWriteStep(key=record.id, removes=(record,))
 
 
-def _services(view: PlannerView, expiry: StackEnd) -> list[Service]:
-    return [each for each in view.services.values() if _labels(each).get(STACK_LABEL) == expiry.stack]
+def _find_stack_services(view: PlannerView, expiry: StackEnd) -> list[Service]:
+    return [each for each in view.services.values() if _get_labels(each).get(STACK_LABEL) == expiry.stack]
 
 
-def _removal_step(record: Config, found: Sequence[Object], object_types: str) -> Step:
+def _build_removal_step(record: Config, found: Sequence[Object], object_types: str) -> AtomicWriteStep:
     labels = {**record.spec.annotations.labels, LEFT: f"{len(found)} {object_types}"}
     spec = replace(record.spec, annotations=replace(record.spec.annotations, labels=labels))
-    return Step(key=record.id, puts=(replace(record, spec=spec),), removes=tuple(found[:REMOVED_MAX]))
+    return AtomicWriteStep(key=record.id, puts=(replace(record, spec=spec),), removes=tuple(found[:REMOVED_MAX]))
 
 
-def _labels(obj: Service | Network | Secret | Config) -> dict[str, str]:
+def _get_labels(obj: Service | Network | Secret | Config) -> dict[str, str]:
     return obj.spec.annotations.labels
 
 
-def _unused_objects(view: PlannerView, record: Config, expiry: StackEnd) -> Iterator[Network | Secret | Config]:
+def _find_unused_stack_objects(
+    view: PlannerView, record: Config, expiry: StackEnd
+) -> Iterator[Network | Secret | Config]:
     """Yield the remaining objects of a stack that has no services, except those that are still in use."""
-    specs = list(_specs(view))
+    specs = list(_iter_current_and_previous_specs(view))
     networks = {use.target for spec in specs for use in spec.task.networks}
-    payloads = {each for spec in specs for each in payloads_of(spec.task.container)}
+    payloads = {each for spec in specs for each in iter_secret_and_config_ids(spec.task.container)}
     payloads |= {secret.secret_id for volume in view.volumes.values() for secret in volume.spec.secrets}
-    tls = {name for spec in specs for name in certificates_of(spec)}
+    tls = {name for spec in specs for name in get_tls_secret_names(spec)}
     for network in view.networks.values():
-        if expires_with_stack(_labels(network), expiry.stack) and network.id not in networks:
+        if expires_with_stack(_get_labels(network), expiry.stack) and network.id not in networks:
             yield network
     for secret in view.secrets.values():
         if (
-            expires_with_stack(_labels(secret), expiry.stack)
+            expires_with_stack(_get_labels(secret), expiry.stack)
             and secret.id not in payloads
             and secret.name.lower() not in tls
         ):
             yield secret
     for config in view.configs.values():
-        if config.id != record.id and expires_with_stack(_labels(config), expiry.stack) and config.id not in payloads:
+        if (
+            config.id != record.id
+            and expires_with_stack(_get_labels(config), expiry.stack)
+            and config.id not in payloads
+        ):
             yield config
 
 
-def _specs(view: PlannerView) -> Iterator[ServiceSpec]:
+def _iter_current_and_previous_specs(view: PlannerView) -> Iterator[ServiceSpec]:
     """Yield the current and previous specs of all services."""
     for service in view.services.values():
         yield service.spec
@@ -196,21 +208,26 @@ def _specs(view: PlannerView) -> Iterator[ServiceSpec]:
 
 def _expires_with_stack(view: PlannerView, record: Config, expiry: StackEnd, volume: LocalVolume) -> bool:
     """Return whether a volume should be removed with a stack whose services have been removed."""
-    if not expiry.takes(key_of(volume.held)) or 0.0 < volume.held.made_at < record.meta.created_at - CLOCK_SKEW_S:
+    if (
+        not expiry.includes_volume(get_volume_key(volume.held))
+        or 0.0 < volume.held.made_at < record.meta.created_at - CLOCK_SKEW_S
+    ):
         return False
-    return not any(may_mount(spec.task, key_of(volume.held)) for spec in _specs(view))
+    return not any(
+        can_mount_volume(spec.task, get_volume_key(volume.held)) for spec in _iter_current_and_previous_specs(view)
+    )
 
 
-def _is_mounted(view: PlannerView, volume: LocalVolume) -> bool:
+def _is_volume_in_use(view: PlannerView, volume: LocalVolume) -> bool:
     """Return whether a task still mounts a volume, or the volume is being moved."""
     node = view.nodes.get(volume.node_id)
     if node is None or volume.move is not None:
         return True
-    key: VolumeKey = key_of(volume.held)
+    key: VolumeKey = get_volume_key(volume.held)
     for task in view.tasks_of_node(node.id).values():
         template = view.spec(task.service_id, task.spec_version)
         if template is None or not TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
             continue
-        if any(mounted.key == key for mounted in mounted_on(task, template, node)):
+        if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
             return True
     return False

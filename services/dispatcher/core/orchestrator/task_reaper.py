@@ -12,23 +12,30 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import cast
 
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, SlotKey, Step, slot_of
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    SlotKey,
+    get_slot_key,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import (
-    ended_at,
     exited_on_its_own,
-    history_limit,
+    get_job_iteration,
+    get_task_finish_time,
+    get_task_history_limit,
     is_job,
-    is_wanted,
-    iteration_of,
+    is_task_active,
     needs_no_stop,
     with_desired_state,
-    with_state,
+    with_task_state,
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Service, Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 NEVER_ASSIGNED_MESSAGE = "shut down before it was assigned to a node"
@@ -42,31 +49,31 @@ class TaskReaper:
         """Return every slot with more than one task, and every task that must be removed or has no service."""
         keys: list[Key] = []
         for service in view.services:
-            for batch in batches(view.slots_of(service)):
+            for batch in iter_batches(view.get_tasks_by_slot(service)):
                 yield
                 keys += [(service, slot) for slot in batch if view.has_multiple_tasks(service, slot)]
-        for tasks in batches(view.tasks.values()):
+        for tasks in iter_batches(view.tasks.values()):
             yield
             keys += [task.id for task in tasks if _needs_reaping(view, task)]
         return keys
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return all tasks of a removed service, or all slots if the history limit changed."""
         old, new = event.old, event.new
         if isinstance(old, Service) and new is None:
             # Sort the tasks by node, so that each node gets a few large updates.
-            return [task.id for task in sorted(view.tasks_of_service(old.id).values(), key=_node_of)]
+            return [task.id for task in sorted(view.tasks_of_service(old.id).values(), key=_get_task_node_id)]
         if isinstance(new, Cluster) and (
-            not isinstance(old, Cluster) or _history_limit_of(old) != _history_limit_of(new)
+            not isinstance(old, Cluster) or _get_task_history_limit(old) != _get_task_history_limit(new)
         ):
-            return [(service, slot) for service in view.services for slot in view.slots_of(service)]
+            return [(service, slot) for service in view.services for slot in view.get_tasks_by_slot(service)]
         return ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         """Return the slot if its history may need trimming, and the task if it may need reaping."""
         if new is None:
             return ()
-        slot_key = (task.service_id, slot_of(task))
+        slot_key = (task.service_id, get_slot_key(task))
         keys: list[Key] = []
         is_released = old is not None and _is_waiting_to_start(old) and not _is_waiting_to_start(task)
         if (old is None or is_released or needs_no_stop(task)) and view.has_multiple_tasks(*slot_key):
@@ -75,54 +82,62 @@ class TaskReaper:
             keys.append(task.id)
         return keys
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
             if isinstance(key, tuple):
-                steps += self._trim(view, ServiceId(key[0]), cast("SlotKey", key[1]), key)
+                steps += self._trim_slot_history(view, ServiceId(key[0]), cast("SlotKey", key[1]), key)
                 continue
             task = view.tasks.get(TaskId(key))
             if task is None or not _needs_reaping(view, task):
                 continue
             if _was_never_assigned(task) and task.service_id in view.services:
-                steps.append(Step(key=key, puts=(with_state(task, TaskState.SHUTDOWN, now, NEVER_ASSIGNED_MESSAGE),)))
+                steps.append(
+                    AtomicWriteStep(
+                        key=key, puts=(with_task_state(task, TaskState.SHUTDOWN, now, NEVER_ASSIGNED_MESSAGE),)
+                    )
+                )
             elif needs_no_stop(task):
-                steps.append(Step(key=key, removes=(task,)))
+                steps.append(AtomicWriteStep(key=key, removes=(task,)))
             elif task.desired_state < TaskState.REMOVE:
-                steps.append(Step(key=key, puts=(with_desired_state(task, TaskState.REMOVE),)))
-        return Plan(steps=steps)
+                steps.append(AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.REMOVE),)))
+        return ReconcilePlan(steps=steps)
 
-    def _trim(self, view: PlannerView, service_id: ServiceId, slot: SlotKey, key: Key) -> Iterable[Step]:
+    def _trim_slot_history(
+        self, view: PlannerView, service_id: ServiceId, slot: SlotKey, key: Key
+    ) -> Iterable[AtomicWriteStep]:
         service = view.services.get(service_id)
         if service is None:
             return
         attempts = service.spec.task.restart.max_attempts
-        tasks = list(view.slot(service_id, slot))
+        tasks = list(view.get_slot_tasks(service_id, slot))
         if is_job(service.spec):
             # Trim only the current run's tasks, so that its restarts don't accumulate. The jobs loop handles earlier
             # runs.
-            tasks = [task for task in tasks if task.job_iteration == iteration_of(service)]
+            tasks = [task for task in tasks if task.job_iteration == get_job_iteration(service)]
         elif attempts > 0:
             # During an update, an old task can run alongside the new one. Don't count it as a restart attempt.
-            tasks = [task for task in tasks if not is_wanted(task) or task.spec_version == service.spec_version]
-        limit = attempts + 1 if attempts > 0 else history_limit(view)
+            tasks = [task for task in tasks if not is_task_active(task) or task.spec_version == service.spec_version]
+        limit = attempts + 1 if attempts > 0 else get_task_history_limit(view)
         surplus = len(tasks) - limit
         if limit < 0 or surplus <= 0:
             return
         protected = _tasks_needed_by_other_loops(service, tasks)
         # Retain terminated tasks that haven't been marked for shutdown yet, because the restart loop must replace them
         # first.
-        spare = [task for task in tasks if needs_no_stop(task) and not is_wanted(task) and task.id not in protected]
-        for task in sorted(spare, key=lambda task: (ended_at(task), task.id))[:surplus]:
-            yield Step(key=key, removes=(task,))
+        spare = [
+            task for task in tasks if needs_no_stop(task) and not is_task_active(task) and task.id not in protected
+        ]
+        for task in sorted(spare, key=lambda task: (get_task_finish_time(task), task.id))[:surplus]:
+            yield AtomicWriteStep(key=key, removes=(task,))
 
 
-def _history_limit_of(cluster: Cluster) -> int:
+def _get_task_history_limit(cluster: Cluster) -> int:
     return cluster.spec.orchestration.task_history_retention_limit
 
 
-def _node_of(task: Task) -> str:
+def _get_task_node_id(task: Task) -> str:
     return task.node_id or ""
 
 
@@ -152,7 +167,7 @@ def _tasks_needed_by_other_loops(service: Service, tasks: Sequence[Task]) -> set
     attempts = service.spec.task.restart.max_attempts
     if attempts > 0:
         needed.update([task.id for task in tasks if exited_on_its_own(task)][-attempts:])
-    if not any(is_wanted(task) and task.spec_version == service.spec_version for task in tasks):
+    if not any(is_task_active(task) and task.spec_version == service.spec_version for task in tasks):
         needed.update(task.id for task in tasks[-1:])
         needed.update([task.id for task in tasks if task.spec_version == service.spec_version][-1:])
     return needed

@@ -7,66 +7,69 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, SlotKey, Step, slot_of
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, SlotKey, get_slot_key
 from swarmbus.dispatcher.core.tasks import (
     NewId,
+    get_job_iteration,
+    get_restart_policy,
     is_global,
-    is_wanted,
-    iteration_of,
+    is_task_active,
     may_restart,
     new_task,
-    next_attempt,
+    next_restart_attempt,
     restart_delay,
-    restart_policy,
     with_desired_state,
 )
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
-from swarmbus.kit.model.workloads.spec_equivalence import is_current
+from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 
 
-def replacement_step(
+def plan_task_replacement(
     view: PlannerView, service: Service, task: Task, new_id: NewId, now: float, *, lost: bool, reason: str = ""
-) -> Step:
+) -> AtomicWriteStep:
     """Return the step that shuts down a task and, if its restart policy allows, creates a replacement.
 
     ``lost`` means that the task didn't exit on its own. The replacement then starts as soon as the task has stopped,
     without the restart delay.
     """
     ended = with_desired_state(task, TaskState.SHUTDOWN, reason)
-    siblings = view.slot(task.service_id, slot_of(task))
+    siblings = view.get_slot_tasks(task.service_id, get_slot_key(task))
     has_other_active_task = any(
-        other.id != task.id and is_wanted(other) and other.job_iteration == task.job_iteration for other in siblings
+        other.id != task.id and is_task_active(other) and other.job_iteration == task.job_iteration
+        for other in siblings
     )
     if (
         has_other_active_task
-        or task.job_iteration != iteration_of(service)
+        or task.job_iteration != get_job_iteration(service)
         or not may_restart(view, task, siblings, now)
     ):
-        return Step(key=task.id, puts=(ended,))
+        return AtomicWriteStep(key=task.id, puts=(ended,))
     if is_global(service.spec) and lost:
         # Create no replacement. The loops for global services and jobs create a new task when the node returns.
-        return Step(key=task.id, puts=(ended,))
-    policy = restart_policy(view, task)
+        return AtomicWriteStep(key=task.id, puts=(ended,))
+    policy = get_restart_policy(view, task)
     delay_s = 0.0 if lost else restart_delay(policy, task)
-    stops = any(may_still_be_running(view, each) and (each.id == task.id or not is_wanted(each)) for each in siblings)
+    stops = any(
+        may_still_be_running(view, each) and (each.id == task.id or not is_task_active(each)) for each in siblings
+    )
     can_start_now = delay_s == 0 and not stops
     service = _service_for_replacement(service, task)
     # The attempt count restarts when the template has changed.
-    is_same = is_current(task, service, view.spec(task.service_id, task.spec_version))
-    attempt = 0 if not is_same else task.attempt if lost else next_attempt(policy, task)
+    is_same = is_task_up_to_date(task, service, view.spec(task.service_id, task.spec_version))
+    attempt = 0 if not is_same else task.attempt if lost else next_restart_attempt(policy, task)
     desired = None if can_start_now else TaskState.READY
-    fresh = new_task(view, service, slot_of(task), new_id(), now, desired=desired, attempt=attempt)
-    return Step(key=task.id, puts=(ended, fresh))
+    fresh = new_task(view, service, get_slot_key(task), new_id(), now, desired=desired, attempt=attempt)
+    return AtomicWriteStep(key=task.id, puts=(ended, fresh))
 
 
-def successor(
+def build_replacement_task(
     view: PlannerView, service: Service, task: Task, new_id: NewId, now: float, *, desired: TaskState | None = None
 ) -> Task:
     """Return the replacement for a task that is stopped without having failed. It keeps the attempt count."""
     was = _service_for_replacement(service, task)
-    return new_task(view, was, slot_of(task), new_id(), now, desired=desired, attempt=task.attempt)
+    return new_task(view, was, get_slot_key(task), new_id(), now, desired=desired, attempt=task.attempt)
 
 
 def _service_for_replacement(service: Service, task: Task) -> Service:
@@ -82,22 +85,28 @@ def _service_for_replacement(service: Service, task: Task) -> Service:
     return replace(service, spec=before, spec_version=service.previous_spec_version)
 
 
-def next_task(view: PlannerView, service: Service, slot: SlotKey, new_id: NewId, now: float) -> Task:
+def build_task_for_empty_slot(view: PlannerView, service: Service, slot: SlotKey, new_id: NewId, now: float) -> Task:
     """Return a new task for a slot that has no active task.
 
     If an earlier task in the slot may still be running, the new task gets the desired state READY, which delays its
     start.
     """
-    still = any(may_still_be_running(view, task) and not is_wanted(task) for task in view.slot(service.id, slot))
+    still = any(
+        may_still_be_running(view, task) and not is_task_active(task) for task in view.get_slot_tasks(service.id, slot)
+    )
     return new_task(view, service, slot, new_id(), now, desired=TaskState.READY if still else None)
 
 
-def eviction_step(view: PlannerView, key: Key, task: Task, new_id: NewId, now: float, reason: str) -> Step:
+def plan_task_eviction(
+    view: PlannerView, key: Key, task: Task, new_id: NewId, now: float, reason: str
+) -> AtomicWriteStep:
     """Return the step that evicts a task from its node and records the reason. ``key`` is the calling loop's key."""
     service = view.services.get(task.service_id)
     if service is None:
-        return Step(key=key, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason),))
-    return Step(key=key, puts=replacement_step(view, service, task, new_id, now, lost=True, reason=reason).puts)
+        return AtomicWriteStep(key=key, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason),))
+    return AtomicWriteStep(
+        key=key, puts=plan_task_replacement(view, service, task, new_id, now, lost=True, reason=reason).puts
+    )
 
 
 def may_still_be_running(view: PlannerView, task: Task) -> bool:

@@ -22,30 +22,38 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, describe_task_location
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
-from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, update_config
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, SlotKey, Step, TaskWrites, slot_of
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.scheduler.node_index.volumes import mount_sources_for, normalize_mount_source
+from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    IndependentTaskWrites,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    SlotKey,
+    get_slot_key,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_mount_sources, normalize_mount_source
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.scheduler.trial_replacement import TrialReplacement
+from swarmbus.dispatcher.core.scheduler.trial_replacement import TaskReplacementDryRun
 from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
-from swarmbus.dispatcher.core.specs import roll_back, stored_spec
+from swarmbus.dispatcher.core.specs import get_unstored_spec_version, roll_back_service
 from swarmbus.dispatcher.core.tasks import (
     NewId,
     is_global,
     is_job,
-    is_wanted,
+    is_task_active,
     new_task,
     with_desired_state,
 )
-from swarmbus.dispatcher.core.volume_affinity import pinned_node_of
+from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Object, Service, Task, UpdateStatus
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.volumes import AccessSharing
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _ROLLING = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
@@ -66,7 +74,7 @@ STARTED_SLOTS_MAX = 250
 _NUMBER = re.compile(r"\d+")
 
 
-class Update:
+class RollingUpdateLoop:
     name = "update"
     tables = frozenset({Table.SERVICE, Table.TASK, Table.NODE})
 
@@ -78,12 +86,12 @@ class Update:
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._running = {}
-        for batch in batches(view.services.values()):
+        for batch in iter_batches(view.services.values()):
             yield
-            self._running.update({service.id: None for service in batch if is_rolling(service)})
+            self._running.update({service.id: None for service in batch if is_update_in_progress(service)})
         return list(view.services)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the service that changed or, if a node changed, the services with tasks on it that need updating."""
         obj = event.object
         if isinstance(obj, Node):
@@ -92,13 +100,13 @@ class Update:
                 task.service_id for task in tasks if self._mark_slot_stale(task) or _may_have_been_skipped(view, task)
             ]
         assert isinstance(obj, Service)
-        if event.new is not None and is_rolling(obj):
+        if event.new is not None and is_update_in_progress(obj):
             self._running.setdefault(obj.id)
         else:
             self._running.pop(obj.id, None)
         return (obj.id,) if event.old is not None and event.new is not None else ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         return (task.service_id,) if self._mark_slot_stale(task) else ()
 
     def _mark_slot_stale(self, task: Task) -> bool:
@@ -107,11 +115,11 @@ class Update:
             return False
         progress = self._running[task.service_id]
         if progress is not None:
-            progress.mark_stale(slot_of(task))
+            progress.mark_slot_stale(get_slot_key(task))
         return True
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step | TaskWrites] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep | IndependentTaskWrites] = []
         wakes: dict[Key, float] = {}
         has_claims = False
         for key in keys:
@@ -122,7 +130,7 @@ class Update:
             status = service.update_status
             if status is not None and status.state in _PAUSED:
                 continue
-            if not is_rolling(service):
+            if not is_update_in_progress(service):
                 if (yield from _has_outdated_slots(view, service, now)):
                     # Update the slots that an earlier update skipped, for example because their node was down. Use
                     # CONTINUE, so that a failure here doesn't roll back an update that had already completed.
@@ -132,10 +140,10 @@ class Update:
                         message=IN_PROGRESS,
                         on_failure=FailureAction.CONTINUE,
                     )
-                    steps.append(Step(key=key, puts=(replace(service, update_status=started),)))
+                    steps.append(AtomicWriteStep(key=key, puts=(replace(service, update_status=started),)))
                 continue
-            progress = yield from self._progress(view, service, now)
-            trial = TrialReplacement(self._scheduler.state, view, service, now, is_first=not has_claims)
+            progress = yield from self._refresh_progress(view, service, now)
+            trial = TaskReplacementDryRun(self._scheduler.state, view, service, now, is_first=not has_claims)
             try:
                 taken = self._plan_update(view, service, progress, trial, now)
             finally:
@@ -143,64 +151,70 @@ class Update:
             has_claims = has_claims or trial.has_claims
             steps += taken.steps
             wakes |= taken.wakes
-        return Plan(steps=steps, wakes=wakes)
+        return ReconcilePlan(steps=steps, wakes=wakes)
 
     def _plan_update(
-        self, view: PlannerView, service: Service, progress: Progress, trial: TrialReplacement, now: float
-    ) -> Plan:
+        self, view: PlannerView, service: Service, progress: Progress, trial: TaskReplacementDryRun, now: float
+    ) -> ReconcilePlan:
         status = service.update_status
         assert status is not None
-        needs_stop_first = progress.is_stuck and not can_run_extra_task(view, service)
-        unplaced = progress.first_unplaced() if needs_stop_first else []
-        is_held = needs_stop_first and not trial.can_replace(_target(view, service, slot_of(unplaced[0])), unplaced)
+        needs_stop_first = progress.is_blocked_on_placement and not can_run_extra_task(view, service)
+        unplaced = progress.old_tasks_of_unscheduled_slot() if needs_stop_first else []
+        is_held = needs_stop_first and not trial.can_replace(
+            _target(view, service, get_slot_key(unplaced[0])), unplaced
+        )
         if needs_stop_first and not is_held and status.message != STOP_FIRST_FALLBACK_MESSAGE:
-            return Plan(steps=(_status_message_step(service, STOP_FIRST_FALLBACK_MESSAGE),))
-        verdict = self._state_transition(view, service, progress, now)
+            return ReconcilePlan(steps=(_status_message_step(service, STOP_FIRST_FALLBACK_MESSAGE),))
+        verdict = self._plan_state_transition(view, service, progress, now)
         if verdict is not None:
-            return Plan(steps=(verdict,))
+            return ReconcilePlan(steps=(verdict,))
         # If no node can run a new task alongside the old ones, slots fall back to stop-first one at a time, regardless
         # of the configured order.
-        done = unplaced if needs_stop_first and not is_held else progress.finished()
-        steps = [Step(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),)) for task in done]
-        start_steps, is_waiting = self._advance(view, service, progress, trial, now)
-        wakes = list(self._wakes(service, progress, now))
+        done = unplaced if needs_stop_first and not is_held else progress.get_old_tasks_to_stop()
+        steps = [AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),)) for task in done]
+        start_steps, is_waiting = self._start_next_slot_updates(view, service, progress, trial, now)
+        wakes = list(self._next_wakeup_times(service, progress, now))
         if len(start_steps) >= STARTED_SLOTS_MAX:
             wakes.append(now)
         if is_held or is_waiting:
-            wakes.append(now + (PLACEMENT_RETRY_S if trial.is_settled else SCHEDULER_YIELD_S))
+            wakes.append(now + (PLACEMENT_RETRY_S if trial.is_conclusive else SCHEDULER_YIELD_S))
         message = status.message.partition(WAITING)[0]
         if is_waiting and not start_steps and not progress.in_progress and trial.rejection_reason:
             message += WAITING + trial.rejection_reason
-        if _without_counts(message) != _without_counts(status.message) and (start_steps or trial.rejection_reason):
+        if _strip_numbers_from_message(message) != _strip_numbers_from_message(status.message) and (
+            start_steps or trial.rejection_reason
+        ):
             steps.append(_status_message_step(service, message))
-        return Plan(steps=(*steps, *start_steps), wakes={service.id: min(wakes)} if wakes else {})
+        return ReconcilePlan(steps=(*steps, *start_steps), wakes={service.id: min(wakes)} if wakes else {})
 
-    def check(self, view: PlannerView, now: float) -> None:
+    def check_invariants(self, view: PlannerView, now: float) -> None:
         """Assert that the cached progress of each update matches a full recomputation."""
         for service_id, progress in self._running.items():
             service = view.services.get(service_id)
-            if progress is not None and service is not None and progress.is_for_update_of(service):
+            if progress is not None and service is not None and progress.is_for_current_update(service):
                 progress.check(now)
 
-    def _progress(self, view: PlannerView, service: Service, now: float) -> Slices[Progress]:
+    def _refresh_progress(self, view: PlannerView, service: Service, now: float) -> Slices[Progress]:
         progress = self._running.get(service.id)
-        if progress is None or not progress.is_for_update_of(service):
+        if progress is None or not progress.is_for_current_update(service):
             progress = self._running[service.id] = Progress(view, service)
         yield from progress.refresh(now)
         return progress
 
     # -- planning
 
-    def _state_transition(self, view: PlannerView, service: Service, progress: Progress, now: float) -> Step | None:
+    def _plan_state_transition(
+        self, view: PlannerView, service: Service, progress: Progress, now: float
+    ) -> AtomicWriteStep | None:
         """Return the step that completes, pauses, or rolls back the update, if one is due."""
         status = service.update_status
         assert status is not None
         if (
-            _failure_action(service) is not FailureAction.CONTINUE
-            and progress.failure_ratio > update_config(service).max_failure_ratio
+            _get_failure_action(service) is not FailureAction.CONTINUE
+            and progress.failure_ratio > get_active_update_config(service).max_failure_ratio
         ):
-            return _failure_step(view, service, progress.last_failed(), now)
-        if progress.is_busy or now < _complete_at(service, progress):
+            return _plan_failure_action(view, service, progress.last_failed_task_id(), now)
+        if progress.has_remaining_work or now < _compute_completion_time(service, progress):
             return None
         rolled_back = status.state is UpdateState.ROLLBACK_STARTED
         done = replace(
@@ -209,54 +223,58 @@ class Update:
             message=_rollback_completed_message(status.message) if rolled_back else "update completed",
             completed_at=now,
         )
-        return Step(key=service.id, puts=(replace(service, update_status=done),))
+        return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=done),))
 
-    def _advance(
-        self, view: PlannerView, service: Service, progress: Progress, trial: TrialReplacement, now: float
-    ) -> tuple[list[Step], bool]:
+    def _start_next_slot_updates(
+        self, view: PlannerView, service: Service, progress: Progress, trial: TaskReplacementDryRun, now: float
+    ) -> tuple[list[AtomicWriteStep], bool]:
         """Return the steps that start updating slots, and whether other slots are waiting for a suitable node."""
-        config = update_config(service)
+        config = get_active_update_config(service)
         start_steps = [
-            Step(key=service.id, puts=(new_task(view, service, slot, self._new_id(), now),))
+            AtomicWriteStep(key=service.id, puts=(new_task(view, service, slot, self._new_id(), now),))
             for slot, again_at in progress.retry_times.items()
             if again_at <= now
         ]
         active = progress.in_progress - progress.retried + len(progress.delay_deadlines)
-        free_capacity = progress.todo if config.parallelism == 0 else config.parallelism - active
+        free_capacity = progress.remaining_slot_count if config.parallelism == 0 else config.parallelism - active
         free_capacity = min(free_capacity, STARTED_SLOTS_MAX)
         is_waiting = False
-        for slot, old in progress.next_slots():
+        for slot, old in progress.iter_slots_to_update():
             if free_capacity <= 0:
                 break
             target = _target(view, service, slot)
             if config.order is UpdateOrder.START_FIRST and old and not (slot != target and isinstance(target, str)):
-                start_steps.append(Step(key=service.id, puts=(new_task(view, service, slot, self._new_id(), now),)))
+                start_steps.append(
+                    AtomicWriteStep(key=service.id, puts=(new_task(view, service, slot, self._new_id(), now),))
+                )
                 free_capacity -= 1
                 continue
             if not trial.can_replace(target, [task for task in old if may_still_be_running(view, task)]):
                 is_waiting = True
                 continue
-            still = any(may_still_be_running(view, task) for task in view.slot(service.id, slot))
+            still = any(may_still_be_running(view, task) for task in view.get_slot_tasks(service.id, slot))
             desired = TaskState.READY if still else None
             fresh = new_task(view, service, slot, self._new_id(), now, desired=desired)
             start_steps.append(
-                Step(key=service.id, puts=(*(with_desired_state(task, TaskState.SHUTDOWN) for task in old), fresh))
+                AtomicWriteStep(
+                    key=service.id, puts=(*(with_desired_state(task, TaskState.SHUTDOWN) for task in old), fresh)
+                )
             )
             free_capacity -= 1
         return start_steps, is_waiting
 
-    def _wakes(self, service: Service, progress: Progress, now: float) -> Iterable[float]:
+    def _next_wakeup_times(self, service: Service, progress: Progress, now: float) -> Iterable[float]:
         yield from (until for until in (*progress.delay_deadlines, *progress.retry_times.values()) if until > now)
-        if not progress.is_busy:
-            yield _complete_at(service, progress)
+        if not progress.has_remaining_work:
+            yield _compute_completion_time(service, progress)
 
 
 def _target(view: PlannerView, service: Service, slot: SlotKey) -> SlotKey:
     """Return the node that a slot's new task is pinned to, or the slot if it isn't pinned."""
-    return pinned_node_of(view, service, slot) or slot
+    return find_pinned_node(view, service, slot) or slot
 
 
-def _without_counts(message: str) -> str:
+def _strip_numbers_from_message(message: str) -> str:
     """Return a status message without its numbers, for comparison.
 
     The node counts in a message change whenever a node fills up, and that change alone isn't worth a store write.
@@ -271,27 +289,27 @@ def _may_have_been_skipped(view: PlannerView, task: Task) -> bool:
         service is not None
         and (is_global(service.spec) or service.spec.task.container.mounts != ())
         and task.spec_version != service.spec_version
-        and is_wanted(task)
+        and is_task_active(task)
     )
 
 
 def _has_outdated_slots(view: PlannerView, service: Service, now: float) -> Slices[bool]:
     """Return whether a service has slots that need updating."""
-    if len(view.specs_of(service.id)) < 2:
+    if len(view.get_spec_versions(service.id)) < 2:
         return False
     progress = Progress(view, service)
     yield from progress.refresh(now)
-    return bool(progress.todo or progress.to_finish or progress.half_done)
+    return bool(progress.remaining_slot_count or progress.has_old_tasks_to_stop or progress.half_done)
 
 
-def _complete_at(service: Service, progress: Progress) -> float:
+def _compute_completion_time(service: Service, progress: Progress) -> float:
     """Return the time at which an update whose slots are all done completes.
 
     That time is after the monitor period, during which task failures still count against the update.
     """
     if not progress.touched:
         return 0.0
-    config = update_config(service)
+    config = get_active_update_config(service)
     monitor_s = config.monitor_s if config.delay_s < config.monitor_s else config.delay_s + 1.0
     return max([progress.last_done + monitor_s, *progress.delay_deadlines])
 
@@ -302,26 +320,28 @@ def _rollback_completed_message(message: str) -> str:
     return "rollback completed" + (f", {cause}" if ROLLED_BACK in message else "")
 
 
-def is_rolling(service: Service) -> bool:
+def is_update_in_progress(service: Service) -> bool:
     """Return whether a service is being updated or rolled back, and isn't paused."""
     return service.update_status is not None and service.update_status.state in _ROLLING
 
 
-def _failure_action(service: Service) -> FailureAction:
+def _get_failure_action(service: Service) -> FailureAction:
     """Return the action to take when the failure ratio is exceeded."""
     status = service.update_status
     if status is not None and status.on_failure is not None:
         return status.on_failure
-    return update_config(service).failure_action
+    return get_active_update_config(service).failure_action
 
 
-def _status_message_step(service: Service, message: str) -> Step:
+def _status_message_step(service: Service, message: str) -> AtomicWriteStep:
     """Return the step that sets the update's status message."""
     assert service.update_status is not None
-    return Step(key=service.id, puts=(replace(service, update_status=replace(service.update_status, message=message)),))
+    return AtomicWriteStep(
+        key=service.id, puts=(replace(service, update_status=replace(service.update_status, message=message)),)
+    )
 
 
-def _failure_step(view: PlannerView, service: Service, task: TaskId, now: float) -> Step:
+def _plan_failure_action(view: PlannerView, service: Service, task: TaskId, now: float) -> AtomicWriteStep:
     """Return the step for an update with too many failures."""
     status = service.update_status
     assert status is not None
@@ -333,18 +353,18 @@ def _failure_step(view: PlannerView, service: Service, task: TaskId, now: float)
     rolling_back = status.state is UpdateState.ROLLBACK_STARTED
     if rolling_back:
         new_status = replace(status, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {cause}")
-    elif _failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None:
-        restored = roll_back(service, keep_previous=False)
+    elif _get_failure_action(service) is FailureAction.ROLLBACK and service.previous_spec is not None:
+        restored = roll_back_service(service, keep_previous=False)
         rollback_status = UpdateStatus(
             state=UpdateState.ROLLBACK_STARTED, started_at=now, message=f"{ROLLED_BACK}{cause}"
         )
         puts: tuple[Object, ...] = (replace(restored, update_status=rollback_status),)
-        template = stored_spec(view, restored)
+        template = get_unstored_spec_version(view, restored)
         puts += () if template is None else (template,)
-        return Step(key=service.id, puts=(*puts, *rotation_rollback_writes(view, service, ROLLED_BACK, now)))
+        return AtomicWriteStep(key=service.id, puts=(*puts, *rotation_rollback_writes(view, service, ROLLED_BACK, now)))
     else:
         new_status = replace(status, state=UpdateState.PAUSED, message=f"update paused {cause}")
-    return Step(key=service.id, puts=(replace(service, update_status=new_status),))
+    return AtomicWriteStep(key=service.id, puts=(replace(service, update_status=new_status),))
 
 
 def can_run_extra_task(view: PlannerView, service: Service) -> bool:
@@ -366,7 +386,7 @@ def can_run_extra_task(view: PlannerView, service: Service) -> bool:
         # A global service's task can run only on its own node, so other nodes don't matter.
         return not has_ports and max_replicas > 1
     counts: dict[NodeId, int] = {}
-    for slot in view.slots_of(service.id).values():
+    for slot in view.get_tasks_by_slot(service.id).values():
         for task in slot.values():
             holds = has_ports or task.desired_state <= TaskState.COMPLETE
             if task.node_id is not None and holds and not task.status.state.terminal:
@@ -381,7 +401,9 @@ def _is_volume_available(view: PlannerView, mount: Mount) -> bool:
     if mount.type is not MountType.CLUSTER:
         return True
     candidates = [
-        volume for volume in view.volumes.values() if normalize_mount_source(mount.source) in mount_sources_for(volume)
+        volume
+        for volume in view.volumes.values()
+        if normalize_mount_source(mount.source) in iter_matching_mount_sources(volume)
     ]
     taken = {use.volume_id for task in view.tasks.values() if not task.status.state.terminal for use in task.volumes}
     shared = {AccessSharing.ALL, *((AccessSharing.READ_ONLY, AccessSharing.ONE_WRITER) if mount.read_only else ())}

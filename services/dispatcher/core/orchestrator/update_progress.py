@@ -15,23 +15,23 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey, is_usable
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches, run_to_completion
+from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey, can_node_keep_tasks
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches, run_to_completion
 from swarmbus.dispatcher.core.tasks import (
-    ended_at,
+    get_restart_policy,
+    get_task_finish_time,
     is_global,
     is_in_future,
-    is_wanted,
+    is_task_active,
     may_restart,
     restart_delay,
-    restart_policy,
 )
-from swarmbus.dispatcher.core.volume_affinity import pinned_node_of
+from swarmbus.dispatcher.core.volume_affinity import find_pinned_node
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 
 
@@ -71,9 +71,9 @@ class Progress:
     def __init__(self, view: PlannerView, service: Service) -> None:
         self._view = view
         self._service = service
-        self._spec_match = SpecMatch(view, service)
+        self._spec_match = TaskSpecMatcher(view, service)
         self._slots: dict[SlotKey, SlotProgress] = {}
-        self._stale: dict[SlotKey, None] = dict.fromkeys(sorted(view.slots_of(service.id), key=_sort_key))
+        self._stale: dict[SlotKey, None] = dict.fromkeys(sorted(view.get_tasks_by_slot(service.id), key=_slot_sort_key))
         self._todo: list[_SortKey] = []
         self.retry_times: dict[SlotKey, float] = {}
         """The retry time of each slot whose new task failed while the old one runs."""
@@ -95,17 +95,17 @@ class Progress:
 
     # -- maintenance
 
-    def is_for_update_of(self, service: Service) -> bool:
+    def is_for_current_update(self, service: Service) -> bool:
         """Return whether this progress belongs to the service's current update."""
-        return _update_of(service) == _update_of(self._service)
+        return _update_identity_key(service) == _update_identity_key(self._service)
 
-    def mark_stale(self, slot: SlotKey) -> None:
+    def mark_slot_stale(self, slot: SlotKey) -> None:
         self._stale[slot] = None
 
     def refresh(self, now: float) -> Slices[None]:
         """Recompute the slots that changed, and drop expired delays."""
         stale, self._stale = self._stale, {}
-        for slots in batches(stale):
+        for slots in iter_batches(stale):
             yield
             for slot in slots:
                 self._refresh_slot(slot, now)
@@ -114,7 +114,7 @@ class Progress:
 
     def _refresh_slot(self, slot: SlotKey, now: float) -> None:
         before = self._slots.pop(slot, _NO_PROGRESS)
-        part = self._slot_progress(slot, now)
+        part = self._compute_slot_state(slot, now)
         if part != _NO_PROGRESS:
             self._slots[slot] = part
         self._update_totals(before, -1)
@@ -140,14 +140,14 @@ class Progress:
 
     def _update_indexes(self, slot: SlotKey, before: SlotProgress, part: SlotProgress) -> None:
         if part.is_todo and not before.is_todo:
-            insort(self._todo, _sort_key(slot))
+            insort(self._todo, _slot_sort_key(slot))
         elif before.is_todo and not part.is_todo:
-            del self._todo[bisect_left(self._todo, _sort_key(slot))]
+            del self._todo[bisect_left(self._todo, _slot_sort_key(slot))]
         if part.done_at and slot not in self._done:
             self._done.add(slot)
             self.last_done = max(self.last_done, part.done_at)
-        _set_or_remove(self.retry_times, slot, part.retry_at)
-        _set_or_remove(self._delayed, slot, part.delayed_until or None)
+        _set_or_clear_slot_time(self.retry_times, slot, part.retry_at)
+        _set_or_clear_slot_time(self._delayed, slot, part.delayed_until or None)
         for slots, holds in (
             (self._finish, part.finish),
             (self._unplaced, part.is_unplaced),
@@ -160,31 +160,31 @@ class Progress:
     # -- queries
 
     @property
-    def todo(self) -> int:
+    def remaining_slot_count(self) -> int:
         """The number of slots that still need updating."""
         return len(self._todo)
 
-    def next_slots(self) -> Iterator[tuple[SlotKey, list[Task]]]:
+    def iter_slots_to_update(self) -> Iterator[tuple[SlotKey, list[Task]]]:
         for _, slot in self._todo:
-            yield slot, self._tasks(self._slots[slot].old)
+            yield slot, self._get_tasks_by_id(self._slots[slot].old)
 
     @property
-    def to_finish(self) -> bool:
+    def has_old_tasks_to_stop(self) -> bool:
         """Whether there are old tasks to stop."""
         return bool(self._finish)
 
-    def finished(self) -> list[Task]:
+    def get_old_tasks_to_stop(self) -> list[Task]:
         """Return the old tasks that can be stopped."""
-        return [task for slot in self._finish for task in self._tasks(self._slots[slot].finish)]
+        return [task for slot in self._finish for task in self._get_tasks_by_id(self._slots[slot].finish)]
 
     @property
-    def is_stuck(self) -> bool:
+    def is_blocked_on_placement(self) -> bool:
         """Whether every slot in progress is waiting for a node while its old tasks run."""
         return bool(self._unplaced) and not self._finish and self.in_progress == len(self._unplaced)
 
-    def first_unplaced(self) -> list[Task]:
+    def old_tasks_of_unscheduled_slot(self) -> list[Task]:
         """Return the old tasks of the first slot whose new task isn't assigned to a node."""
-        return self._tasks(self._slots[min(self._unplaced, key=_sort_key)].old)
+        return self._get_tasks_by_id(self._slots[min(self._unplaced, key=_slot_sort_key)].old)
 
     @property
     def delay_deadlines(self) -> Collection[float]:
@@ -192,7 +192,7 @@ class Progress:
         return self._delayed.values()
 
     @property
-    def is_busy(self) -> bool:
+    def has_remaining_work(self) -> bool:
         """Whether work remains, other than waiting for time to pass."""
         return bool(self._todo or self.retry_times or self._finish or self.half_done) or self.in_progress > self.retried
 
@@ -202,23 +202,23 @@ class Progress:
         total = self.touched + len(self._todo)
         return self._failures / total if total else 0.0
 
-    def last_failed(self) -> TaskId:
+    def last_failed_task_id(self) -> TaskId:
         return self._slots[next(reversed(self._failed))].failed[-1]
 
-    def _tasks(self, ids: Iterable[TaskId]) -> list[Task]:
+    def _get_tasks_by_id(self, ids: Iterable[TaskId]) -> list[Task]:
         return [task for task_id in ids if (task := self._view.tasks.get(task_id)) is not None]
 
     # -- computing one slot's state
 
-    def _slot_progress(self, slot: SlotKey, now: float) -> SlotProgress:
+    def _compute_slot_state(self, slot: SlotKey, now: float) -> SlotProgress:
         service, spec_match = self._service, self._spec_match
-        tasks = list(self._view.slot(service.id, slot))
+        tasks = list(self._view.get_slot_tasks(service.id, slot))
         if not tasks:
             return _NO_PROGRESS
-        if is_global(service.spec) and not _may_change(self._view, slot, spec_match):
+        if is_global(service.spec) and not _can_replace_global_task(self._view, slot, spec_match):
             return SlotProgress(is_in_progress=any(_is_new_task_starting(task, spec_match) for task in tasks))
-        pinned_node_id = None if is_global(service.spec) else pinned_node_of(self._view, service, slot)
-        if pinned_node_id is not None and not is_usable(self._view.nodes.get(pinned_node_id)):
+        pinned_node_id = None if is_global(service.spec) else find_pinned_node(self._view, service, slot)
+        if pinned_node_id is not None and not can_node_keep_tasks(self._view.nodes.get(pinned_node_id)):
             return self._progress_when_node_unavailable(tasks)
         started = now if service.update_status is None else service.update_status.started_at
         started = 0.0 if is_in_future(started, now) else started
@@ -227,15 +227,15 @@ class Progress:
             for task in tasks
             if task.spec_version == service.spec_version and (task.meta.created_at or now) >= started
         ]
-        live = [task for task in tasks if is_wanted(task)]
+        live = [task for task in tasks if is_task_active(task)]
         good = [task for task in live if spec_match.matches(task)]
         old = [task for task in live if not spec_match.matches(task)]
-        config, tried = update_config(service), self._without_full_nodes(update_tasks, tasks, now)
+        config, tried = get_active_update_config(service), self._without_full_nodes(update_tasks, tasks, now)
         has_failed = any(task.status.state.terminal for task in tried)
         seen = SlotProgress(
             is_touched=bool(update_tasks),
-            failed=tuple(task.id for task in tried if _failed_early(task, config)),
-            done_at=_clamp_timestamp(ended_at(tried[-1]), now) if has_failed else 0.0,
+            failed=tuple(task.id for task in tried if _failed_within_monitor_period(task, config)),
+            done_at=_clamp_timestamp(get_task_finish_time(tried[-1]), now) if has_failed else 0.0,
         )
         if good:
             best = max(good, key=lambda task: (task.status.state, task.desired_state, task.spec_version))
@@ -254,7 +254,7 @@ class Progress:
         if not live and not self._stopped_on_old_version(tasks[-1]):
             return seen
         if update_tasks:
-            return replace(seen, retry_at=self._retry_time(tasks, update_tasks[-1], now))
+            return replace(seen, retry_at=self._compute_retry_time(tasks, update_tasks[-1], now))
         return replace(seen, is_todo=True, old=_ids(old))
 
     def _without_full_nodes(self, update_tasks: list[Task], tasks: list[Task], now: float) -> list[Task]:
@@ -275,7 +275,7 @@ class Progress:
 
     def _progress_when_node_unavailable(self, tasks: list[Task]) -> SlotProgress:
         """Return the state of a slot whose pinned node is unavailable. Only its unassigned tasks can be replaced."""
-        waiting = [task for task in tasks if is_wanted(task) and task.status.state < TaskState.ASSIGNED]
+        waiting = [task for task in tasks if is_task_active(task) and task.status.state < TaskState.ASSIGNED]
         old = [task for task in waiting if not self._spec_match.matches(task)]
         return SlotProgress(is_todo=True, old=_ids(old)) if old else _NO_PROGRESS
 
@@ -283,21 +283,23 @@ class Progress:
         """Return whether the last task of a slot with no active task was shut down with an outdated spec."""
         return last.desired_state is TaskState.SHUTDOWN and not self._spec_match.matches(last)
 
-    def _retry_time(self, tasks: list[Task], last: Task, now: float) -> float | None:
+    def _compute_retry_time(self, tasks: list[Task], last: Task, now: float) -> float | None:
         """Return when the restart policy allows retrying a slot whose new task failed while the old one runs."""
         if not may_restart(self._view, last, tasks, now):
             return None
-        return _clamp_timestamp(ended_at(last), now) + restart_delay(restart_policy(self._view, last), last)
+        return _clamp_timestamp(get_task_finish_time(last), now) + restart_delay(
+            get_restart_policy(self._view, last), last
+        )
 
 
-def update_config(service: Service) -> UpdateConfig:
+def get_active_update_config(service: Service) -> UpdateConfig:
     """Return the settings in effect: the rollback config during a rollback, otherwise the update config."""
     status = service.update_status
     rolling_back = status is not None and status.state is UpdateState.ROLLBACK_STARTED
     return service.spec.rollback if rolling_back else service.spec.update
 
 
-def _update_of(service: Service) -> tuple[object, ...]:
+def _update_identity_key(service: Service) -> tuple[object, ...]:
     status = service.update_status
     return service.spec_version, None if status is None else (status.state, status.started_at), service.spec
 
@@ -317,11 +319,11 @@ def _in_progress_state(
         is_retried=is_retried,
         is_unplaced=is_unplaced,
         old=_ids(old) if is_unplaced else (),
-        finish=_ids(_superseded(old)),
+        finish=_ids(_find_superseded_tasks(old)),
     )
 
 
-def _sort_key(slot: SlotKey) -> _SortKey:
+def _slot_sort_key(slot: SlotKey) -> _SortKey:
     return isinstance(slot, str), slot
 
 
@@ -329,7 +331,7 @@ def _ids(tasks: Iterable[Task]) -> tuple[TaskId, ...]:
     return tuple(task.id for task in tasks)
 
 
-def _set_or_remove(times: dict[SlotKey, float], slot: SlotKey, time: float | None) -> None:
+def _set_or_clear_slot_time(times: dict[SlotKey, float], slot: SlotKey, time: float | None) -> None:
     if time is None:
         times.pop(slot, None)
     else:
@@ -341,7 +343,7 @@ def _clamp_timestamp(at: float, now: float) -> float:
     return now if is_in_future(at, now) else at
 
 
-def _superseded(old: list[Task]) -> list[Task]:
+def _find_superseded_tasks(old: list[Task]) -> list[Task]:
     """Return the old tasks in a slot that can stop before the new one runs: all except the newest running task.
 
     Without this, each update in a rapid series would leave a task running. On a cluster with little spare capacity,
@@ -352,22 +354,22 @@ def _superseded(old: list[Task]) -> list[Task]:
     return [task for task in old if task is not newest_running]
 
 
-def _may_change(view: PlannerView, slot: SlotKey, spec_match: SpecMatch) -> bool:
+def _can_replace_global_task(view: PlannerView, slot: SlotKey, spec_match: TaskSpecMatcher) -> bool:
     """Return whether a global service's task on a node can be replaced now. The node must be ready and eligible."""
     node = view.nodes.get(NodeId(str(slot)))
     return (
         node is not None
         and node.spec.availability is Availability.ACTIVE
         and node.status.state in {NodeState.READY, NodeState.UNKNOWN, NodeState.DISCONNECTED}
-        and spec_match.may_run_on(node)
+        and spec_match.can_run_on_node(node)
     )
 
 
-def _is_new_task_starting(task: Task, spec_match: SpecMatch) -> bool:
-    return is_wanted(task) and task.status.state < TaskState.RUNNING and spec_match.matches(task)
+def _is_new_task_starting(task: Task, spec_match: TaskSpecMatcher) -> bool:
+    return is_task_active(task) and task.status.state < TaskState.RUNNING and spec_match.matches(task)
 
 
-def _failed_early(task: Task, config: UpdateConfig) -> bool:
+def _failed_within_monitor_period(task: Task, config: UpdateConfig) -> bool:
     ended_badly = task.status.state > TaskState.RUNNING and task.status.state not in {
         TaskState.SHUTDOWN,
         TaskState.ORPHANED,
@@ -375,7 +377,7 @@ def _failed_early(task: Task, config: UpdateConfig) -> bool:
     return ended_badly and task.status.ran_s <= config.monitor_s
 
 
-class SpecMatch:
+class TaskSpecMatcher:
     """Checks whether a task matches its service's spec, like ``IsTaskDirty`` in SwarmKit. The comparison is cached per
     spec version.
 
@@ -390,7 +392,7 @@ class SpecMatch:
         self._view = view
         self._service = service
         self._constraints = parse_constraints(service.spec.task.placement.constraints)
-        self._verdicts: dict[int, _Difference] = {}
+        self._verdicts: dict[int, _SpecDifference] = {}
 
     def matches(self, task: Task) -> bool:
         if task.spec_version == self._service.spec_version:
@@ -398,32 +400,32 @@ class SpecMatch:
         verdict = self._verdicts.get(task.spec_version)
         if verdict is None:
             spec = self._view.spec(task.service_id, task.spec_version)
-            verdict = self._verdicts[task.spec_version] = _difference(spec, self._service)
+            verdict = self._verdicts[task.spec_version] = _compare_with_current_spec(spec, self._service)
         if verdict.essential:
             return False
-        prepared = is_wanted(task) and TaskState.READY <= task.status.state <= TaskState.RUNNING
+        prepared = is_task_active(task) and TaskState.READY <= task.status.state <= TaskState.RUNNING
         if verdict.credentials and not prepared:
             return False
         if verdict.placement:
             node = None if task.node_id is None else self._view.nodes.get(task.node_id)
-            return node is not None and self.may_run_on(node)
+            return node is not None and self.can_run_on_node(node)
         return True
 
-    def may_run_on(self, node: Node) -> bool:
-        return satisfies(node, self._constraints)
+    def can_run_on_node(self, node: Node) -> bool:
+        return satisfies_all_constraints(node, self._constraints)
 
 
-class _Difference(msgspec.Struct, frozen=True):
+class _SpecDifference(msgspec.Struct, frozen=True):
     essential: bool
     placement: bool
     credentials: bool
 
 
-def _difference(spec: SpecVersion | None, service: Service) -> _Difference:
+def _compare_with_current_spec(spec: SpecVersion | None, service: Service) -> _SpecDifference:
     new = service.spec
     if spec is None:
-        return _Difference(True, False, False)
-    return _Difference(
+        return _SpecDifference(True, False, False)
+    return _SpecDifference(
         essential=not is_same_work(spec, new),
         placement=spec.task.placement != new.task.placement,
         credentials=spec.task.container.registry_auth != new.task.container.registry_auth,

@@ -24,26 +24,33 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.orchestrator.task_replacement import successor
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step, is_up, is_usable
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.dispatcher.core.tasks import NewId, ended_at, is_job, is_wanted, with_desired_state
-from swarmbus.dispatcher.core.volume_affinity import mounted_on, pins_slot
+from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    can_node_keep_tasks,
+    is_node_up,
+)
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.dispatcher.core.tasks import NewId, get_task_finish_time, is_job, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, volume_pins_slot
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Secret, Service, Task, VolumeMove
-from swarmbus.kit.model.security.move_secrets import move_secrets
+from swarmbus.kit.model.security.move_secrets import get_volume_move_secret_ids
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import key_of, local_volume_id
-from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, system_task
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.model.storage.local_volumes import build_local_volume_id, get_volume_key
+from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, classify_system_task
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import node_name
+from swarmbus.kit.state.view import get_node_name
 
 FINISHED_RETENTION_S = 600.0
 """How long a finished move service is retained, so that users can see its result."""
 
 
-class VolumeMoves:
+class VolumeMoveLoop:
     name = "volume moves"
     tables = frozenset({Table.NODE, Table.SERVICE, Table.TASK, Table.LOCAL_VOLUME})
 
@@ -55,15 +62,15 @@ class VolumeMoves:
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._jobs, self._volumes = {}, {}
-        for services in batches(view.services.values()):
+        for services in iter_batches(view.services.values()):
             yield
             self._jobs.update({service.id: None for service in services if _is_move_service(service)})
-        for volumes in batches(view.local_volumes.values()):
+        for volumes in iter_batches(view.local_volumes.values()):
             yield
             self._volumes.update({each.move.service: each.id for each in volumes if each.move is not None})
-        return self._keys()
+        return self._move_job_service_ids()
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return all moves, because any event may let a move advance."""
         obj = event.object
         if isinstance(obj, Service) and _is_move_service(obj):
@@ -73,14 +80,14 @@ class VolumeMoves:
             self._jobs[obj.id] = None
         elif isinstance(obj, LocalVolume):
             self._track_move(event.old, event.new)
-        return self._keys() if self._jobs or self._volumes else ()
+        return self._move_job_service_ids() if self._jobs or self._volumes else ()
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         if not self._jobs and not self._volumes:
             return ()
         is_new = old is None and not task.status.state.terminal
         # Ignore a newly created task, because it doesn't write to a volume yet.
-        return () if self._jobs and is_new else self._keys()
+        return () if self._jobs and is_new else self._move_job_service_ids()
 
     def _track_move(self, old: Object | None, new: Object | None) -> None:
         if isinstance(old, LocalVolume) and old.move is not None:
@@ -88,11 +95,11 @@ class VolumeMoves:
         if isinstance(new, LocalVolume) and new.move is not None:
             self._volumes[new.move.service] = new.id
 
-    def _keys(self) -> list[Key]:
+    def _move_job_service_ids(self) -> list[Key]:
         return list(dict.fromkeys((*self._jobs, *self._volumes)))
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         wakes: dict[Key, float] = {}
         for key in keys:
             yield
@@ -101,104 +108,113 @@ class VolumeMoves:
             volume_id = self._volumes.get(service_id)
             volume = None if volume_id is None else view.local_volumes.get(volume_id)
             if volume is None or volume.move is None:
-                finished_at = None if service is None else _finished_at(view, service)
+                finished_at = None if service is None else _last_task_finish_time(view, service)
                 if service is not None and finished_at is not None and now >= finished_at + FINISHED_RETENTION_S:
-                    steps.append(Step(key=key, removes=(service,)))
+                    steps.append(AtomicWriteStep(key=key, removes=(service,)))
                 elif finished_at is not None:
                     wakes[key] = finished_at + FINISHED_RETENTION_S
                 elif service is not None:
                     steps += _start_move(view, service)
             elif service is None:
-                steps.append(Step(key=key, puts=(replace(volume, move=None),)))
+                steps.append(AtomicWriteStep(key=key, puts=(replace(volume, move=None),)))
             else:
                 steps += self._advance_move(view, service, volume, volume.move, now)
-        return Plan(steps=list(_with_secrets(view, steps)), wakes=wakes)
+        return ReconcilePlan(steps=list(_add_move_secret_removal(view, steps)), wakes=wakes)
 
     def _advance_move(
         self, view: PlannerView, service: Service, volume: LocalVolume, move: VolumeMove, now: float
-    ) -> Iterator[Step]:
+    ) -> Iterator[AtomicWriteStep]:
         states = {task.status.state for task in view.tasks_of_service(service.id).values()}
-        if not _can_move(view, volume, move.target) or not volume.kept:
-            yield Step(key=service.id, puts=(replace(volume, move=None),), removes=_with_receiver(view, service))
+        if not _can_move_volume(view, volume, move.target) or not volume.kept:
+            yield AtomicWriteStep(
+                key=service.id, puts=(replace(volume, move=None),), removes=_move_job_and_receiver(view, service)
+            )
         elif TaskState.COMPLETE in states:
-            yield Step(
+            yield AtomicWriteStep(
                 key=service.id,
                 puts=_copies_after_move(view, volume, move.target),
-                removes=_with_receiver(view, service),
+                removes=_move_job_and_receiver(view, service),
             )
         elif any(state.terminal for state in states):
             # Keep the failed job, so that users can see why it failed.
-            yield Step(key=service.id, puts=(replace(volume, move=None),))
+            yield AtomicWriteStep(key=service.id, puts=(replace(volume, move=None),))
         elif not move.is_still:
-            yield from self._quiesce(view, service, volume, move, now)
+            yield from self._quiesce_volume(view, service, volume, move, now)
 
-    def _quiesce(
+    def _quiesce_volume(
         self, view: PlannerView, service: Service, volume: LocalVolume, move: VolumeMove, now: float
-    ) -> Iterator[Step]:
+    ) -> Iterator[AtomicWriteStep]:
         """Stop the tasks that use the volume, and mark it as quiesced when none remain."""
-        reason = f"volume {volume.name} is being moved to node {node_name(view, move.target)}"
+        reason = f"volume {volume.name} is being moved to node {get_node_name(view, move.target)}"
         is_still = True
-        for task, user in _tasks_using(view, volume):
-            if not is_wanted(task):
+        for task, user in _find_tasks_using_volume(view, volume):
+            if not is_task_active(task):
                 is_still = is_still and task.status.state < TaskState.ASSIGNED
                 continue
             is_still = False
             if user is None or is_job(user.spec):
                 # Don't stop a job's task. It exits on its own, and stopping it would restart its work from scratch.
                 continue
-            fresh = successor(view, user, task, self._new_id, now, desired=TaskState.READY)
-            yield Step(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
+            fresh = build_replacement_task(view, user, task, self._new_id, now, desired=TaskState.READY)
+            yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
         if is_still:
-            yield Step(key=service.id, puts=(replace(volume, move=replace(move, is_still=True)),))
+            yield AtomicWriteStep(key=service.id, puts=(replace(volume, move=replace(move, is_still=True)),))
 
 
 def _is_move_service(service: Service) -> bool:
     """Return whether a service exists only for a volume move."""
-    return isinstance(system_task(service.spec), MoveSend | MoveReceive)
+    return isinstance(classify_system_task(service.spec), MoveSend | MoveReceive)
 
 
-def _finished_at(view: PlannerView, service: Service) -> float | None:
+def _last_task_finish_time(view: PlannerView, service: Service) -> float | None:
     """Return when a service's last task finished, or None if the service may still run."""
     tasks = view.tasks_of_service(service.id).values()
-    if any(view.service_named(each.service) is None for each in service.spec.depends_on):
+    if any(view.find_service_by_name(each.service) is None for each in service.spec.depends_on):
         return 0.0  # A service that this one depends on was removed, so it can never run.
-    return max(map(ended_at, tasks)) if tasks and all(task.status.state.terminal for task in tasks) else None
+    return (
+        max(map(get_task_finish_time, tasks)) if tasks and all(task.status.state.terminal for task in tasks) else None
+    )
 
 
-def _can_move(view: PlannerView, volume: LocalVolume, target: NodeId) -> bool:
+def _can_move_volume(view: PlannerView, volume: LocalVolume, target: NodeId) -> bool:
     """Return whether a volume can move from its node, which may be drained, to the target node."""
-    return is_up(view.nodes.get(volume.node_id)) and is_usable(view.nodes.get(target))
+    return is_node_up(view.nodes.get(volume.node_id)) and can_node_keep_tasks(view.nodes.get(target))
 
 
-def _start_move(view: PlannerView, service: Service) -> Iterator[Step]:
+def _start_move(view: PlannerView, service: Service) -> Iterator[AtomicWriteStep]:
     """Mark a volume as moving, unless its job has already run or the move can't succeed."""
-    job = system_task(service.spec)
+    job = classify_system_task(service.spec)
     if not isinstance(job, MoveSend) or not job.is_final:
         return
-    volume, target = view.pinned_volume(job.volume), job.target
+    volume, target = view.find_pinned_volume(job.volume), job.target
     if any(task.status.state > TaskState.NEW for task in view.tasks_of_service(service.id).values()):
         return
     if volume is None or volume.move is not None or volume.missing or volume.node_id == target:
         return
-    if not _can_move(view, volume, target):
+    if not _can_move_volume(view, volume, target):
         return
-    if all(user is None or _follows_volume(view, user, task, volume) for task, user in _tasks_using(view, volume)):
-        yield Step(key=service.id, puts=(replace(volume, move=VolumeMove(service=service.id, target=target)),))
+    if all(
+        user is None or _is_task_pinned_to_volume(view, user, task, volume)
+        for task, user in _find_tasks_using_volume(view, volume)
+    ):
+        yield AtomicWriteStep(
+            key=service.id, puts=(replace(volume, move=VolumeMove(service=service.id, target=target)),)
+        )
 
 
-def _tasks_using(view: PlannerView, volume: LocalVolume) -> Iterator[tuple[Task, Service | None]]:
+def _find_tasks_using_volume(view: PlannerView, volume: LocalVolume) -> Iterator[tuple[Task, Service | None]]:
     """Yield the tasks that have a volume mounted, or are about to."""
-    node, key = view.nodes.get(volume.node_id), key_of(volume.held)
+    node, key = view.nodes.get(volume.node_id), get_volume_key(volume.held)
     for task in () if node is None else view.tasks_of_node(node.id).values():
         template = view.spec(task.service_id, task.spec_version)
         if task.status.state.terminal or template is None or not template.task.container.mounts:
             continue
         assert isinstance(node, Node)
-        if any(mounted.key == key for mounted in mounted_on(task, template, node)):
+        if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
             yield task, view.services.get(task.service_id)
 
 
-def _follows_volume(view: PlannerView, user: Service, task: Task, volume: LocalVolume) -> bool:
+def _is_task_pinned_to_volume(view: PlannerView, user: Service, task: Task, volume: LocalVolume) -> bool:
     """Return whether a task is pinned to the volume, and therefore moves with it.
 
     An unpinned task would stay on the source node and write to the stale copy.
@@ -206,8 +222,10 @@ def _follows_volume(view: PlannerView, user: Service, task: Task, volume: LocalV
     template, node = view.spec(task.service_id, task.spec_version), view.nodes.get(volume.node_id)
     if not task.slot or template is None or node is None:
         return False
-    mounts = (each for each in mounted_on(task, template, node) if each.key == key_of(volume.held))
-    return all(pins_slot(view, user.spec, each, volume, task.slot) for each in mounts)
+    mounts = (
+        each for each in iter_local_volume_mounts(task, template, node) if each.key == get_volume_key(volume.held)
+    )
+    return all(volume_pins_slot(view, user.spec, each, volume, task.slot) for each in mounts)
 
 
 def _copies_after_move(view: PlannerView, volume: LocalVolume, target: NodeId) -> tuple[LocalVolume, LocalVolume]:
@@ -215,32 +233,35 @@ def _copies_after_move(view: PlannerView, volume: LocalVolume, target: NodeId) -
 
     They must be written in this order, because only one copy can be pinned at a time.
     """
-    volume_id = local_volume_id(target, key_of(volume.held))
+    volume_id = build_local_volume_id(target, get_volume_key(volume.held))
     target_copy = view.local_volumes.get(volume_id) or LocalVolume(id=volume_id, node_id=target, held=volume.held)
     fresh = replace(target_copy, kept=True, slot=volume.slot, missing=False, move=None, moved_to=None)
     return replace(volume, kept=False, slot=0, move=None, moved_to=target), fresh
 
 
-def _with_receiver(view: PlannerView, service: Service) -> tuple[Service, ...]:
+def _move_job_and_receiver(view: PlannerView, service: Service) -> tuple[Service, ...]:
     """Return a move job together with the service that receives its data.
 
     The job refers to the receiver only by name, and a user's service may have taken that name since. This function
     therefore checks that the service is this move's receiver.
     """
-    job = system_task(service.spec)
+    job = classify_system_task(service.spec)
     receiver = MoveReceive(volume=job.volume) if isinstance(job, MoveSend) else None
-    others = (view.service_named(each.service) for each in service.spec.depends_on)
-    return (service, *(other for other in others if other and receiver and system_task(other.spec) == receiver))
+    others = (view.find_service_by_name(each.service) for each in service.spec.depends_on)
+    return (
+        service,
+        *(other for other in others if other and receiver and classify_system_task(other.spec) == receiver),
+    )
 
 
-def _with_secrets(view: PlannerView, steps: Iterable[Step]) -> Iterator[Step]:
+def _add_move_secret_removal(view: PlannerView, steps: Iterable[AtomicWriteStep]) -> Iterator[AtomicWriteStep]:
     """Add a move's secret to the step that removes the last service that uses it."""
     removed: set[ServiceId] = set()
     for step in steps:
         services = [each for each in step.removes if isinstance(each, Service)]
         removed.update(each.id for each in services)
         unused: list[Secret] = []
-        for secret_id in sorted({each for service in services for each in move_secrets(service.spec)}):
+        for secret_id in sorted({each for service in services for each in get_volume_move_secret_ids(service.spec)}):
             others = (each.spec.task.container for each in view.services.values() if each.id not in removed)
             is_used = any(each.secret_id == secret_id for container in others for each in container.secrets)
             if not is_used and (secret := view.secrets.get(secret_id)) is not None:

@@ -7,14 +7,14 @@ from math import inf
 from typing import Generic, TypeVar, cast
 
 from swarmbus.dispatcher.core.planning.loop import SlotKey
-from swarmbus.dispatcher.core.planning.slots import Slots, SlotsOf
-from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices, batches, run_to_completion
-from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, spec_version_id
+from swarmbus.dispatcher.core.planning.slots import ServiceSlotsView, TaskSlotIndex
+from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices, iter_batches, run_to_completion
+from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, key_of
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.state.ports import published
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
 from swarmbus.kit.state.transaction import Action
 
@@ -22,7 +22,7 @@ KeyT = TypeVar("KeyT", bound=str)
 ItemT = TypeVar("ItemT")
 
 
-class CachedValues(ValuesView[ItemT]):
+class CachedTableValues(ValuesView[ItemT]):
     """A table's values, read once and cached for work that iterates over them repeatedly."""
 
     def __init__(self, items: Sequence[ItemT]) -> None:
@@ -38,7 +38,7 @@ class CachedValues(ValuesView[ItemT]):
         return item in self._items
 
 
-class ChangedTable(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
+class TableWithPendingChanges(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
     """A mapping that overlays changes on a base mapping. A change to None hides the base entry."""
 
     __slots__ = ("at_hand", "below", "changes")
@@ -46,7 +46,7 @@ class ChangedTable(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
     def __init__(self, below: Mapping[KeyT, ItemT]) -> None:
         self.below = below
         self.changes: dict[KeyT, ItemT | None] = {}
-        self.at_hand: CachedValues[ItemT] | None = None
+        self.at_hand: CachedTableValues[ItemT] | None = None
         """A cache of the base values. It is set only during work that makes no changes to the table."""
 
     def __getitem__(self, key: KeyT) -> ItemT:
@@ -80,9 +80,9 @@ class ChangedTable(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
 
     def __iter__(self) -> Iterator[KeyT]:
         """Yield the base keys first, then the added keys."""
-        return self._merged() if self.changes else iter(self.below)
+        return self._iter_merged_keys() if self.changes else iter(self.below)
 
-    def _merged(self) -> Iterator[KeyT]:
+    def _iter_merged_keys(self) -> Iterator[KeyT]:
         changes = self.changes
         for key in self.below:
             if key not in changes or changes[key] is not None:
@@ -98,23 +98,23 @@ class ChangedTable(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
         return size
 
 
-class ChangedView:
+class ViewWithPendingChanges:
     """The implementation of ``PlannerView`` that the control loops read.
 
     ``PendingState`` extends it with the in-flight writes that produce the changes.
     """
 
-    def __init__(self, state: State, slots: Slots | None = None) -> None:
+    def __init__(self, state: StoreState, slots: TaskSlotIndex | None = None) -> None:
         """If the caller passes the slot index ``slots``, it must fill the index before it reads from this view."""
         self.state = state
-        self._slots = Slots() if slots is None else slots
+        self._slots = TaskSlotIndex() if slots is None else slots
         if slots is None:
-            run_to_completion(self._slots.fill(state.tasks))
-        self.nodes = ChangedTable(state.nodes)
-        self.services = ChangedTable(state.services)
-        self.tasks = ChangedTable(state.tasks)
-        self.volumes = ChangedTable(state.volumes)
-        self.local_volumes = ChangedTable(state.local_volumes)
+            run_to_completion(self._slots.index_all_tasks(state.tasks))
+        self.nodes = TableWithPendingChanges(state.nodes)
+        self.services = TableWithPendingChanges(state.services)
+        self.tasks = TableWithPendingChanges(state.tasks)
+        self.volumes = TableWithPendingChanges(state.volumes)
+        self.local_volumes = TableWithPendingChanges(state.local_volumes)
         self.secrets = state.secrets
         self.configs = state.configs
         self.networks = state.networks
@@ -140,30 +140,30 @@ class ChangedView:
 
     def spec(self, service: ServiceId, version: int) -> SpecVersion | None:
         changes = self._changes[Table.SPEC]
-        spec_id = spec_version_id(service, version) if changes else ""
+        spec_id = build_spec_version_id(service, version) if changes else ""
         return cast("SpecVersion | None", changes[spec_id]) if spec_id in changes else self.state.spec(service, version)
 
-    def specs_of(self, service: ServiceId) -> Mapping[int, SpecVersion]:
-        below, changes = self.state.specs_of(service), self._changes[Table.SPEC]
+    def get_spec_versions(self, service: ServiceId) -> Mapping[int, SpecVersion]:
+        below, changes = self.state.get_spec_versions(service), self._changes[Table.SPEC]
         if not changes:
             return below
         specs = {version: spec for version, spec in below.items() if spec.id not in changes}
         changed = (spec for spec in changes.values() if isinstance(spec, SpecVersion) and spec.service_id == service)
         return specs | {spec.version: spec for spec in changed}
 
-    def service_named(self, name: str) -> Service | None:
-        held = self.state.service_named(name)
+    def find_service_by_name(self, name: str) -> Service | None:
+        held = self.state.find_service_by_name(name)
         return None if held is None else self.services.find(held.id)
 
-    def pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
+    def find_pinned_volume(self, key: VolumeKey) -> LocalVolume | None:
         for changed in self.local_volumes.changes.values():
-            if changed is not None and changed.kept and key_of(changed.held) == key:
+            if changed is not None and changed.kept and get_volume_key(changed.held) == key:
                 return changed
-        stored = self.state.pinned_volume(key)
+        stored = self.state.find_pinned_volume(key)
         return None if stored is None or stored.id in self.local_volumes.changes else stored
 
     def tasks_of_service(self, service: ServiceId) -> Mapping[TaskId, Task]:
-        return {task.id: task for slot in self.slots_of(service).values() for task in slot.values()}
+        return {task.id: task for slot in self.get_tasks_by_slot(service).values() for task in slot.values()}
 
     def tasks_of_node(self, node: NodeId) -> Mapping[TaskId, Task]:
         below, changes = self.state.tasks_of_node(node), self.tasks.changes
@@ -183,14 +183,14 @@ class ChangedView:
             found = [changes.get(task_id, task) for task_id, task in zip(ids, found, strict=True)]
         return [task for task in found if task is not None]
 
-    def slots_of(self, service: ServiceId) -> Mapping[SlotKey, Mapping[TaskId, Task]]:
-        return SlotsOf(self._slots.of(service), self.tasks.__getitem__)
+    def get_tasks_by_slot(self, service: ServiceId) -> Mapping[SlotKey, Mapping[TaskId, Task]]:
+        return ServiceSlotsView(self._slots.of(service), self.tasks.__getitem__)
 
-    def slot(self, service: ServiceId, slot: SlotKey) -> Sequence[Task]:
-        return tuple(map(self.tasks.__getitem__, self._slots.ids(service, slot)))
+    def get_slot_tasks(self, service: ServiceId, slot: SlotKey) -> Sequence[Task]:
+        return tuple(map(self.tasks.__getitem__, self._slots.get_task_ids(service, slot)))
 
     def has_multiple_tasks(self, service: ServiceId, slot: SlotKey) -> bool:
-        return len(self._slots.ids(service, slot)) > 1
+        return len(self._slots.get_task_ids(service, slot)) > 1
 
     def port_is_taken(self, port: int, protocol: Protocol) -> bool:
         """Return whether any service publishes this port, in the stored state or in a pending write."""
@@ -206,10 +206,10 @@ class ChangedView:
     def with_cached_tasks(self, work: Slices[None]) -> Slices[None]:
         """Run work that reads all tasks repeatedly, with the tasks cached for its duration."""
         tasks: list[Task] = []
-        for batch in batches(self.state.tasks.values()):
+        for batch in iter_batches(self.state.tasks.values()):
             yield
             tasks += batch
-        self.tasks.at_hand = CachedValues(tasks)
+        self.tasks.at_hand = CachedTableValues(tasks)
         yield from work
         self.tasks.at_hand = None
         while tasks:  # Free the tasks in batches, because freeing them all together would block for too long.
@@ -218,10 +218,13 @@ class ChangedView:
 
     def check(self) -> None:
         """Assert that the indexes are consistent with the tables."""
-        expected = Slots()
-        run_to_completion(expected.fill(self.tasks))
+        expected = TaskSlotIndex()
+        run_to_completion(expected.index_all_tasks(self.tasks))
         for service in {task.service_id for task in self.tasks.values()}:
-            seen, wanted = self.slots_of(service), SlotsOf(expected.of(service), self.tasks.__getitem__)
+            seen, wanted = (
+                self.get_tasks_by_slot(service),
+                ServiceSlotsView(expected.of(service), self.tasks.__getitem__),
+            )
             assert seen.keys() == wanted.keys(), "the slot index is inconsistent"
             assert all(seen[key].keys() == wanted[key].keys() for key in wanted)
             for slot in seen.values():
@@ -231,32 +234,34 @@ class ChangedView:
             expected_ids = {task.id for task in self.tasks.values() if task.node_id == node}
             assert self.tasks_of_node(cast("NodeId", node)).keys() == expected_ids, "the node index is inconsistent"
 
-    def _apply_change(self, table: Table, object_id: str, old: Object | None, new: Object | None) -> Event | None:
+    def _apply_change(
+        self, table: Table, object_id: str, old: Object | None, new: Object | None
+    ) -> ObjectChangeEvent | None:
         """Apply a change to this view and return it as an event."""
         if old is None and new is None:
             return None
         self._changes[table][object_id] = new
-        event = Event(action=action_of(old, new), table=table, old=old, new=new)
+        event = ObjectChangeEvent(action=get_change_action(old, new), table=table, old=old, new=new)
         if table is Table.TASK:
             self._changed_by_node = None
             self._index_task(cast("Task | None", old), cast("Task | None", new))
         return event
 
     def _index_task(self, old: Task | None, new: Task | None) -> None:
-        if old is not None and (new is None or slot_changed(old, new)):
-            self._slots.drop(old)
-        if new is not None and self._slots.put(new) and new.meta.created_at:
+        if old is not None and (new is None or has_slot_changed(old, new)):
+            self._slots.remove_task(old)
+        if new is not None and self._slots.add_task(new) and new.meta.created_at:
             # The task is back because the store rejected its removal. It can be older than the slot's other tasks, so
             # sort again.
-            self._slots.sort_slot(new, self.tasks)
+            self._slots.sort_slot_by_age(new, self.tasks)
 
 
-def slot_changed(old: Task, new: Task) -> bool:
+def has_slot_changed(old: Task, new: Task) -> bool:
     """Return whether a task's slot key changed. A task with slot number 0 is keyed by its node once it is assigned."""
     return old.slot == 0 and old.node_id != new.node_id
 
 
-def action_of(old: Object | None, new: Object | None) -> Action:
+def get_change_action(old: Object | None, new: Object | None) -> Action:
     if old is None:
         return Action.CREATE
     return Action.REMOVE if new is None else Action.UPDATE

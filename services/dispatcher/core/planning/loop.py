@@ -1,10 +1,10 @@
 """The control loop interface: the view of the store that a loop reads, and the plan that it returns.
 
-A loop works like a Kubernetes controller. ``notice`` maps each store change to keys, which are added to the loop's work
+A loop works like a Kubernetes controller. ``on_store_event`` maps each store change to keys, which are added to the loop's work
 queue. ``plan`` processes queued keys and returns steps, which are groups of writes that must be applied atomically.
 
 ``plan`` depends only on the view. A loop may maintain an index, such as of waiting tasks or full nodes, but it builds
-that index from the view in ``load`` and ``notice``. A loop can therefore be restarted at any time with the same result.
+that index from the view in ``load`` and ``on_store_event``. A loop can therefore be restarted at any time with the same result.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from swarmbus.kit.model.objects import Node, Object, Task
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.states import Protocol as PortProtocol
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 SlotKey = int | NodeId
 """Identifies a slot: its number or, for a global service, the ID of its node."""
@@ -28,18 +28,18 @@ Key = str | tuple[str, str] | tuple[str, SlotKey]
 """An item in a loop's work queue. Each loop documents what its keys identify."""
 
 
-def slot_of(task: Task) -> SlotKey:
+def get_slot_key(task: Task) -> SlotKey:
     if task.slot or task.node_id is None:
         return task.slot
     return task.node_id
 
 
-def is_up(node: Node | None) -> bool:
+def is_node_up(node: Node | None) -> bool:
     """Return whether a node exists and isn't down."""
     return node is not None and node.status.state is not NodeState.DOWN
 
 
-def is_usable(node: Node | None) -> bool:
+def can_node_keep_tasks(node: Node | None) -> bool:
     """Return whether a node can keep its tasks: it exists and is neither down nor drained."""
     return (
         node is not None
@@ -48,16 +48,16 @@ def is_usable(node: Node | None) -> bool:
     )
 
 
-class PlannerView(View, Protocol):
+class PlannerView(StoreView, Protocol):
     """The store as it will be after all in-flight writes are applied."""
 
     def get_tasks(self, ids: Sequence[TaskId]) -> list[Task]:
         """Return the tasks with these IDs, skipping those that don't exist."""
 
-    def slots_of(self, service: ServiceId) -> Mapping[SlotKey, Mapping[TaskId, Task]]:
+    def get_tasks_by_slot(self, service: ServiceId) -> Mapping[SlotKey, Mapping[TaskId, Task]]:
         """Tasks of a service by slot, in the order of their creation."""
 
-    def slot(self, service: ServiceId, slot: SlotKey) -> Sequence[Task]:
+    def get_slot_tasks(self, service: ServiceId, slot: SlotKey) -> Sequence[Task]:
         """Tasks of one slot, in the order of their creation."""
 
     def has_multiple_tasks(self, service: ServiceId, slot: SlotKey) -> bool:
@@ -67,7 +67,7 @@ class PlannerView(View, Protocol):
         """Return whether any service publishes this port."""
 
 
-class Step(Value, frozen=True, kw_only=True):
+class AtomicWriteStep(Value, frozen=True, kw_only=True):
     """Writes that must be applied atomically.
 
     If they aren't applied, ``key`` is added to the loop's work queue again.
@@ -78,7 +78,7 @@ class Step(Value, frozen=True, kw_only=True):
     removes: tuple[Object, ...] = ()
 
 
-class TaskWrites(Value, frozen=True, kw_only=True):
+class IndependentTaskWrites(Value, frozen=True, kw_only=True):
     """Task writes that don't need to be applied atomically. If any isn't applied, ``key`` is queued again.
 
     The loop that planned these writes isn't notified of them. It treats them as applied unless they are reverted.
@@ -90,15 +90,15 @@ class TaskWrites(Value, frozen=True, kw_only=True):
     """Whether the writes only assign a node and one shared status object to stored tasks."""
 
 
-class Plan(Value, frozen=True, kw_only=True):
+class ReconcilePlan(Value, frozen=True, kw_only=True):
     """The steps to apply now, and the times to plan again."""
 
-    steps: Sequence[Step | TaskWrites] = ()
+    steps: Sequence[AtomicWriteStep | IndependentTaskWrites] = ()
     wakes: Mapping[Key, float] = {}
     """For each key, the time at which to process it again even if nothing changes."""
 
 
-class Loop(Protocol):
+class ControlLoop(Protocol):
     @property
     def name(self) -> str:
         """The loop's name in logs and benchmarks."""
@@ -113,21 +113,21 @@ class Loop(Protocol):
         If loading can take long, return a generator that yields between batches of work.
         """
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return the keys to process after a store change, which the view already includes.
 
-        Changes to tasks are passed to ``notice_task`` instead.
+        Changes to tasks are passed to ``on_task_change`` instead.
         """
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Plan | Slices[Plan]:
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan | Slices[ReconcilePlan]:
         """Return the plan for these keys. If there can be many keys, return a generator that yields between them.
 
         ``now`` is the leader's wall-clock time in seconds. It never decreases within a leadership term.
         """
 
 
-class TaskLoop(Loop, Protocol):
+class TaskWatchingLoop(ControlLoop, Protocol):
     """A loop that watches tasks, which change far more often than other objects."""
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         """Return the keys that a task change affects. ``task`` is the current task, or its last state if deleted."""

@@ -5,15 +5,15 @@ and the resulting writes are packed into transactions.
 
 The dispatcher and the tests' convergence harness both use this cycle:
 
-1. Call ``absorb`` with the changes that the store applied.
+1. Call ``on_events_applied`` with the changes that the store applied.
 2. Call ``run`` at the time that ``due`` returns.
-3. Propose the returned transactions to the store, and pass each result to ``handle_result``.
+3. Propose the returned transactions to the store, and pass each result to ``handle_proposal_result``.
 
 Invariants:
 
 - A key is planned again if its writes weren't applied, or were blocked by another in-flight write.
 - Work is proportional to the number of changes, never to the size of the cluster.
-- A pass can pause to let other work run. While it is paused, keys can become due, but ``absorb`` and ``handle_result``
+- A pass can pause to let other work run. While it is paused, keys can become due, but ``on_events_applied`` and ``handle_proposal_result``
   aren't called.
 """
 
@@ -25,14 +25,24 @@ from collections.abc import Generator, Iterable, Sequence
 from itertools import islice
 from typing import TypeVar, cast
 
-from swarmbus.dispatcher.core.planning.loop import Key, Loop, Step, TaskLoop, TaskWrites
-from swarmbus.dispatcher.core.planning.pending_state import PendingState, Proposal, Settled
-from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, RejectedWrites, rejection_from_conflict
-from swarmbus.dispatcher.core.planning.slots import Slots
+from swarmbus.dispatcher.core.planning.loop import (
+    AtomicWriteStep,
+    ControlLoop,
+    IndependentTaskWrites,
+    Key,
+    TaskWatchingLoop,
+)
+from swarmbus.dispatcher.core.planning.pending_state import FinishedTransaction, PendingState, TransactionProposal
+from swarmbus.dispatcher.core.planning.rejected_writes import (
+    RejectedWrite,
+    RejectedWriteTracker,
+    rejection_from_conflict,
+)
+from swarmbus.dispatcher.core.planning.slots import TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices, run_to_completion
 from swarmbus.dispatcher.core.planning.transactions import WriteKey
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
 from swarmbus.kit.state.transaction import TxResult
 
@@ -60,28 +70,28 @@ Tag = tuple[int, Key]
 """Identifies the origin of a write: the index of the loop that planned it, and the key that the loop was processing."""
 
 
-class Planning:
+class ControlLoopRunner:
     """The control loops of one leadership term, and the state that they plan on."""
 
-    def __init__(self, state: State, loops: Sequence[Loop]) -> None:
-        self._slots = Slots()
+    def __init__(self, state: StoreState, loops: Sequence[ControlLoop]) -> None:
+        self._slots = TaskSlotIndex()
         self.pending = PendingState(state, self._slots)
         self._loops = tuple(loops)
-        self._watchers: dict[Table, list[tuple[int, Loop]]] = {table: [] for table in TYPES}
-        self._task_watchers: list[tuple[int, TaskLoop]] = []
+        self._watchers: dict[Table, list[tuple[int, ControlLoop]]] = {table: [] for table in TYPES}
+        self._task_watchers: list[tuple[int, TaskWatchingLoop]] = []
         for index, loop in enumerate(self._loops):
             for table in sorted(loop.tables - {Table.TASK}):
                 self._watchers[table].append((index, loop))
             if Table.TASK in loop.tables:
                 self._task_watchers.append((index, cast("TaskLoop", loop)))
-        self._due = [DueKeys() for _ in self._loops]
+        self._due = [LoopWorkQueue() for _ in self._loops]
         self._wakes: list[tuple[float, int, int, Key]] = []
         self._wake_at: dict[Tag, float] = {}
         self._wake_count = 0
         self._held: dict[WriteKey, dict[Tag, None]] = {}
         self._backing_off: dict[Tag, None] = {}
         """The keys whose write is persistently rejected. They are retried only when their backoff expires."""
-        self.rejections = RejectedWrites()
+        self.rejections = RejectedWriteTracker()
         self._not_before = 0.0
         """The earliest time of the next pass.
 
@@ -90,10 +100,10 @@ class Planning:
 
     def load(self) -> Slices[None]:
         """Load the current state into all loops. Call this first, and don't change the state until it finishes."""
-        yield from self.pending.with_cached_tasks(self._load())
+        yield from self.pending.with_cached_tasks(self._load_all_loops())
 
-    def _load(self) -> Slices[None]:
-        yield from self._slots.fill(self.pending.tasks)
+    def _load_all_loops(self) -> Slices[None]:
+        yield from self._slots.index_all_tasks(self.pending.tasks)
         for index, loop in enumerate(self._loops):
             yield
             keys = loop.load(self.pending)
@@ -110,34 +120,34 @@ class Planning:
 
     # -- inputs
 
-    def absorb(self, events: Sequence[Event], now: float) -> None:
+    def on_events_applied(self, events: Sequence[ObjectChangeEvent], now: float) -> None:
         """Process changes that the base state has just applied."""
-        new_events, settled = self.pending.absorbed(events)
-        self._notify(new_events)
-        self._settle(settled, now)
+        new_events, settled = self.pending.on_events_applied(events)
+        self._notify_loops(new_events)
+        self._handle_finished_proposals(settled, now)
 
-    def handle_result(self, number: int, result: TxResult, now: float) -> None:
+    def handle_proposal_result(self, number: int, result: TxResult, now: float) -> None:
         """Process the store's result for a proposal."""
-        self._settle(self.pending.handle_result(number, result), now)
+        self._handle_finished_proposals(self.pending.handle_proposal_result(number, result), now)
 
-    def mark_due(self, loop: Loop, keys: Iterable[Key]) -> None:
+    def enqueue_keys(self, loop: ControlLoop, keys: Iterable[Key]) -> None:
         """Mark a loop's keys as due, for input that didn't come through the store."""
         self._due[self._loops.index(loop)].soon.update(dict.fromkeys(keys))
 
     # -- outputs
 
-    def due(self) -> float | None:
+    def next_pass_time(self) -> float | None:
         """Return the time of the next pass on the leader's clock: 0 for immediately, or None to wait for a change."""
-        if self.pending.proposals > PROPOSALS_MAX or self.pending.is_behind:
+        if self.pending.in_flight_count > PROPOSALS_MAX or self.pending.is_behind_store:
             return None
         if any(self._due):
             return self._not_before
-        self._drop_stale_wakes()
+        self._drop_stale_wakeups()
         return self._wakes[0][0] if self._wakes else None
 
-    def run(self, now: float) -> Slices[list[Proposal]]:
+    def run(self, now: float) -> Slices[list[TransactionProposal]]:
         """Run each loop in order on its due keys, and return the resulting transactions."""
-        self._wake(now)
+        self._fire_due_wakeups(now)
         for index, loop in enumerate(self._loops):
             due = self._due[index]
             if not due:
@@ -151,22 +161,22 @@ class Planning:
                 plan = yield from plan
             for step in plan.steps:
                 yield
-                if isinstance(step, TaskWrites):
-                    yield from self._put_tasks(index, step)
+                if isinstance(step, IndependentTaskWrites):
+                    yield from self._stage_task_writes(index, step)
                 else:
-                    self._put(index, step)
+                    self._stage_step(index, step)
             for key, at in plan.wakes.items():
-                self._wake_later((index, key), at)
+                self._schedule_wakeup((index, key), at)
             if has_more:
                 break  # End the pass here, because later loops depend on this loop's remaining decisions.
-        return (yield from self.pending.pack())
+        return (yield from self.pending.pack_into_transactions())
 
-    def cause(self, proposal: Proposal) -> str:
+    def describe_contributing_loops(self, proposal: TransactionProposal) -> str:
         """Return the names of the loops that contributed to a transaction, in order."""
         indexes = {cast("Tag", tag)[0] for tag in proposal.tags}
         return ", ".join(self._loops[index].name for index in sorted(indexes))
 
-    def record_delay(self, proposal: Proposal, reason: str, now: float) -> None:
+    def record_proposal_delay(self, proposal: TransactionProposal, reason: str, now: float) -> None:
         """Record that a transaction has been waiting for store capacity for a long time, so that ``why`` can report it."""
         self.rejections.record(
             (key for _, key in cast("Sequence[Tag]", proposal.tags)), RejectedWrite(message=reason), now
@@ -174,59 +184,59 @@ class Planning:
 
     # -- internals
 
-    def _put(self, index: int, step: Step) -> None:
+    def _stage_step(self, index: int, step: AtomicWriteStep) -> None:
         held = self.pending.held(step)
         if held is not None:
             self._held.setdefault(held, {})[(index, step.key)] = None
             return
-        self._notify(self.pending.add(step, (index, step.key)))
+        self._notify_loops(self.pending.add(step, (index, step.key)))
 
-    def _put_tasks(self, index: int, writes: TaskWrites) -> Slices[None]:
+    def _stage_task_writes(self, index: int, writes: IndependentTaskWrites) -> Slices[None]:
         tag = (index, writes.key)
         others = [watcher for watcher in self._task_watchers if watcher[0] != index]
-        events, held = self.pending.add_tasks(writes, tag, emit_events=bool(others))
+        events, held = self.pending.add_task_writes(writes, tag, emit_events=bool(others))
         for write_key in held:
             self._held.setdefault(write_key, {})[tag] = None
         for event in events:
             yield
-            self._notify_of_task(event, others)
+            self._notify_task_watchers(event, others)
 
-    def _notify(self, events: Iterable[Event]) -> None:
+    def _notify_loops(self, events: Iterable[ObjectChangeEvent]) -> None:
         for event in events:
             if event.table is Table.TASK:
-                self._notify_of_task(event, self._task_watchers)
+                self._notify_task_watchers(event, self._task_watchers)
                 continue
             for index, loop in self._watchers[event.table]:
-                self._due[index].add(loop.notice(self.pending, event))
+                self._due[index].add(loop.on_store_event(self.pending, event))
 
-    def _notify_of_task(self, event: Event, watchers: Iterable[tuple[int, TaskLoop]]) -> None:
+    def _notify_task_watchers(self, event: ObjectChangeEvent, watchers: Iterable[tuple[int, TaskWatchingLoop]]) -> None:
         view, old, new = self.pending, cast("Task | None", event.old), cast("Task | None", event.new)
         task = cast("Task", old if new is None else new)
         for index, loop in watchers:
-            for key in loop.notice_task(view, task, old, new):
+            for key in loop.on_task_change(view, task, old, new):
                 self._due[index].soon[key] = None
 
-    def _settle(self, settled: Iterable[Settled], now: float) -> None:
+    def _handle_finished_proposals(self, settled: Iterable[FinishedTransaction], now: float) -> None:
         for proposal in settled:
             if proposal.applied:
-                self._notify(proposal.events)
+                self._notify_loops(proposal.events)
                 self.rejections.clear(key for _, key in cast("Sequence[Tag]", proposal.tags))
             else:
-                self._revert(proposal, now)
+                self._revert_rejected_proposal(proposal, now)
             if self._held:
                 for write_key in proposal.freed:
                     for index, key in self._held.pop(write_key, ()):
                         self._due[index].soon[key] = None
 
-    def _revert(self, proposal: Settled, now: float) -> None:
+    def _revert_rejected_proposal(self, proposal: FinishedTransaction, now: float) -> None:
         """Notify the loops of the reverted changes, and back off the keys of the rejected transaction."""
         tags = cast("Sequence[Tag]", proposal.tags)
         resting = [(self._due[index].soon, key) for index, key in tags if key not in self._due[index].soon]
-        self._notify(proposal.events)
+        self._notify_loops(proposal.events)
         for soon, key in resting:
             soon.pop(key, None)
         for tag in tags:
-            self._wake_later(tag, now + (PERSISTENT_REJECTION_RETRY_S if tag in proposal.stuck else RETRY_S))
+            self._schedule_wakeup(tag, now + (PERSISTENT_REJECTION_RETRY_S if tag in proposal.stuck else RETRY_S))
         if proposal.stuck:
             stuck = cast("Sequence[Tag]", proposal.stuck)
             self._backing_off.update(dict.fromkeys(stuck))
@@ -234,7 +244,7 @@ class Planning:
                 self.rejections.record((key for _, key in stuck), rejection_from_conflict(proposal.rejection), now)
             self._not_before = now + RETRY_S
 
-    def _wake_later(self, tag: Tag, at: float) -> None:
+    def _schedule_wakeup(self, tag: Tag, at: float) -> None:
         earlier = self._wake_at.get(tag)
         if earlier is not None and earlier <= at:
             return
@@ -242,7 +252,7 @@ class Planning:
         self._wake_count += 1
         heapq.heappush(self._wakes, (at, self._wake_count, *tag))
 
-    def _wake(self, now: float) -> None:
+    def _fire_due_wakeups(self, now: float) -> None:
         while self._wakes and self._wakes[0][0] <= now:
             at, _, index, key = heapq.heappop(self._wakes)
             if self._wake_at.get((index, key)) == at:
@@ -250,19 +260,19 @@ class Planning:
                 self._backing_off.pop((index, key), None)
                 self._due[index].soon[key] = None
 
-    def _drop_stale_wakes(self) -> None:
+    def _drop_stale_wakeups(self) -> None:
         while self._wakes and self._wake_at.get((self._wakes[0][2], self._wakes[0][3])) != self._wakes[0][0]:
             heapq.heappop(self._wakes)
 
 
-def load_planning(state: State, loops: Sequence[Loop]) -> Planning:
-    """Return a ``Planning`` with all loops loaded synchronously, for callers that can block."""
-    planning = Planning(state, loops)
+def load_control_loop_runner(state: StoreState, loops: Sequence[ControlLoop]) -> ControlLoopRunner:
+    """Return a ``ControlLoopRunner`` with all loops loaded synchronously, for callers that can block."""
+    planning = ControlLoopRunner(state, loops)
     run_to_completion(planning.load())
     return planning
 
 
-class DueKeys:
+class LoopWorkQueue:
     """One loop's work queue: the keys that it still has to plan.
 
     Large bursts of keys wait in separate lists, and are processed only when few other keys are due. Examples are the

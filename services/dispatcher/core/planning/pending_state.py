@@ -2,13 +2,13 @@
 
 The control loops read and write this state, and each loop sees the writes of the loops before it. For example, when a
 service is scaled up, the ``replicated`` loop creates a task, ``allocate`` gives it an address, and ``schedule`` assigns
-it to a node. ``pack`` merges these three changes into one write and adds it to a transaction.
+it to a node. ``pack_into_transactions`` merges these three changes into one write and adds it to a transaction.
 
 The task then has a write in flight. No loop can write it again yet, because a second write would be based on a version
 that may never exist. There are two outcomes:
 
-- The store applies the write, and ``absorbed`` finds it in the base state, which is the local replica of the store.
-- The store rejects the write, ``handle_result`` reverts it in this state, and the loop plans again.
+- The store applies the write, and ``on_events_applied`` finds it in the base state, which is the local replica of the store.
+- The store rejects the write, ``handle_proposal_result`` reverts it in this state, and the loop plans again.
 
 Invariants:
 
@@ -24,22 +24,22 @@ from typing import cast
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.planning.changed_view import ChangedView, action_of
-from swarmbus.dispatcher.core.planning.loop import Step, TaskWrites
-from swarmbus.dispatcher.core.planning.slots import Slots
+from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges, get_change_action
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, IndependentTaskWrites
+from swarmbus.dispatcher.core.planning.slots import TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.planning.transactions import (
+    AtomicWriteGroup,
     TransactionBuilder,
     Write,
-    WriteGroup,
     WriteKey,
-    bytes_of,
-    placed_bytes,
-    write_of,
+    build_write_if_changed,
+    estimate_assignment_bytes,
+    estimate_write_bytes,
 )
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import LocalVolume, Object, Task
-from swarmbus.kit.state.state import Event, State
+from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, TYPES, Table, with_meta
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Action, ConflictReason, Op, TxConflict, TxResult
 
@@ -53,10 +53,10 @@ _PERSISTENT_REASONS = frozenset({ConflictReason.TOO_NEW, ConflictReason.TOO_LARG
 _CONFLICTS_MAX = 64
 """The number of recent conflicts to remember, to detect one that repeats."""
 _GROUP_TASKS_MAX = 64
-"""The maximum number of independent task writes in one ``WriteGroup``."""
+"""The maximum number of independent task writes in one ``AtomicWriteGroup``."""
 
 
-class Proposal(Struct, frozen=True, kw_only=True):
+class TransactionProposal(Struct, frozen=True, kw_only=True):
     """A transaction to propose. ``number`` identifies it when its result arrives."""
 
     number: int
@@ -65,10 +65,10 @@ class Proposal(Struct, frozen=True, kw_only=True):
     """The loop and key that produced each of its writes (see ``Tag`` in ``passes.py``)."""
 
 
-class _InFlight(Struct):
+class _InFlightTransaction(Struct):
     """The state of an in-flight transaction."""
 
-    groups: list[WriteGroup]
+    groups: list[AtomicWriteGroup]
     missing: int
     decided_at: int | None = None
     """The store version at which the transaction was committed or rejected, or None while the result is unknown."""
@@ -82,11 +82,11 @@ class _InFlight(Struct):
         return [write_key for group in self.groups for write_key in group.write_keys]
 
     @property
-    def tags(self) -> list[object]:
+    def origin_tags(self) -> list[object]:
         return [tag for group in self.groups for tag in group.tags]
 
 
-class Settled(Struct, frozen=True, kw_only=True):
+class FinishedTransaction(Struct, frozen=True, kw_only=True):
     """A finished transaction: whether it was applied, and the tags (loop and key) that produced its writes."""
 
     tags: Sequence[object]
@@ -96,61 +96,61 @@ class Settled(Struct, frozen=True, kw_only=True):
     rejection: TxConflict | None = None
     """The reason that the store rejected the transaction."""
     freed: Sequence[WriteKey] = ()
-    events: Sequence[Event] = ()
+    events: Sequence[ObjectChangeEvent] = ()
     """The resulting changes to the pending state, because the writes were rejected or later overwritten."""
 
 
-class PendingState(ChangedView):
+class PendingState(ViewWithPendingChanges):
     """The store's state, overlaid with the writes that it hasn't applied yet."""
 
-    def __init__(self, state: State, slots: Slots | None = None) -> None:
+    def __init__(self, state: StoreState, slots: TaskSlotIndex | None = None) -> None:
         """If the caller passes the slot index ``slots``, it must fill the index before it reads from this state."""
         super().__init__(state, slots)
-        self._written: dict[Table, dict[str, WriteGroup]] = {table: {} for table in TYPES}
+        self._written: dict[Table, dict[str, AtomicWriteGroup]] = {table: {} for table in TYPES}
         """The write group of each object with a planned or in-flight write. The new values are in ``_changes``."""
-        self._fresh: dict[int, WriteGroup] = {}
-        self._in_flight: dict[int, _InFlight] = {}
+        self._fresh: dict[int, AtomicWriteGroup] = {}
+        self._in_flight: dict[int, _InFlightTransaction] = {}
         self._last_number = 0
         self._conflicts: deque[TxConflict] = deque(maxlen=_CONFLICTS_MAX)
 
     # -- writing
 
     @property
-    def proposals(self) -> int:
+    def in_flight_count(self) -> int:
         return len(self._in_flight)
 
     @property
-    def is_behind(self) -> bool:
+    def is_behind_store(self) -> bool:
         """Whether the store has committed or rejected a transaction at a version that the base state hasn't reached
         yet.
         """
         return any(transaction.decided_at is not None for transaction in self._in_flight.values())
 
-    def held(self, step: Step) -> WriteKey | None:
+    def held(self, step: AtomicWriteStep) -> WriteKey | None:
         """Return one of the step's objects that has a write in flight, or None."""
-        for write_key in _write_keys(step):
-            group = self._group_of(write_key)
+        for write_key in _get_step_write_keys(step):
+            group = self._find_write_group(write_key)
             if group is not None and group.proposal:
                 return write_key
         return None
 
-    def add(self, step: Step, tag: object) -> list[Event]:
+    def add(self, step: AtomicWriteStep, tag: object) -> list[ObjectChangeEvent]:
         """Add a step's writes and return the changes. None of its objects can have a write in flight."""
-        write_keys = _write_keys(step)
-        group = self._group_for(write_keys, tag)
+        write_keys = _get_step_write_keys(step)
+        group = self._get_or_create_write_group(write_keys, tag)
         objects: tuple[Object | None, ...] = step.puts
         if step.removes:
             objects = (*step.puts, *(None for _ in step.removes))
-        events: list[Event] = []
+        events: list[ObjectChangeEvent] = []
         for write_key, obj in zip(write_keys, objects, strict=True):
-            event = self._write(group, write_key, obj)
+            event = self._stage_write(group, write_key, obj)
             if event is not None:
                 events.append(event)
         return events
 
-    def add_tasks(
-        self, writes: TaskWrites, tag: object, *, emit_events: bool = True
-    ) -> tuple[list[Event], list[WriteKey]]:
+    def add_task_writes(
+        self, writes: IndependentTaskWrites, tag: object, *, emit_events: bool = True
+    ) -> tuple[list[ObjectChangeEvent], list[WriteKey]]:
         """Add independent task writes.
 
         Return the changes, if ``emit_events`` is set, and the tasks that were skipped because they have a write in flight.
@@ -164,7 +164,7 @@ class PendingState(ChangedView):
             ids = [task.id for task in puts if not self._join_existing_group((table, task.id), tag)]
         for first in range(0, len(ids), _GROUP_TASKS_MAX):
             id_batch = ids[first : first + _GROUP_TASKS_MAX]
-            group = WriteGroup([(table, each) for each in id_batch], [tag], is_placing=writes.is_placing)
+            group = AtomicWriteGroup([(table, each) for each in id_batch], [tag], is_placing=writes.is_placing)
             self._fresh[id(group)] = group
             written.update(dict.fromkeys(id_batch, group))
         before = (
@@ -174,54 +174,56 @@ class PendingState(ChangedView):
         self._changed_by_node = None
         for old, new in zip(before, puts, strict=bool(before)):
             self._index_task(old, new)
-        return [_task_event(old, new) for old, new in zip(before, puts, strict=False)] if emit_events else [], list(
-            held.values()
-        )
+        return [
+            _build_task_event(old, new) for old, new in zip(before, puts, strict=False)
+        ] if emit_events else [], list(held.values())
 
     def _join_existing_group(self, write_key: WriteKey, tag: object) -> bool:
         """Merge a write into the object's existing write group. Return False if it has none."""
-        group = self._group_of(write_key)
+        group = self._find_write_group(write_key)
         if group is not None:
             group.is_placing = False
             group.tags.append(tag)
         return group is not None
 
-    def _group_of(self, write_key: WriteKey) -> WriteGroup | None:
+    def _find_write_group(self, write_key: WriteKey) -> AtomicWriteGroup | None:
         """Return an object's write group, or None if it has no planned or in-flight write."""
         return self._written[write_key[0]].get(write_key[1])
 
-    def pack(self) -> Slices[list[Proposal]]:
+    def pack_into_transactions(self) -> Slices[list[TransactionProposal]]:
         """Pack all writes added since the last call into transactions of limited size."""
-        proposals: list[Proposal] = []
+        proposals: list[TransactionProposal] = []
         builder = TransactionBuilder()
         for group in self._fresh.values():
             yield
-            writes = [] if group.is_placing else self._writes_of(group)
+            writes = [] if group.is_placing else self._collect_group_writes(group)
             count = len(group.write_keys)
-            size = placed_bytes(count) if group.is_placing else sum(map(bytes_of, writes))
+            size = estimate_assignment_bytes(count) if group.is_placing else sum(map(estimate_write_bytes, writes))
             if builder.writes and (builder.writes + count > _WRITES_MAX or builder.size + size > BYTES_MAX):
-                proposals.append(self._propose(builder))
+                proposals.append(self._create_proposal(builder))
                 builder = TransactionBuilder()
             if group.is_placing:
                 ids = cast("list[TaskId]", [task_id for _, task_id in group.write_keys])
                 changes = cast("Mapping[TaskId, Task]", self.tasks.changes)
-                builder.add_placed(
+                builder.add_task_assignments(
                     group, cast("list[Task]", self.state.tasks.get_many(ids)), [changes[task_id] for task_id in ids]
                 )
             elif writes:
                 builder.add(group, writes, size)
         if builder.writes:
-            proposals.append(self._propose(builder))
+            proposals.append(self._create_proposal(builder))
         self._fresh = {}
         return proposals
 
-    def absorbed(self, events: Sequence[Event]) -> tuple[list[Event], list[Settled]]:
+    def on_events_applied(
+        self, events: Sequence[ObjectChangeEvent]
+    ) -> tuple[list[ObjectChangeEvent], list[FinishedTransaction]]:
         """Process changes that the store applied.
 
         Returns the events that didn't come from this state's own writes, and the transactions that have finished.
         """
-        new_events: list[Event] = []
-        settled: list[Settled] = []
+        new_events: list[ObjectChangeEvent] = []
+        settled: list[FinishedTransaction] = []
         applied_proposals: list[int] = []
         for event in events:
             table, new = event.table, event.new
@@ -231,37 +233,37 @@ class PendingState(ChangedView):
                 new_events.append(event)
                 if table is Table.TASK:
                     self._index_task(cast("Task | None", event.old), cast("Task | None", new))
-            elif group.proposal and _is_applied(group, self._changes[table].get(object_id), new):
-                self._drop_pending(table, object_id)
+            elif group.proposal and _matches_in_flight_write(group, self._changes[table].get(object_id), new):
+                self._drop_pending_write(table, object_id)
                 applied_proposals.append(group.proposal)
         for number, count in Counter(applied_proposals).items():
-            self._count_applied(number, count, settled)
+            self._record_applied_writes(number, count, settled)
         for number, transaction in list(self._in_flight.items()):
             if transaction.decided_at is not None and self.state.version >= transaction.decided_at:
-                settled.append(self._clear(number, transaction))
+                settled.append(self._clear_transaction(number, transaction))
         if not self._written[Table.TASK]:
             # Clear the empty dicts to release the memory that a large burst of writes allocated.
             self._written[Table.TASK].clear()
             self.tasks.changes.clear()
         return new_events, settled
 
-    def handle_result(self, number: int, result: TxResult) -> list[Settled]:
+    def handle_proposal_result(self, number: int, result: TxResult) -> list[FinishedTransaction]:
         """Process the store's result for a transaction. The transaction finishes when the base state reflects it."""
         transaction = self._in_flight.get(number)
         if transaction is None:
             return []
         transaction.decided_at, transaction.applied = result.version, result.conflict is None
         transaction.rejection = result.conflict
-        if result.conflict is not None and self._is_persistent(result.conflict):
-            rejected_group = self._group_of((result.conflict.table, result.conflict.id))
+        if result.conflict is not None and self._record_and_check_conflict(result.conflict):
+            rejected_group = self._find_write_group((result.conflict.table, result.conflict.id))
             transaction.stuck = () if rejected_group is None else rejected_group.tags
         if self.state.version >= result.version:
-            return [self._clear(number, transaction)]
+            return [self._clear_transaction(number, transaction)]
         return []
 
     # -- internals
 
-    def _is_persistent(self, conflict: TxConflict) -> bool:
+    def _record_and_check_conflict(self, conflict: TxConflict) -> bool:
         """Record a conflict, and return whether a retry would hit it again.
 
         If the same conflict occurs twice, it isn't a race, because the loop has seen the stored state and still plans
@@ -272,33 +274,35 @@ class PendingState(ChangedView):
         self._conflicts.append(conflict)
         return False
 
-    def _group_for(self, write_keys: Sequence[WriteKey], tag: object) -> WriteGroup:
+    def _get_or_create_write_group(self, write_keys: Sequence[WriteKey], tag: object) -> AtomicWriteGroup:
         """Return the write group for a step: that of earlier steps with the same objects, or a new one."""
-        found: WriteGroup | None = None
+        found: AtomicWriteGroup | None = None
         for write_key in write_keys:
-            group = self._group_of(write_key)
+            group = self._find_write_group(write_key)
             if group is None or group is found:
                 continue
             assert not group.proposal, f"{write_key[0]} {write_key[1]} has a write in flight"
             if found is None:
                 found = group
             else:
-                self._merge(found, group)
+                self._merge_write_groups(found, group)
         if found is None:
-            found = WriteGroup([], [])
+            found = AtomicWriteGroup([], [])
             self._fresh[id(found)] = found
         found.tags.append(tag)
         found.is_placing = False
         return found
 
-    def _merge(self, into: WriteGroup, other: WriteGroup) -> None:
+    def _merge_write_groups(self, into: AtomicWriteGroup, other: AtomicWriteGroup) -> None:
         for table, object_id in other.write_keys:
             self._written[table][object_id] = into
         into.write_keys += other.write_keys
         into.tags += other.tags
         del self._fresh[id(other)]
 
-    def _write(self, group: WriteGroup, write_key: WriteKey, obj: Object | None) -> Event | None:
+    def _stage_write(
+        self, group: AtomicWriteGroup, write_key: WriteKey, obj: Object | None
+    ) -> ObjectChangeEvent | None:
         table, object_id = write_key
         if object_id in self._written[table]:
             visible = self._changes[table].get(object_id)
@@ -308,12 +312,12 @@ class PendingState(ChangedView):
             group.write_keys.append(write_key)
         return self._apply_change(table, object_id, visible, obj)
 
-    def _drop_pending(self, table: Table, object_id: str) -> None:
+    def _drop_pending_write(self, table: Table, object_id: str) -> None:
         del self._written[table][object_id]
         self._changes[table].pop(object_id, None)
         self._changed_by_node = None
 
-    def _count_applied(self, number: int, writes: int, settled: list[Settled]) -> None:
+    def _record_applied_writes(self, number: int, writes: int, settled: list[FinishedTransaction]) -> None:
         """Record that the base state has applied some of a transaction's writes."""
         transaction = self._in_flight.get(number)
         if transaction is None:
@@ -321,30 +325,34 @@ class PendingState(ChangedView):
         transaction.missing -= writes
         if transaction.missing == 0:
             del self._in_flight[number]
-            settled.append(Settled(tags=transaction.tags, applied=True, freed=transaction.write_keys))
+            settled.append(
+                FinishedTransaction(tags=transaction.origin_tags, applied=True, freed=transaction.write_keys)
+            )
 
-    def _clear(self, number: int, transaction: _InFlight) -> Settled:
+    def _clear_transaction(self, number: int, transaction: _InFlightTransaction) -> FinishedTransaction:
         """Drop a transaction's pending writes, so that reads return the stored objects again.
 
         This is needed when the store rejected the transaction, or when the replica resynchronized and skipped its
         events.
         """
         del self._in_flight[number]
-        events: list[Event] = []
+        events: list[ObjectChangeEvent] = []
         for write_key in transaction.write_keys:
-            group = self._group_of(write_key)
+            group = self._find_write_group(write_key)
             if group is None or group.proposal != number:
                 continue
             visible, current = self._changes[write_key[0]].get(write_key[1]), self.state.get(*write_key)
-            self._drop_pending(*write_key)
+            self._drop_pending_write(*write_key)
             if _equal_ignoring_meta(visible, current):
                 continue
-            event = Event(action=action_of(visible, current), table=write_key[0], old=visible, new=current)
+            event = ObjectChangeEvent(
+                action=get_change_action(visible, current), table=write_key[0], old=visible, new=current
+            )
             if write_key[0] is Table.TASK:
                 self._index_task(cast("Task | None", visible), cast("Task | None", current))
             events.append(event)
-        return Settled(
-            tags=transaction.tags,
+        return FinishedTransaction(
+            tags=transaction.origin_tags,
             applied=transaction.applied,
             stuck=transaction.stuck,
             rejection=transaction.rejection,
@@ -352,22 +360,24 @@ class PendingState(ChangedView):
             events=events,
         )
 
-    def _propose(self, builder: TransactionBuilder) -> Proposal:
+    def _create_proposal(self, builder: TransactionBuilder) -> TransactionProposal:
         self._last_number += 1
         for group in builder.groups:
             group.proposal = self._last_number
-        self._in_flight[self._last_number] = transaction = _InFlight(builder.groups, missing=builder.writes)
-        return Proposal(number=self._last_number, ops=builder.ops(), tags=transaction.tags)
+        self._in_flight[self._last_number] = transaction = _InFlightTransaction(builder.groups, missing=builder.writes)
+        return TransactionProposal(
+            number=self._last_number, ops=builder.build_operations(), tags=transaction.origin_tags
+        )
 
-    def _writes_of(self, group: WriteGroup) -> list[Write]:
+    def _collect_group_writes(self, group: AtomicWriteGroup) -> list[Write]:
         """Return a group's writes. Objects whose changes cancel out are removed from the group."""
         writes: list[Write] = []
         for write_key in sorted(group.write_keys, key=self._can_be_written_later):
-            write = write_of(self.state.get(*write_key), self._changes[write_key[0]].get(write_key[1]))
+            write = build_write_if_changed(self.state.get(*write_key), self._changes[write_key[0]].get(write_key[1]))
             if write is not None:
                 writes.append(write)
                 continue
-            self._drop_pending(*write_key)
+            self._drop_pending_write(*write_key)
             group.write_keys.remove(write_key)
         assert len(writes) <= OPS_MAX, "a step is larger than a transaction"
         return writes
@@ -385,7 +395,7 @@ class PendingState(ChangedView):
         return isinstance(volume, LocalVolume) and volume.kept
 
 
-def _write_keys(step: Step) -> list[WriteKey]:
+def _get_step_write_keys(step: AtomicWriteStep) -> list[WriteKey]:
     """Return the keys of the objects that a step writes: first its puts, then its removals."""
     write_keys: list[WriteKey] = [(TABLE_OF[type(obj)], obj.id) for obj in step.puts]
     if step.removes:
@@ -393,11 +403,11 @@ def _write_keys(step: Step) -> list[WriteKey]:
     return write_keys
 
 
-def _task_event(old: Task | None, new: Task) -> Event:
-    return Event(action=Action.CREATE if old is None else Action.UPDATE, table=Table.TASK, old=old, new=new)
+def _build_task_event(old: Task | None, new: Task) -> ObjectChangeEvent:
+    return ObjectChangeEvent(action=Action.CREATE if old is None else Action.UPDATE, table=Table.TASK, old=old, new=new)
 
 
-def _is_applied(group: WriteGroup, obj: Object | None, stored: Object | None) -> bool:
+def _matches_in_flight_write(group: AtomicWriteGroup, obj: Object | None, stored: Object | None) -> bool:
     """Return whether a stored change is the in-flight write that sets the object to ``obj``."""
     if group.is_placing and isinstance(obj, Task) and isinstance(stored, Task):
         # Comparing these two fields is enough, because the store applies an assignment completely or not at all.

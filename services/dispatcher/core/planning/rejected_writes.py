@@ -41,7 +41,7 @@ def rejection_from_conflict(conflict: TxConflict) -> RejectedWrite:
     return RejectedWrite(message=conflict.message, table=conflict.table, id=conflict.id, is_too_large=is_too_large)
 
 
-class RejectedWrites:
+class RejectedWriteTracker:
     """The rejected writes, indexed by the work queue key that produced them."""
 
     def __init__(self) -> None:

@@ -14,8 +14,8 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import cast
 
-from swarmbus.dispatcher.core.planning.loop import SlotKey, slot_of
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
+from swarmbus.dispatcher.core.planning.loop import SlotKey, get_slot_key
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
 
@@ -35,38 +35,38 @@ _NO_SPANS: Spans = MappingProxyType({})
 _age = attrgetter("meta.created_at", "id")
 
 
-def span_of(slot: SlotKey) -> int:
+def get_slot_shard(slot: SlotKey) -> int:
     """Return the number of a slot's span. The slots of a global service, which are node IDs, share one span."""
     return slot // SLOTS_PER_SPAN if isinstance(slot, int) else 0
 
 
-class Slots:
+class TaskSlotIndex:
     """The IDs of all tasks, by service and slot."""
 
     def __init__(self) -> None:
         self._services: dict[ServiceId, dict[int, dict[SlotKey, SlotEntry]]] = {}
 
-    def fill(self, tasks: Mapping[TaskId, Task]) -> Slices[None]:
+    def index_all_tasks(self, tasks: Mapping[TaskId, Task]) -> Slices[None]:
         """Index all tasks, oldest first within each slot."""
         self._services.clear()
         crowded: dict[tuple[ServiceId, SlotKey], None] = {}
-        for batch in batches(tasks.values()):
+        for batch in iter_batches(tasks.values()):
             yield
             for task in batch:
-                if self.put(task):
-                    crowded[task.service_id, slot_of(task)] = None
+                if self.add_task(task):
+                    crowded[task.service_id, get_slot_key(task)] = None
         for service, key in crowded:
             yield
-            self._services[service][span_of(key)][key] = tuple(
-                sorted(self.ids(service, key), key=lambda each: _age(tasks[each]))
+            self._services[service][get_slot_shard(key)][key] = tuple(
+                sorted(self.get_task_ids(service, key), key=lambda each: _age(tasks[each]))
             )
 
-    def put(self, task: Task) -> bool:
+    def add_task(self, task: Task) -> bool:
         """Add a task unless it is already indexed. Return True if it was added to a slot that already had a task."""
         key: SlotKey = task.slot
         number = task.slot // SLOTS_PER_SPAN
         if not key:
-            key = slot_of(task)
+            key = get_slot_key(task)
         spans = self._services.get(task.service_id)
         if spans is None:
             spans = self._services[task.service_id] = {}
@@ -82,19 +82,19 @@ class Slots:
         slots[key] = (*ids, task.id)
         return True
 
-    def sort_slot(self, task: Task, tasks: Mapping[TaskId, Task]) -> None:
+    def sort_slot_by_age(self, task: Task, tasks: Mapping[TaskId, Task]) -> None:
         """Sort the given task's slot by age. Tasks that aren't stored yet count as the newest."""
-        key, service = slot_of(task), task.service_id
-        ids = sorted(self.ids(service, key), key=lambda each: tasks[each].meta.created_at or inf)
-        self._services[service][span_of(key)][key] = tuple(ids)
+        key, service = get_slot_key(task), task.service_id
+        ids = sorted(self.get_task_ids(service, key), key=lambda each: tasks[each].meta.created_at or inf)
+        self._services[service][get_slot_shard(key)][key] = tuple(ids)
 
-    def drop(self, task: Task) -> None:
-        key, service = slot_of(task), task.service_id
-        held = self.ids(service, key)
+    def remove_task(self, task: Task) -> None:
+        key, service = get_slot_key(task), task.service_id
+        held = self.get_task_ids(service, key)
         left = tuple(each for each in held if each != task.id)
         if not held or left == held:
             return
-        spans, number = self._services[service], span_of(key)
+        spans, number = self._services[service], get_slot_shard(key)
         if left:
             spans[number][key] = left if len(left) > 1 else left[0]
             return
@@ -104,15 +104,15 @@ class Slots:
         if not spans:
             del self._services[service]
 
-    def ids(self, service: ServiceId, slot: SlotKey) -> tuple[TaskId, ...]:
-        held = self._services.get(service, _NO_SPANS).get(span_of(slot), _NO_SLOTS).get(slot, ())
+    def get_task_ids(self, service: ServiceId, slot: SlotKey) -> tuple[TaskId, ...]:
+        held = self._services.get(service, _NO_SPANS).get(get_slot_shard(slot), _NO_SLOTS).get(slot, ())
         return held if isinstance(held, tuple) else (held,)
 
     def of(self, service: ServiceId) -> Spans:
         return self._services.get(service, _NO_SPANS)
 
 
-class SlotsOf(Mapping[SlotKey, Mapping[TaskId, Task]]):
+class ServiceSlotsView(Mapping[SlotKey, Mapping[TaskId, Task]]):
     """The slots of one service, with their tasks read on demand."""
 
     __slots__ = ("_find", "_spans")
@@ -122,12 +122,12 @@ class SlotsOf(Mapping[SlotKey, Mapping[TaskId, Task]]):
         self._find = find
 
     def __getitem__(self, slot: SlotKey) -> Mapping[TaskId, Task]:
-        held = self._spans[span_of(slot)][slot]
+        held = self._spans[get_slot_shard(slot)][slot]
         return {each: self._find(each) for each in held} if isinstance(held, tuple) else {held: self._find(held)}
 
     def __contains__(self, slot: object) -> bool:
         """Return whether a slot has tasks, without reading them."""
-        return slot in self._spans.get(span_of(cast("SlotKey", slot)), _NO_SLOTS)
+        return slot in self._spans.get(get_slot_shard(cast("SlotKey", slot)), _NO_SLOTS)
 
     def __iter__(self) -> Iterator[SlotKey]:
         return chain.from_iterable(self._spans.values())

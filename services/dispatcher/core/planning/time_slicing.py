@@ -33,7 +33,7 @@ def run_to_completion(work: Slices[ResultT]) -> ResultT:
             return result
 
 
-def batches(items: Iterable[ItemT]) -> Iterator[list[ItemT]]:
+def iter_batches(items: Iterable[ItemT]) -> Iterator[list[ItemT]]:
     """Yield items in batches, for work that pauses before each batch."""
     rest = iter(items)
     while batch := list(islice(rest, BATCH_SIZE)):

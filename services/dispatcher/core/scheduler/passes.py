@@ -8,14 +8,18 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, Step, TaskWrites
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, IndependentTaskWrites, Key, PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.scheduler.node_index.queue import GroupClass, class_of, is_scarce
+from swarmbus.dispatcher.core.scheduler.node_index.queue import GroupClass, compute_equivalence_key, is_scarce
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group, GroupKey
-from swarmbus.dispatcher.core.scheduler.node_index.why import NO_SUITABLE_NODE, count_rejections, explain
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
+from swarmbus.dispatcher.core.scheduler.node_index.why import (
+    NO_SUITABLE_NODE,
+    count_rejections,
+    format_unschedulable_message,
+)
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
-from swarmbus.dispatcher.core.scheduler.preemption import budget_of, find_evictions
+from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.tasks import PENDING
 from swarmbus.dispatcher.core.tasks import with_desired_state as wanted_state
@@ -45,16 +49,16 @@ TASKS_PER_TURN = 10
 """The number of tasks that each group places per turn when groups take turns because resources are scarce."""
 
 
-class Pass:
+class SchedulingPass:
     """One scheduler pass, with its decisions so far and the number of work units that it has left."""
 
     def __init__(self, scheduler: SchedulerState, view: PlannerView, now: float) -> None:
         self._scheduler = scheduler
         self._view = view
         self.now = now
-        self._assigned = _assignment(now, ASSIGNED)
+        self._assigned = _build_assigned_status(now, ASSIGNED)
         """The status of every task that this pass assigns. Sharing one object lets their writes be packed together."""
-        self._confirmed = _assignment(now, CONFIRMED)
+        self._confirmed = _build_assigned_status(now, CONFIRMED)
         self._left = WORK_MAX
         self._pending_reasons: dict[GroupClass, str] = {}
         """For each set of requirements, the reason that tasks with those requirements couldn't be placed.
@@ -62,17 +66,17 @@ class Pass:
         A pass frees no resources, so the reason stays valid for the rest of the pass.
         """
         self._unplaced: dict[GroupKey, Iterator[TaskId]] = {}
-        self._incomplete_groups: list[Group] = []
+        self._incomplete_groups: list[SchedulingGroup] = []
         """The groups that still have unplaced tasks."""
-        self.steps: list[Step | TaskWrites] = []
+        self.steps: list[AtomicWriteStep | IndependentTaskWrites] = []
         self.wakes: dict[Key, float] = {}
 
     # -- preassigned tasks
 
-    def confirm(self) -> Slices[None]:
+    def schedule_preassigned_tasks(self) -> Slices[None]:
         """Try to schedule tasks on their preassigned nodes."""
         by_group: dict[GroupKey, list[tuple[TaskId, NodeId]]] = {}
-        for task_id, node in self._scheduler.waiting.pop_confirmable(WORK_MAX):
+        for task_id, node in self._scheduler.waiting.pop_ready_preassigned(WORK_MAX):
             task = self._view.tasks.get(task_id)
             if task is not None:
                 by_group.setdefault(group_key(task), []).append((task_id, node))
@@ -80,35 +84,39 @@ class Pass:
         for key, pairs in by_group.items():
             group = self._scheduler.group(self._view, key)
             if group is not None:
-                yield from self._confirm_group(group, pairs)
+                yield from self._schedule_preassigned_group(group, pairs)
 
-    def _confirm_group(self, group: Group, pairs: list[tuple[TaskId, NodeId]]) -> Slices[None]:
-        for task_id, placement in self._scheduler.reservations.confirm(group, pairs):
+    def _schedule_preassigned_group(self, group: SchedulingGroup, pairs: list[tuple[TaskId, NodeId]]) -> Slices[None]:
+        for task_id, placement in self._scheduler.reservations.reserve_preassigned_nodes(group, pairs):
             yield
             task = self._view.tasks[task_id]
             if placement is not None:
-                self.steps.append(Step(key=task_id, puts=(_assigned(task, placement, self._confirmed),)))
+                self.steps.append(
+                    AtomicWriteStep(key=task_id, puts=(_build_assigned_task(task, placement, self._confirmed),))
+                )
                 continue
             assert task.node_id is not None
             row = self._scheduler.fleet.row_of.get(task.node_id)
             node_bit = 0 if row is None else 1 << row
             reason = (
-                explain(count_rejections(self._scheduler.fleet, group, node_bit), group)
+                format_unschedulable_message(count_rejections(self._scheduler.fleet, group, node_bit), group)
                 if node_bit
                 else NO_SUITABLE_NODE
             )
             if task.status.error != reason:
-                self.steps.append(Step(key=task_id, puts=(_with_pending_reason(task, reason),)))
+                self.steps.append(AtomicWriteStep(key=task_id, puts=(_with_pending_reason(task, reason),)))
 
     # -- tasks that can run on any node
 
-    def place(self) -> Slices[None]:
+    def place_ready_groups(self) -> Slices[None]:
         """Place the ready groups by priority. If resources are scarce, groups of equal priority take turns."""
         for band in (
-            yield from self._scheduler.queue.by_priority(WORK_MAX // GROUP_WORK, self._scheduler.created_this_pass)
+            yield from self._scheduler.queue.list_ready_by_priority(
+                WORK_MAX // GROUP_WORK, self._scheduler.created_this_pass
+            )
         ):
             turns = deque(band)
-            is_scarce = len(band) > 1 and self._is_scarce(band)
+            is_scarce = len(band) > 1 and self._is_capacity_scarce(band)
             while turns:
                 group = turns.popleft()
                 if self._left <= 0 and group.key not in self._scheduler.created_this_pass:
@@ -120,19 +128,21 @@ class Pass:
                 elif has_more:
                     turns.appendleft(group)
 
-    def _is_scarce(self, band: Sequence[Group]) -> bool:
+    def _is_capacity_scarce(self, band: Sequence[SchedulingGroup]) -> bool:
         if any(self._scheduler.queue.is_blocked(group) for group in band):
             return True
         return is_scarce(self._scheduler.fleet, ((group, self._scheduler.waiting.count(group.key)) for group in band))
 
-    def _place_group(self, group: Group, limit: int) -> Slices[bool]:
+    def _place_group(self, group: SchedulingGroup, limit: int) -> Slices[bool]:
         """Place up to ``limit`` tasks of a group. Return True if it has more tasks that may fit."""
-        cls = class_of(self._scheduler.fleet, group)
-        ids = [] if cls in self._pending_reasons else self._next_ids(group, limit)
+        cls = compute_equivalence_key(self._scheduler.fleet, group)
+        ids = [] if cls in self._pending_reasons else self._take_unplaced_task_ids(group, limit)
         tasks = self._view.get_tasks(ids)
-        within = ~self._scheduler.evictions.rows_reserved_against(group.priority)
+        within = ~self._scheduler.evictions.nodes_held_for_higher_priority(group.priority)
         placements = (
-            self._scheduler.reservations.place(group, [task.id for task in tasks], self.now, within) if tasks else []
+            self._scheduler.reservations.place_tasks(group, [task.id for task in tasks], self.now, within)
+            if tasks
+            else []
         )
         self._left -= GROUP_WORK + len(placements)
         if len(placements) >= TASKS_PER_TURN:
@@ -140,93 +150,97 @@ class Pass:
         if placements:
             status, pairs = self._assigned, zip(tasks, placements, strict=False)
             if group.has_individual_assignments:
-                puts = [_assigned(task, placement, status) for task, placement in pairs]
+                puts = [_build_assigned_task(task, placement, status) for task, placement in pairs]
             else:
                 puts = [replace(task, status=status, node_id=placement.node) for task, placement in pairs]
-            self.steps.append(TaskWrites(key=group.key, puts=puts, is_placing=not group.has_individual_assignments))
+            self.steps.append(
+                IndependentTaskWrites(key=group.key, puts=puts, is_placing=not group.has_individual_assignments)
+            )
         if len(placements) < len(tasks):
-            self._pending_reasons[cls] = explain(count_rejections(self._scheduler.fleet, group), group)
+            self._pending_reasons[cls] = format_unschedulable_message(
+                count_rejections(self._scheduler.fleet, group), group
+            )
         if cls in self._pending_reasons:
-            self._scheduler.queue.block(group)
+            self._scheduler.queue.mark_blocked(group)
             self._incomplete_groups.append(group)
-            yield from self._explain(group, self._pending_reasons[cls])
+            yield from self._record_pending_reason(group, self._pending_reasons[cls])
             return False
         if len(ids) < limit:
             self._scheduler.queue.remove(group.key)
             return False
         return True
 
-    def _next_ids(self, group: Group, limit: int) -> list[TaskId]:
+    def _take_unplaced_task_ids(self, group: SchedulingGroup, limit: int) -> list[TaskId]:
         """Return a group's next unplaced tasks. Each is returned once per pass."""
         unplaced = self._unplaced.get(group.key)
         if unplaced is None:
-            unplaced = self._unplaced[group.key] = self._all_unplaced(group)
+            unplaced = self._unplaced[group.key] = self._iter_unplaced_tasks(group)
         return list(islice(unplaced, limit))
 
-    def _all_unplaced(self, group: Group) -> Iterator[TaskId]:
-        return self._scheduler.reservations.entries.missing(self._scheduler.waiting.of(group.key))
+    def _iter_unplaced_tasks(self, group: SchedulingGroup) -> Iterator[TaskId]:
+        return self._scheduler.reservations.entries.iter_missing_keys(self._scheduler.waiting.of(group.key))
 
     # -- preemption
 
     def preempt(self) -> Slices[None]:
         """Preempt lower-priority tasks for groups with unplaced tasks, within the cluster's eviction limit."""
         for group in self._incomplete_groups:
-            budget = budget_of(self._scheduler, self._view)
+            budget = remaining_eviction_budget(self._scheduler, self._view)
             if budget <= 0:
                 return
-            yield from self._preempt_for(group, budget)
+            yield from self._preempt_for_group(group, budget)
 
-    def _preempt_for(self, group: Group, budget: int) -> Slices[None]:
+    def _preempt_for_group(self, group: SchedulingGroup, budget: int) -> Slices[None]:
         in_progress = self._scheduler.evictions
-        wanted = sum(1 for _ in self._all_unplaced(group)) - in_progress.in_progress_for(group)
+        wanted = sum(1 for _ in self._iter_unplaced_tasks(group)) - in_progress.count_for_group(group)
         for eviction in (yield from find_evictions(self._scheduler, self._view, group, wanted, budget)):
             tasks = [self._view.tasks[tenant.task] for tenant in eviction.victims]
             in_progress.add(group, eviction.row, [task.id for task in tasks])
             reason = PREEMPTED_REASON.format(group.name or group.service)
             self.steps += (
-                Step(key=group.key, puts=(wanted_state(task, TaskState.SHUTDOWN, reason),)) for task in tasks
+                AtomicWriteStep(key=group.key, puts=(wanted_state(task, TaskState.SHUTDOWN, reason),)) for task in tasks
             )
 
     # -- explanations for pending tasks
 
-    def explain(self) -> Slices[None]:
+    def refresh_pending_reasons(self) -> Slices[None]:
         """Refresh the status messages that explain why tasks are pending, subject to a rate limit."""
-        later = self._scheduler.explanations.start_round(self.now)
+        later = self._scheduler.explanations.try_start_refresh(self.now)
         if later is not None:
-            self._explain_at(later)
+            self._schedule_reason_refresh(later)
             return
-        for groups in self._scheduler.queue.blocked():
-            reason = explain(count_rejections(self._scheduler.fleet, groups[0]), groups[0])
+        for groups in self._scheduler.queue.iter_blocked_groups():
+            reason = format_unschedulable_message(count_rejections(self._scheduler.fleet, groups[0]), groups[0])
             for group in groups:
-                yield from self._explain(group, reason)
+                yield from self._record_pending_reason(group, reason)
 
-    def _explain(self, group: Group, reason: str) -> Slices[None]:
+    def _record_pending_reason(self, group: SchedulingGroup, reason: str) -> Slices[None]:
         """Record in a group's pending tasks why they are pending. If a reason was set recently, replace it later."""
         explanations, key = self._scheduler.explanations, group.key
-        is_early, has_changed = self.now < explanations.due(key), False
-        unplaced = self._all_unplaced(group)
+        is_early, has_changed = self.now < explanations.next_update_time(key), False
+        unplaced = self._iter_unplaced_tasks(group)
         while ids := list(islice(unplaced, PLACEMENT_BATCH_SIZE)):
             yield
             changed = [task for task in self._view.get_tasks(ids) if task.status.error != reason]
             has_changed = has_changed or bool(changed)
             for task in changed:
                 if not (is_early and task.status.error):
-                    self.steps.append(Step(key=key, puts=(_with_pending_reason(task, reason),)))
+                    self.steps.append(AtomicWriteStep(key=key, puts=(_with_pending_reason(task, reason),)))
         if has_changed and is_early:
-            self._explain_at(explanations.due(key))
+            self._schedule_reason_refresh(explanations.next_update_time(key))
         elif has_changed:
-            explanations.note(key, self.now)
+            explanations.record_update(key, self.now)
 
-    def _explain_at(self, at: float) -> None:
+    def _schedule_reason_refresh(self, at: float) -> None:
         self.wakes[EXPLAIN] = min(at, self.wakes.get(EXPLAIN, at))
 
 
-def _assignment(now: float, message: str) -> TaskStatus:
+def _build_assigned_status(now: float, message: str) -> TaskStatus:
     """Return the status for newly assigned tasks, which have no earlier observed state."""
     return TaskStatus(state=TaskState.ASSIGNED, timestamp=now, message=message, applied_at=now)
 
 
-def _assigned(task: Task, placement: Placement, status: TaskStatus) -> Task:
+def _build_assigned_task(task: Task, placement: Placement, status: TaskStatus) -> Task:
     if placement.volumes:
         task = replace(task, volumes=placement.volumes)
     return replace(task, status=status, node_id=placement.node, generic=placement.generic)

@@ -88,22 +88,22 @@ class PendingTasks:
     # -- preassigned tasks
 
     @property
-    def has_confirmable(self) -> bool:
+    def has_ready_preassigned(self) -> bool:
         """Whether any preassigned task is ready to try on its node."""
         return bool(self._confirmable)
 
     def nodes(self) -> Collection[NodeId]:
         return self._by_node
 
-    def retry(self, task: TaskId) -> None:
+    def retry_preassigned_task(self, task: TaskId) -> None:
         node = self._preassigned.get(task)
         if node is not None:
             self._confirmable[task] = node
 
-    def retry_on(self, node: NodeId) -> None:
+    def retry_tasks_on_node(self, node: NodeId) -> None:
         self._confirmable.update(dict.fromkeys(self._by_node.get(node, _NO_TASKS), node))
 
-    def pop_confirmable(self, limit: int) -> Iterator[tuple[TaskId, NodeId]]:
+    def pop_ready_preassigned(self, limit: int) -> Iterator[tuple[TaskId, NodeId]]:
         """Remove and yield preassigned tasks that are ready to try on their node."""
         for task in list(self._confirmable)[:limit]:
             yield task, self._confirmable.pop(task)

@@ -6,20 +6,20 @@ from collections.abc import Iterator
 
 from swarmbus.dispatcher.core.planning.loop import PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.scheduler.node_index.preempt import Eviction, Tenant, evictions
-from swarmbus.dispatcher.core.scheduler.node_index.priority_usage import PriorityUsage
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group
+from swarmbus.dispatcher.core.scheduler.node_index.preempt import Eviction, PreemptionCandidate, select_evictions
+from swarmbus.dispatcher.core.scheduler.node_index.priority_usage import ResourceUsageByPriority
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 
 
-def budget_of(scheduler: SchedulerState, view: PlannerView) -> int:
+def remaining_eviction_budget(scheduler: SchedulerState, view: PlannerView) -> int:
     """Return the number of additional tasks that can be preempted without exceeding the cluster's eviction limit."""
     cluster = view.cluster
-    return (0 if cluster is None else cluster.spec.scheduling.evictions_max) - scheduler.evictions.victims
+    return (0 if cluster is None else cluster.spec.scheduling.evictions_max) - scheduler.evictions.victim_count
 
 
 def find_evictions(
-    scheduler: SchedulerState, view: PlannerView, group: Group, wanted: int, budget: int
+    scheduler: SchedulerState, view: PlannerView, group: SchedulingGroup, wanted: int, budget: int
 ) -> Slices[list[Eviction]]:
     """Return evictions that free capacity for up to ``wanted`` tasks of a group.
 
@@ -27,23 +27,25 @@ def find_evictions(
     """
     fleet = scheduler.fleet
     if fleet.usage is None:
-        fleet.usage = yield from _count_usage(scheduler)
+        fleet.usage = yield from _compute_usage_by_priority(scheduler)
 
-    def tenants(row: int) -> Iterator[Tenant]:
+    def iter_preemptible_tasks(row: int) -> Iterator[PreemptionCandidate]:
         """Yield a row's preemptible tasks, which are those that aren't already stopping."""
         for task_id in view.tasks_of_node(fleet.node_ids[row]):
             entry = scheduler.reservations.entries.get(task_id)
             if entry is not None and entry.counted:
-                yield Tenant(task_id, entry.group)
+                yield PreemptionCandidate(task_id, entry.group)
 
     return (
-        yield from evictions(fleet, fleet.usage, group, wanted, tenants, budget, within=~scheduler.evictions.rows())
+        yield from select_evictions(
+            fleet, fleet.usage, group, wanted, iter_preemptible_tasks, budget, within=~scheduler.evictions.rows()
+        )
     )
 
 
-def _count_usage(scheduler: SchedulerState) -> Slices[PriorityUsage]:
+def _compute_usage_by_priority(scheduler: SchedulerState) -> Slices[ResourceUsageByPriority]:
     """Compute the initial resource usage by priority."""
-    usage = PriorityUsage()
+    usage = ResourceUsageByPriority()
     for entry in scheduler.reservations.entries.values():
         yield
         usage.add(entry.group, entry.row, 1)

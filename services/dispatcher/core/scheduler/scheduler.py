@@ -14,22 +14,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, TaskWrites
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches, run_to_completion
+from swarmbus.dispatcher.core.planning.loop import IndependentTaskWrites, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches, run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.build import build
 from swarmbus.dispatcher.core.scheduler.node_index.failures import FAILURES_MAX
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group, GroupKey
-from swarmbus.dispatcher.core.scheduler.passes import ALL, EXPLAIN, PREEMPTED_REASON, Pass
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
+from swarmbus.dispatcher.core.scheduler.passes import ALL, EXPLAIN, PREEMPTED_REASON, SchedulingPass
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Cluster, Node, SpecVersion, Task, Volume
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
 _FAILED = frozenset({TaskState.FAILED, TaskState.REJECTED})
@@ -42,7 +42,7 @@ _PENDING, _ASSIGNED, _RUNNING, _COMPLETE = (
 )
 
 
-def _is_waiting(task: Task) -> bool:
+def _needs_node(task: Task) -> bool:
     """Return whether a task needs a node."""
     return task.status.state is _PENDING and task.desired_state <= _COMPLETE
 
@@ -65,14 +65,14 @@ class Scheduler:
         self._seed = seed
         """The random seed for breaking ties between equal nodes."""
         self._settings = SchedulingConfig()
-        self.state = SchedulerState(Fleet(seed))
+        self.state = SchedulerState(NodeIndex(seed))
 
     # -- inputs
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         self._settings = SchedulingConfig()
         present: list[Node] = []
-        for batch in batches(view.nodes.values()):
+        for batch in iter_batches(view.nodes.values()):
             yield
             present += [node for node in batch if not node.status.archived]
         self.state = SchedulerState((yield from build(self._seed, present)))
@@ -90,14 +90,14 @@ class Scheduler:
         generic resources or volumes.
         """
         evicted: list[Task] = []
-        for batch in batches(view.tasks.values()):
+        for batch in iter_batches(view.tasks.values()):
             yield
             waiting: dict[GroupKey, list[Task]] = {}
             placed: dict[GroupKey, dict[NodeId, list[TaskId]]] = {}
             others: list[Task] = []
             for task in batch:
                 key, node = (task.service_id, task.spec_version), task.node_id
-                if node is None and _is_waiting(task):
+                if node is None and _needs_node(task):
                     waiting.setdefault(key, []).append(task)
                 elif node is None or not _has_only_group_reservation(task):
                     others.append(task)
@@ -111,7 +111,7 @@ class Scheduler:
                 yield
                 group = self.state.group(view, key)
                 if group is not None:
-                    self.state.reservations.hold_all(group, by_node)
+                    self.state.reservations.reserve_for_tasks(group, by_node)
             for task in others:
                 yield
                 self._index_task(view, task)
@@ -132,57 +132,57 @@ class Scheduler:
             ):
                 victims.setdefault((task.reason.removeprefix(_PREEMPTED_PREFIX), task.node_id), []).append(task.id)
         for (name, node), ids in victims.items():
-            service = view.service_named(name)
+            service = view.find_service_by_name(name)
             group = None if service is None else self.state.group(view, (service.id, service.spec_version))
             if group is not None:
-                self.state.evictions.add(group, self.state.fleet.row_for(node), ids)
+                self.state.evictions.add(group, self.state.fleet.get_or_assign_position(node), ids)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         match event.object:
             case Node(status=status) if event.new is None or status.archived:
-                self.state.fleet.drop(event.object.id)
+                self.state.fleet.remove_node(event.object.id)
             case Node():
-                self.state.fleet.put(event.object)
+                self.state.fleet.add_or_update_node(event.object)
             case Cluster():
                 self._apply_settings(event.object)
             case Volume() if event.new is None:
-                self.state.fleet.storage.drop(VolumeId(event.object.id))
+                self.state.fleet.storage.remove_volume(VolumeId(event.object.id))
             case Volume():
                 self.state.fleet.improved |= self.state.fleet.storage.put(event.object) & self.state.fleet.known
             case SpecVersion():
-                self._notice_spec(event.object, gone=event.new is None)
+                self._on_spec_version_change(event.object, gone=event.new is None)
             case _:
                 pass
-        return self._due_keys()
+        return self._get_pending_work_keys()
 
-    def _due_keys(self) -> Iterable[Key]:
-        should_explain = self.state.queue.has_blocked and self.state.explanations.request_round()
+    def _get_pending_work_keys(self) -> Iterable[Key]:
+        should_explain = self.state.queue.has_blocked_groups and self.state.explanations.request_refresh()
         return (*((ALL,) if self._has_work else ()), *((EXPLAIN,) if should_explain else ()))
 
     @property
     def _has_work(self) -> bool:
-        if self.state.queue.has_ready or self.state.waiting.has_confirmable:
+        if self.state.queue.has_ready_groups or self.state.waiting.has_ready_preassigned:
             return True
-        return bool(self.state.fleet.improved and (self.state.queue.has_blocked or self.state.waiting.nodes()))
+        return bool(self.state.fleet.improved and (self.state.queue.has_blocked_groups or self.state.waiting.nodes()))
 
     def _apply_settings(self, cluster: Cluster | None) -> None:
         if cluster is None or cluster.spec.scheduling == self._settings:
             return
         self._settings = cluster.spec.scheduling
         self.state.fleet.set_overcommit(self._settings.cpu_overcommit, self._settings.memory_overcommit)
-        for groups in self.state.queue.blocked():
+        for groups in self.state.queue.iter_blocked_groups():
             for group in groups:
                 self.state.queue.ready(group)
 
-    def _notice_spec(self, spec: SpecVersion, *, gone: bool) -> None:
+    def _on_spec_version_change(self, spec: SpecVersion, *, gone: bool) -> None:
         key = (spec.service_id, spec.version)
         if gone:
             self.state.groups.pop(key, None)
-            self.state.fleet.failures.remove_group(key)
+            self.state.fleet.failures.remove_task_group(key)
 
-    def notice_task(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
+    def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         self._apply_task_change(view, task, old, new)
-        return self._due_keys()
+        return self._get_pending_work_keys()
 
     def _apply_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> None:
         if new is None or task.status.state.terminal:
@@ -202,7 +202,7 @@ class Scheduler:
 
     def _index_task(self, view: PlannerView, task: Task) -> None:
         """Update the indexes for a task's current state."""
-        if _is_waiting(task):
+        if _needs_node(task):
             if self.state.waiting.add(task):
                 self.state.reservations.release(task.id)
                 self._enqueue(view, task)
@@ -215,7 +215,7 @@ class Scheduler:
         if group is not None:
             counted = task.desired_state <= TaskState.COMPLETE
             placement = Placement(task.node_id, task.generic, task.volumes)
-            self.state.reservations.hold(task.id, group, placement, counted=counted)
+            self.state.reservations.reserve_for_task(task.id, group, placement, counted=counted)
 
     def _enqueue(self, view: PlannerView, task: Task) -> None:
         if task.node_id is not None:
@@ -237,73 +237,73 @@ class Scheduler:
 
     # -- outputs
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         for key in keys:
-            yield from self._retry(view, key)
-        yield from self._wake()
-        work = Pass(self.state, view, now)
-        yield from work.confirm()
-        yield from work.place()
-        freed = self.state.evictions.settle(self._has_unplaced_task)
+            yield from self._revert_failed_writes(view, key)
+        yield from self._requeue_blocked_tasks()
+        work = SchedulingPass(self.state, view, now)
+        yield from work.schedule_preassigned_tasks()
+        yield from work.place_ready_groups()
+        freed = self.state.evictions.remove_finished(self._has_unplaced_task)
         self.state.fleet.improved |= freed & self.state.fleet.known
         yield from work.preempt()
         if EXPLAIN in keys:
-            yield from work.explain()
-        yield from self._remove_placed(work)
+            yield from work.refresh_pending_reasons()
+        yield from self._dequeue_placed_tasks(work)
         self.state.created_this_pass.clear()
         if self._has_work:
             work.wakes[ALL] = now
-        return Plan(steps=work.steps, wakes=work.wakes)
+        return ReconcilePlan(steps=work.steps, wakes=work.wakes)
 
-    def _remove_placed(self, work: Pass) -> Slices[None]:
-        """Remove the tasks that this pass placed from the pending set. ``_retry`` adds them back if the write fails."""
+    def _dequeue_placed_tasks(self, work: SchedulingPass) -> Slices[None]:
+        """Remove the tasks that this pass placed from the pending set. ``_revert_failed_writes`` adds them back if the write fails."""
         for step in work.steps:
             yield
-            if isinstance(step, TaskWrites):
+            if isinstance(step, IndependentTaskWrites):
                 key = (step.puts[0].service_id, step.puts[0].spec_version)
                 if self.state.waiting.discard_all(key, step.puts):
                     self.state.queue.remove(key)
                     self.state.explanations.reset(key)
-                if self.state.queue.has_blocked and self.state.explanations.request_round():
+                if self.state.queue.has_blocked_groups and self.state.explanations.request_refresh():
                     work.wakes[EXPLAIN] = work.now
 
-    def _retry(self, view: PlannerView, key: Key) -> Slices[None]:
+    def _revert_failed_writes(self, view: PlannerView, key: Key) -> Slices[None]:
         """Revert placements and evictions whose writes failed."""
         if isinstance(key, str):
             task = view.tasks.get(TaskId(key))
             # Check that the task is still pending, because it may have been placed in the meantime.
-            if key not in {ALL, EXPLAIN} and (task is None or _is_waiting(task)):
+            if key not in {ALL, EXPLAIN} and (task is None or _needs_node(task)):
                 self.state.reservations.release(TaskId(key))
-                self.state.waiting.retry(TaskId(key))
+                self.state.waiting.retry_preassigned_task(TaskId(key))
             return
         group = self.state.group(view, (ServiceId(key[0]), int(key[1])))
         if group is None:
             return
-        for slot in view.slots_of(group.service).values():
+        for slot in view.get_tasks_by_slot(group.service).values():
             yield
             for task in slot.values():
-                if task.node_id is None and task.spec_version == group.version and _is_waiting(task):
+                if task.node_id is None and task.spec_version == group.version and _needs_node(task):
                     self.state.reservations.release(task.id)
                     self.state.waiting.add(task)
         if self.state.waiting.count(group.key):
-            for victim in self.state.evictions.victims_for(group):
-                if victim not in view.tasks or is_wanted(view.tasks[victim]):
+            for victim in self.state.evictions.list_victims(group):
+                if victim not in view.tasks or is_task_active(view.tasks[victim]):
                     self.state.evictions.ended(victim)
             self.state.queue.ready(group)
 
-    def _has_unplaced_task(self, group: Group) -> bool:
+    def _has_unplaced_task(self, group: SchedulingGroup) -> bool:
         """Return whether a group has an unplaced task."""
         return any(task not in self.state.reservations.entries for task in self.state.waiting.of(group.key))
 
-    def _wake(self) -> Slices[None]:
+    def _requeue_blocked_tasks(self) -> Slices[None]:
         """Queue the pending tasks that may fit on nodes whose capacity or attributes have improved."""
         improved = self.state.fleet.improved
         self.state.fleet.improved = 0
-        yield from self.state.queue.wake(improved)
+        yield from self.state.queue.unblock_fitting_groups(improved)
         for node in list(self.state.waiting.nodes()) if improved else ():
             row = self.state.fleet.row_of.get(node)
             if row is not None and improved >> row & 1:
-                self.state.waiting.retry_on(node)
+                self.state.waiting.retry_tasks_on_node(node)
 
 
 def build_scheduler_state(view: PlannerView) -> SchedulerState:

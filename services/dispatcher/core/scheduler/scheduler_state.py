@@ -8,20 +8,20 @@ from msgspec import Struct, field
 
 from swarmbus.dispatcher.core.planning.loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import driver_capability, plugin_capability
-from swarmbus.dispatcher.core.scheduler.node_index.queue import Queue
-from swarmbus.dispatcher.core.scheduler.node_index.reservations import Reservations
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import driver_capability_name, plugin_capability_name
+from swarmbus.dispatcher.core.scheduler.node_index.queue import SchedulingQueue
+from swarmbus.dispatcher.core.scheduler.node_index.reservations import ResourceReservations
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
     CPU,
     GENERIC,
     MEMORY,
-    Group,
     GroupKey,
     HostPort,
-    Requirement,
+    ResourceRequirement,
+    SchedulingGroup,
     VolumeRequirement,
-    requirements_of,
+    build_requirements,
 )
 from swarmbus.dispatcher.core.scheduler.pending_tasks import PendingTasks
 from swarmbus.kit.model.ids import NetworkId, TaskId
@@ -42,30 +42,30 @@ LAST_INTERVAL_S = 60.0
 class SchedulerState:
     """The node index, the task reservations, and the pending tasks."""
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: NodeIndex) -> None:
         self.fleet = fleet
-        self.reservations = Reservations(self.fleet)
-        self.queue = Queue(self.fleet)
+        self.reservations = ResourceReservations(self.fleet)
+        self.queue = SchedulingQueue(self.fleet)
         self.waiting = PendingTasks()
-        self.explanations = ExplanationTimes()
-        self.evictions = Evictions()
-        self.groups: dict[GroupKey, Group] = {}
+        self.explanations = PendingReasonThrottle()
+        self.evictions = ActivePreemptions()
+        self.groups: dict[GroupKey, SchedulingGroup] = {}
         self.created_this_pass: dict[GroupKey, None] = {}
         """The groups with tasks that other loops created in the current pass, and that aren't stored yet."""
 
-    def group(self, view: PlannerView, key: GroupKey) -> Group | None:
+    def group(self, view: PlannerView, key: GroupKey) -> SchedulingGroup | None:
         """Return a group, which is built from its spec version on first use. Return None if the version was deleted."""
         group = self.groups.get(key)
         if group is None:
             spec = view.spec(*key)
             if spec is None:
                 return None
-            group = group_of(spec, view.networks)
+            group = build_scheduling_group(spec, view.networks)
             self.groups[group.key] = group
         return group
 
 
-class Evictions:
+class ActivePreemptions:
     """The preemptions in progress: the lower-priority tasks being stopped (victims), and the group that needs their
     capacity.
 
@@ -79,11 +79,11 @@ class Evictions:
         self._row_of: dict[TaskId, int] = {}
 
     @property
-    def victims(self) -> int:
+    def victim_count(self) -> int:
         """The number of preempted tasks that haven't exited yet."""
         return len(self._row_of)
 
-    def add(self, group: Group, row: int, victims: Iterable[TaskId]) -> None:
+    def add(self, group: SchedulingGroup, row: int, victims: Iterable[TaskId]) -> None:
         """Record that tasks on a row are preempted for a group."""
         preemption = self._preemptions[row] = _Preemption(group, set(victims))
         self._row_of.update(dict.fromkeys(preemption.victims, row))
@@ -94,7 +94,7 @@ class Evictions:
         if row is not None:
             self._preemptions[row].victims.discard(task)
 
-    def victims_for(self, group: Group) -> list[TaskId]:
+    def list_victims(self, group: SchedulingGroup) -> list[TaskId]:
         """Return the tasks that were preempted for a group and haven't exited yet."""
         return [
             task
@@ -103,7 +103,7 @@ class Evictions:
             for task in preemption.victims
         ]
 
-    def in_progress_for(self, group: Group) -> int:
+    def count_for_group(self, group: SchedulingGroup) -> int:
         """Return the number of a group's tasks that have a preemption in progress."""
         return sum(preemption.group is group for preemption in self._preemptions.values())
 
@@ -114,7 +114,7 @@ class Evictions:
             bits |= 1 << row
         return bits
 
-    def rows_reserved_against(self, priority: int) -> Bits:
+    def nodes_held_for_higher_priority(self, priority: int) -> Bits:
         """Return the nodes that are closed to groups of this priority, because they are being freed for a higher
         priority.
         """
@@ -124,7 +124,7 @@ class Evictions:
                 bits |= 1 << row
         return bits
 
-    def settle(self, has_unplaced_task: Callable[[Group], bool]) -> Bits:
+    def remove_finished(self, has_unplaced_task: Callable[[SchedulingGroup], bool]) -> Bits:
         """Remove preemptions that are complete or no longer needed, and return their rows."""
         bits = 0
         for row, preemption in list(self._preemptions.items()):
@@ -139,11 +139,11 @@ class Evictions:
 class _Preemption(Struct):
     """A preemption on one row for one task of a group."""
 
-    group: Group
+    group: SchedulingGroup
     victims: set[TaskId] = field(default_factory=set)
 
 
-class ExplanationTimes:
+class PendingReasonThrottle:
     """Rate limits updates to the messages that explain why tasks are pending.
 
     The first update is immediate, and later ones use exponential backoff. The limit is needed because the node counts
@@ -157,10 +157,10 @@ class ExplanationTimes:
         self._round_at = 0.0
         self._round_requested = False
 
-    def due(self, group: GroupKey) -> float:
+    def next_update_time(self, group: GroupKey) -> float:
         return self._next.get(group, (0.0, 0.0))[0]
 
-    def note(self, group: GroupKey, now: float) -> None:
+    def record_update(self, group: GroupKey, now: float) -> None:
         _, interval = self._next.get(group, (0.0, FIRST_INTERVAL_S))
         self._next[group] = (now + interval, min(2 * interval, LAST_INTERVAL_S))
 
@@ -168,7 +168,7 @@ class ExplanationTimes:
         """Reset a group's backoff after its tasks have been placed."""
         self._next.pop(group, None)
 
-    def request_round(self) -> bool:
+    def request_refresh(self) -> bool:
         """Request a refresh of all pending tasks' messages, because nodes changed.
 
         Return False if one is already requested.
@@ -176,7 +176,7 @@ class ExplanationTimes:
         was_requested, self._round_requested = self._round_requested, True
         return not was_requested
 
-    def start_round(self, now: float) -> float | None:
+    def try_start_refresh(self, now: float) -> float | None:
         """Start the requested refresh and return None.
 
         If it is too soon, return the earliest time that it can start.
@@ -187,18 +187,18 @@ class ExplanationTimes:
         return None
 
 
-def group_of(spec: SpecVersion, networks: Mapping[NetworkId, Network]) -> Group:
+def build_scheduling_group(spec: SpecVersion, networks: Mapping[NetworkId, Network]) -> SchedulingGroup:
     placement, name = spec.task.placement, spec.annotations.name
     is_one_per_node = name in placement.anti_affinity
-    return Group(
+    return SchedulingGroup(
         service=spec.service_id,
         version=spec.version,
         name=name,
-        needs=_requirements(spec.task.resources.reservations),
+        needs=_build_resource_requirements(spec.task.resources.reservations),
         drivers=tuple(_required_capabilities(spec.task, networks)),
         constraints=parse_constraints(placement.constraints),
         platforms=placement.platforms,
-        host_ports=tuple(_host_ports(spec.endpoint)),
+        host_ports=tuple(_iter_host_mode_ports(spec.endpoint)),
         volumes=tuple(
             VolumeRequirement(mount.source, mount.target, mount.read_only)
             for mount in spec.task.container.mounts
@@ -213,7 +213,7 @@ def group_of(spec: SpecVersion, networks: Mapping[NetworkId, Network]) -> Group:
     )
 
 
-def _requirements(reserved: Resources) -> tuple[Requirement, ...]:
+def _build_resource_requirements(reserved: Resources) -> tuple[ResourceRequirement, ...]:
     amounts = {CPU: reserved.nano_cpus, MEMORY: reserved.memory_bytes}
     for resource in reserved.generic:
         kind = GENERIC + resource.kind
@@ -221,27 +221,27 @@ def _requirements(reserved: Resources) -> tuple[Requirement, ...]:
         # Require each named unit as a separate resource. Nodes advertise only a count, not individual names, so a task
         # that requests a name stays pending, as in SwarmKit.
         amounts.update(dict.fromkeys((f"{kind}={name}" for name in resource.names), 1))
-    return requirements_of(amounts)
+    return build_requirements(amounts)
 
 
 def _required_capabilities(task: TaskSpec, networks: Mapping[NetworkId, Network]) -> Iterator[str]:
     """Yield the required node capabilities: the task's driver, and the plugins for its volumes, networks, and logs."""
-    yield driver_capability(task.driver)
+    yield driver_capability_name(task.driver)
     if task.copies is not None and task.copies.engine:
-        yield driver_capability(task.copies.engine)
+        yield driver_capability_name(task.copies.engine)
     for mount in task.container.mounts:
         if mount.type is MountType.VOLUME and mount.volume_driver not in {"", "local"}:
-            yield plugin_capability("Volume", mount.volume_driver)
+            yield plugin_capability_name("Volume", mount.volume_driver)
     for attachment in task.networks:
         network = networks.get(attachment.target)
         if network is not None and network.spec.driver.name:
             driver = network.spec.driver.name
-            yield plugin_capability(*(OVERLAY_PLUGIN.split("/") if driver == OVERLAY else ("Network", driver)))
+            yield plugin_capability_name(*(OVERLAY_PLUGIN.split("/") if driver == OVERLAY else ("Network", driver)))
     if task.log_driver.name not in {"", "none"}:
-        yield plugin_capability("Log", task.log_driver.name)
+        yield plugin_capability_name("Log", task.log_driver.name)
 
 
-def _host_ports(endpoint: EndpointSpec) -> Iterator[HostPort]:
+def _iter_host_mode_ports(endpoint: EndpointSpec) -> Iterator[HostPort]:
     for port in endpoint.ports:
         if port.publish_mode is PublishMode.HOST and port.published_port:
             yield port.published_port, port.protocol

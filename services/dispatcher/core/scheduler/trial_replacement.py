@@ -19,8 +19,8 @@ from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, Reservation
-from swarmbus.dispatcher.core.scheduler.node_index.why import count_rejections, explain
-from swarmbus.dispatcher.core.scheduler.preemption import budget_of, find_evictions
+from swarmbus.dispatcher.core.scheduler.node_index.why import count_rejections, format_unschedulable_message
+from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task
@@ -29,7 +29,7 @@ TRIES_MAX = 256
 """The maximum number of trial replacements per pass. The remaining tasks are tried in the next pass."""
 
 
-class TrialReplacement:
+class TaskReplacementDryRun:
     """Simulates replacing a service's tasks in the node index. Call ``undo`` before anything else reads the index."""
 
     def __init__(
@@ -41,7 +41,7 @@ class TrialReplacement:
         self._now = now
         self._group = scheduler.group(view, (service.id, service.spec_version))
         self._improved = scheduler.fleet.improved
-        self._available_rows = ~self._improved if scheduler.queue.has_blocked else ALL
+        self._available_rows = ~self._improved if scheduler.queue.has_blocked_groups else ALL
         self._removed: list[tuple[TaskId, NodeId, Reservation]] = []
         self._added: list[TaskId] = []
         self._tries = 0
@@ -56,19 +56,19 @@ class TrialReplacement:
         """The reason that the first unplaceable new task fits on no node."""
 
     @property
-    def is_settled(self) -> bool:
+    def is_conclusive(self) -> bool:
         """Whether a result of False from ``can_replace`` is conclusive.
 
         It isn't conclusive while other tasks must be placed first, or after ``TRIES_MAX`` trials.
         """
-        others = self._scheduler.queue.has_ready or self._scheduler.waiting.has_confirmable
+        others = self._scheduler.queue.has_ready_groups or self._scheduler.waiting.has_ready_preassigned
         return self._is_first and self._tries < TRIES_MAX and not others
 
     def can_replace(self, slot: SlotKey, old: Sequence[Task]) -> bool:
         """Return whether a slot's new task fits after the old ones stop. If so, later trials include that placement."""
         if not old or self._has_same_requirements(old):
             return True
-        fits_after_release = self.is_settled and self._fits_after_release(slot, old)
+        fits_after_release = self.is_conclusive and self._fits_after_release(slot, old)
         self.has_claims = self.has_claims or fits_after_release
         return fits_after_release
 
@@ -98,47 +98,51 @@ class TrialReplacement:
             self._scheduler.reservations.release(task)
         trial = TaskId(f"trial {self._tries}")
         if isinstance(slot, str):
-            is_placed = next(self._scheduler.reservations.confirm(group, ((trial, slot),)))[1] is not None
+            is_placed = (
+                next(self._scheduler.reservations.reserve_preassigned_nodes(group, ((trial, slot),)))[1] is not None
+            )
         else:
-            is_placed = bool(self._scheduler.reservations.place(group, (trial,), self._now, self._available_rows))
+            is_placed = bool(self._scheduler.reservations.place_tasks(group, (trial,), self._now, self._available_rows))
             self._is_full = not is_placed
         if is_placed:
             self._added.append(trial)
             self._removed += removed
             return True
-        budget = 0 if isinstance(slot, str) else budget_of(self._scheduler, self._view)
+        budget = 0 if isinstance(slot, str) else remaining_eviction_budget(self._scheduler, self._view)
         evictions = (
             run_to_completion(find_evictions(self._scheduler, self._view, group, 1, budget)) if budget > 0 else ()
         )
         if not evictions:
-            self.rejection_reason = self.rejection_reason or self._explain(slot)
-        self._restore(removed)
+            self.rejection_reason = self.rejection_reason or self._describe_why_unschedulable(slot)
+        self._restore_reservations(removed)
         return bool(evictions)
 
     def _may_fit_after(self, entry: Reservation) -> bool:
         """Return whether a node might have capacity for a new task after an old one stops."""
         assert self._group is not None
-        dimension, old = self._scheduler.fleet.dimension, entry.group
+        dimension, old = self._scheduler.fleet.get_free_resource_index, entry.group
         return all(
-            dimension(need.resource).free[entry.row] + old.amount(need.resource) >= need.amount
+            dimension(need.resource).free[entry.row] + old.required_amount(need.resource) >= need.amount
             for need in self._group.needs
         )
 
-    def _explain(self, slot: SlotKey) -> str:
+    def _describe_why_unschedulable(self, slot: SlotKey) -> str:
         fleet = self._scheduler.fleet
         assert self._group is not None
         row = fleet.row_of.get(slot) if isinstance(slot, str) else None
-        return explain(count_rejections(fleet, self._group, ALL if row is None else 1 << row), self._group)
+        return format_unschedulable_message(
+            count_rejections(fleet, self._group, ALL if row is None else 1 << row), self._group
+        )
 
     def undo(self) -> None:
         for task in self._added:
             self._scheduler.reservations.release(task)
-        self._restore(self._removed)
+        self._restore_reservations(self._removed)
         self._added, self._removed = [], []
         # The trials freed no real capacity, so don't trigger a retry of pending tasks.
         self._scheduler.fleet.improved = self._improved
 
-    def _restore(self, removed: Sequence[tuple[TaskId, NodeId, Reservation]]) -> None:
+    def _restore_reservations(self, removed: Sequence[tuple[TaskId, NodeId, Reservation]]) -> None:
         for task, node, entry in removed:
             placement = Placement(node, entry.assigned, entry.volumes)
-            self._scheduler.reservations.hold(task, entry.group, placement, counted=entry.counted)
+            self._scheduler.reservations.reserve_for_task(task, entry.group, placement, counted=entry.counted)

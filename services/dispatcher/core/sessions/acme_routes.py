@@ -16,7 +16,12 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from swarmbus.kit.messages.routes import Route
-from swarmbus.kit.model.networking.ingress import certified_names, is_tls, names_of, paths_of
+from swarmbus.kit.model.networking.ingress import (
+    get_certificate_hostnames,
+    get_routed_hostnames,
+    get_routed_paths,
+    is_tls,
+)
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.states import Protocol
 
@@ -25,34 +30,34 @@ SHARED_PORT_FIELDS = ("addresses", "nodes", "proxy_from", "connections_max", "id
 """The settings that all services on one port must share."""
 
 
-def front_routes(routes: Iterable[Route]) -> Mapping[str, Route]:
+def build_port_80_routes(routes: Iterable[Route]) -> Mapping[str, Route]:
     """Return the port 80 challenge and redirect routes for these routes, by key.
 
     A hostname that a service already serves on port 80 gets no such route.
     """
     routes = tuple(routes)
-    acme_routes = [route for route in routes if route.ingress.tls_auto and certified_names(route.ingress)]
+    acme_routes = [route for route in routes if route.ingress.tls_auto and get_certificate_hostnames(route.ingress)]
     existing = [each for each in routes if (each.published_port, each.protocol) == (FRONT_PORT, Protocol.TCP)]
     if not acme_routes or any(each.ingress.http is None or is_tls(each.ingress) for each in existing):
         return {}
     acme_routes.sort(key=lambda route: (route.service_id, route.published_port))
-    claimed = {name for each in existing if _is_catch_all(each) for name in names_of(each.ingress)}
+    claimed = {name for each in existing if _is_catch_all(each) for name in get_routed_hostnames(each.ingress)}
     fronts: dict[str, Route] = {}
     for route in acme_routes:
-        hosts = tuple(host for host in certified_names(route.ingress) if host not in claimed)
+        hosts = tuple(host for host in get_certificate_hostnames(route.ingress) if host not in claimed)
         if hosts:
-            front = _front(route, hosts, (existing or acme_routes)[0])
+            front = _build_https_redirect_route(route, hosts, (existing or acme_routes)[0])
             fronts[front.key] = front
-            claimed |= names_of(front.ingress)
+            claimed |= get_routed_hostnames(front.ingress)
     return fronts
 
 
 def _is_catch_all(route: Route) -> bool:
     """Return whether a route serves all otherwise unclaimed paths of its hostnames."""
-    return route.ingress.http is not None and "/" in paths_of(route.ingress.http)
+    return route.ingress.http is not None and "/" in get_routed_paths(route.ingress.http)
 
 
-def _front(route: Route, hosts: tuple[str, ...], peer: Route) -> Route:
+def _build_https_redirect_route(route: Route, hosts: tuple[str, ...], peer: Route) -> Route:
     """Return a port 80 route that redirects to the TLS port of ``route``, with the port-wide settings of ``peer``."""
     peer_ingress = peer.ingress
     head = peer_ingress.http or HttpConfig()

@@ -8,7 +8,7 @@ from __future__ import annotations
 from ipaddress import IPv6Address, ip_address
 
 
-def is_reachable(address: str) -> bool:
+def is_routable_address(address: str) -> bool:
     """Return whether an address refers to the same host from everywhere."""
     if "%" in address:
         return False  # An IPv6 zone ID is meaningful only on the local host.
@@ -23,4 +23,4 @@ def is_reachable(address: str) -> bool:
 
 def address_of_node(advertised: str, observed: str) -> str:
     """Return a node's advertised address, or its observed address if only that is reachable from other nodes."""
-    return observed if is_reachable(observed) and not is_reachable(advertised) else advertised or observed
+    return observed if is_routable_address(observed) and not is_routable_address(advertised) else advertised or observed

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.transactions import bytes_of
+from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task, Volume
@@ -30,9 +30,9 @@ from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volumes import PublicationState
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import encode_object
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 TASKS_MAX = 1000
 """The maximum number of tasks per message. The rest follow in later messages."""
@@ -51,7 +51,7 @@ The driver also needs them to unpublish the volume.
 """
 
 
-class _Sent(Value, frozen=True, kw_only=True):
+class _SentTaskState(Value, frozen=True, kw_only=True):
     """The mutable fields of a task as last sent to the node, and the objects that the task uses there."""
 
     template: tuple[ServiceId, int]
@@ -85,14 +85,14 @@ class _RefCounts:
 class AssignmentsBuilder:
     """Tracks the assignments that were sent to a node and those that are pending."""
 
-    def __init__(self, node: NodeId, view: View, agent_view: Callable[[Task], Task] = lambda task: task) -> None:
+    def __init__(self, node: NodeId, view: StoreView, agent_view: Callable[[Task], Task] = lambda task: task) -> None:
         """``agent_view`` returns the version of a task to send, which can differ from the stored task.
 
         See ``connection_draining.py``.
         """
         self.node = node
         self._agent_view = agent_view
-        self._sent: dict[TaskId, _Sent] = {}
+        self._sent: dict[TaskId, _SentTaskState] = {}
         self._changed: dict[TaskId, Task | None] = {}
         self._templates: Counter[tuple[ServiceId, int]] = Counter()
         self._secrets = _RefCounts()
@@ -111,7 +111,9 @@ class AssignmentsBuilder:
             if task.status.state >= TaskState.ASSIGNED:
                 self._changed[task.id] = agent_view(task)
         self._changed_volumes.update(
-            (volume.id, None) for volume in view.volumes.values() if _state_on(volume, node) is not None
+            (volume.id, None)
+            for volume in view.volumes.values()
+            if _get_volume_publication_state(volume, node) is not None
         )
 
     @property
@@ -119,13 +121,13 @@ class AssignmentsBuilder:
         """Whether ``next_message`` would return a message."""
         return self._number == 0 or bool(self._waiting) or bool(self._changed) or bool(self._changed_volumes)
 
-    def notice(self, event: Event) -> bool:
+    def on_task_change(self, event: ObjectChangeEvent) -> bool:
         """Process a task change. Return True if the node must be notified."""
         old, new = event.old, event.new
         if isinstance(new, Task) and new.node_id == self.node and new.status.state >= TaskState.ASSIGNED:
             new = self._agent_view(new)
             sent = self._sent.get(new.id)
-            if new.id not in self._changed and sent is not None and not _differs(sent, new):
+            if new.id not in self._changed and sent is not None and not _has_task_changed(sent, new):
                 return False
             self._changed[new.id] = new
             return True
@@ -137,28 +139,28 @@ class AssignmentsBuilder:
             del self._changed[old.id]
         return True
 
-    def notice_volume(self, event: Event) -> bool:
+    def on_volume_change(self, event: ObjectChangeEvent) -> bool:
         """Process a volume change. Return True if the node must be notified."""
         old, new = event.old, event.new
-        before = _state_on(old, self.node) if isinstance(old, Volume) else None
-        after = _state_on(new, self.node) if isinstance(new, Volume) else None
+        before = _get_volume_publication_state(old, self.node) if isinstance(old, Volume) else None
+        after = _get_volume_publication_state(new, self.node) if isinstance(new, Volume) else None
         secrets_changed = isinstance(old, Volume) and isinstance(new, Volume) and old.spec.secrets != new.spec.secrets
         if before is after and (after is None or not secrets_changed):
             return False
         self._changed_volumes[VolumeId(event.object.id)] = None
         return True
 
-    def next_message(self, view: View) -> Assignments | None:
+    def next_message(self, view: StoreView) -> Assignments | None:
         """Return the next message, or None if there is nothing to send."""
         if not self.has_updates:
             return None
         if not self._waiting:
             is_full_set = not self._is_full_set_sent
-            self._waiting.extend(_split_message(self._next(view), is_full_set))
+            self._waiting.extend(_split_message(self._build_next_update(view), is_full_set))
         number, self._number = self._number, self._number + 1
         return replace(self._waiting.popleft(), full=number == 0, applies_to=number, results_in=self._number)
 
-    def _next(self, view: View) -> Assignments:
+    def _build_next_update(self, view: StoreView) -> Assignments:
         """Build the next update, without a size limit on its secrets and configs."""
         tasks: list[AssignedTask] = []
         removed: list[TaskId] = []
@@ -168,18 +170,18 @@ class AssignmentsBuilder:
             if size > BYTES_MAX:
                 break
             del self._changed[task_id]
-            self._remove_sent(task_id)
+            self._remove_sent_task(task_id)
             if task is None:
                 removed.append(task_id)
                 continue
-            size += bytes_of((None, task))
+            size += estimate_write_bytes((None, task))
             spec = view.spec(task.service_id, task.spec_version)
             if spec is not None and not self._templates[task.service_id, task.spec_version]:
                 size += len(encode_object(spec))
                 specs.append(spec)
-            self._remember(task, spec)
-            tasks.append(AssignedTask(task=task, stop_grace_period_s=_grace_s(view, task)))
-        volumes, removed_volumes = self._next_volumes(view)
+            self._record_sent_task(task, spec)
+            tasks.append(AssignedTask(task=task, stop_grace_period_s=_get_stop_grace_period_s(view, task)))
+        volumes, removed_volumes = self._collect_volume_changes(view)
         secrets, removed_secrets = self._secrets.take_changes()
         configs, removed_configs = self._configs.take_changes()
         more_follows = not self._is_full_set_sent and bool(self._changed)
@@ -203,26 +205,26 @@ class AssignmentsBuilder:
             removed_networks=removed_networks,
         )
 
-    def _next_volumes(self, view: View) -> tuple[tuple[AssignedVolume, ...], tuple[VolumeId, ...]]:
+    def _collect_volume_changes(self, view: StoreView) -> tuple[tuple[AssignedVolume, ...], tuple[VolumeId, ...]]:
         given: list[AssignedVolume] = []
         removed: list[VolumeId] = []
         for volume_id in self._changed_volumes:
             volume = view.volumes.get(volume_id)
             self._secrets.add(self._volumes.pop(volume_id, ()), -1)
-            state = None if volume is None else _state_on(volume, self.node)
+            state = None if volume is None else _get_volume_publication_state(volume, self.node)
             if volume is not None and state in _WITH_SECRETS:
                 self._volumes[volume_id] = secrets = tuple(secret.secret_id for secret in volume.spec.secrets)
                 self._secrets.add(secrets, 1)
             if volume is not None and state is PublicationState.PUBLISHED:
-                given.append(_assigned(volume, self.node))
+                given.append(_build_assigned_volume(volume, self.node))
             elif state is not PublicationState.PENDING_PUBLISH:
                 removed.append(volume_id)
         self._changed_volumes.clear()
         return tuple(given), tuple(removed)
 
-    def _remember(self, task: Task, spec: SpecVersion | None) -> None:
+    def _record_sent_task(self, task: Task, spec: SpecVersion | None) -> None:
         template = (task.service_id, task.spec_version)
-        sent = _Sent(template=template, desired_state=task.desired_state, generic=task.generic)
+        sent = _SentTaskState(template=template, desired_state=task.desired_state, generic=task.generic)
         if spec is not None and not task.status.state.terminal and task.desired_state <= TaskState.COMPLETE:
             container = spec.task.container
             sent = replace(
@@ -237,7 +239,7 @@ class AssignmentsBuilder:
         self._configs.add(sent.configs, 1)
         self._networks.add(sent.networks, 1)
 
-    def _remove_sent(self, task_id: TaskId) -> None:
+    def _remove_sent_task(self, task_id: TaskId) -> None:
         sent = self._sent.pop(task_id, None)
         if sent is not None:
             self._templates[sent.template] -= 1
@@ -289,11 +291,11 @@ def _length(used: Secret | Config | Network) -> int:
     return len(used.spec.data) + len(encode_object(replace(used, spec=replace(used.spec, data=b""))))
 
 
-def _state_on(volume: Volume, node: NodeId) -> PublicationState | None:
+def _get_volume_publication_state(volume: Volume, node: NodeId) -> PublicationState | None:
     return next((each.state for each in volume.publications if each.node_id == node), None)
 
 
-def _assigned(volume: Volume, node: NodeId) -> AssignedVolume:
+def _build_assigned_volume(volume: Volume, node: NodeId) -> AssignedVolume:
     assert volume.info is not None, "a published volume has been created"
     context = next(each.context for each in volume.publications if each.node_id == node)
     return AssignedVolume(
@@ -308,7 +310,7 @@ def _assigned(volume: Volume, node: NodeId) -> AssignedVolume:
     )
 
 
-def _differs(sent: _Sent, new: Task) -> bool:
+def _has_task_changed(sent: _SentTaskState, new: Task) -> bool:
     """Return whether the node must be notified of a change to a task.
 
     A task's exit requires a message only if the task had secrets, configs, or networks that the node can now drop.
@@ -318,7 +320,7 @@ def _differs(sent: _Sent, new: Task) -> bool:
     return new.status.state.terminal and bool(sent.secrets or sent.configs or sent.networks)
 
 
-def _grace_s(view: View, task: Task) -> float:
+def _get_stop_grace_period_s(view: StoreView, task: Task) -> float:
     """Return a task's stop grace period from its service's current spec."""
     service = view.services.get(task.service_id) if task.desired_state > TaskState.COMPLETE else None
     return 0.0 if service is None else service.spec.task.container.stop_grace_period_s

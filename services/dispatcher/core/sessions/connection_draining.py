@@ -7,13 +7,13 @@ draining. Each version of the route table has a number, called its epoch. This m
 it withholds the new desired state from the task's agent.
 
 The task is released when every live gateway has acknowledged that route table, or after ``ACK_TIMEOUT_S``. A port can
-allow extra time for open connections to finish (``drain_s``). After a leader change, gateways have up to
+allow extra time for open connections to finish (``get_drain_timeout_s``). After a leader change, gateways have up to
 ``LEADER_DISCOVERY_S`` to connect to the new leader.
 
 Invariants:
 
 - A held task appears to its agent with the desired state RUNNING.
-- No task is held for longer than these timeouts plus its ``drain_s``.
+- No task is held for longer than these timeouts plus its ``get_drain_timeout_s``.
 - A gateway that disconnected recently must still acknowledge. Its data plane, the processes that forward traffic, keeps
   running and using the last route table.
 """
@@ -40,7 +40,7 @@ table.
 NO_EPOCH = -1
 
 
-class _Gateway(Struct):
+class _GatewayDrainState(Struct):
     streams: int = 0
     epoch: int = NO_EPOCH
     """The newest route table version that the gateway has acknowledged to this leader."""
@@ -50,7 +50,7 @@ class _Gateway(Struct):
     problems: tuple[PortProblem, ...] = ()
 
 
-class _Held(Struct):
+class _DeferredShutdown(Struct):
     until: float
     """The deadline for acknowledgments. Gateways get more time after a leader change."""
     drain_s: float
@@ -64,26 +64,26 @@ class ConnectionDraining:
     """Tracks the tasks whose shutdown is withheld from their agents. Times are in seconds on the leader's clock."""
 
     def __init__(self) -> None:
-        self._gateways: dict[NodeId, _Gateway] = {}
-        self._held: dict[TaskId, _Held] = {}
+        self._gateways: dict[NodeId, _GatewayDrainState] = {}
+        self._held: dict[TaskId, _DeferredShutdown] = {}
         self._discovery_deadline = 0.0
         """The time by which every gateway should have connected to this leader."""
 
     # -- gateways
 
-    def await_nodes(self, nodes: Iterable[NodeId], now: float) -> None:
+    def expect_gateways(self, nodes: Iterable[NodeId], now: float) -> None:
         """Wait for these nodes' gateways to connect, because they may still use an earlier leader's table."""
-        awaited = {node: _Gateway(expires_at=now + LEADER_DISCOVERY_S) for node in nodes}
+        awaited = {node: _GatewayDrainState(expires_at=now + LEADER_DISCOVERY_S) for node in nodes}
         self._gateways.update(awaited)
         if awaited:
             self._discovery_deadline = now + LEADER_DISCOVERY_S
 
-    def joined(self, node: NodeId) -> None:
+    def on_gateway_connected(self, node: NodeId) -> None:
         """Record that a gateway opened a route stream.
 
         Which route table it uses is unknown until it acknowledges one from this leader.
         """
-        gateway = self._gateways.setdefault(node, _Gateway())
+        gateway = self._gateways.setdefault(node, _GatewayDrainState())
         gateway.streams += 1
         gateway.epoch = NO_EPOCH
         gateway.expires_at = None
@@ -100,7 +100,7 @@ class ConnectionDraining:
         """Remove the gateway of a node that is down or was removed, because it handles no traffic."""
         self._gateways.pop(node, None)
 
-    def acknowledge(self, node: NodeId, ack: AckRoutes) -> None:
+    def record_route_table_ack(self, node: NodeId, ack: AckRoutes) -> None:
         """Record that a gateway applied a table, and the connection counts of its draining tasks."""
         gateway = self._gateways.get(node)
         if gateway is not None:
@@ -108,18 +108,18 @@ class ConnectionDraining:
             gateway.connections = ack.connections
             gateway.problems = ack.problems[:PROBLEMS_MAX]
 
-    def problems(self) -> dict[NodeId, Sequence[PortProblem]]:
+    def get_port_problems(self) -> dict[NodeId, Sequence[PortProblem]]:
         """Return the port problems that each gateway last reported."""
         return {node: gateway.problems for node, gateway in self._gateways.items() if gateway.problems}
 
     # -- tasks
 
-    def hold(self, task: TaskId, now: float, drain_s: float = 0.0) -> None:
+    def defer_task_shutdown(self, task: TaskId, now: float, drain_s: float = 0.0) -> None:
         """Withhold a task's shutdown from its agent until the gateways have acknowledged it. Idempotent."""
         if task not in self._held:
-            self._held[task] = _Held(until=now + ACK_TIMEOUT_S, drain_s=drain_s)
+            self._held[task] = _DeferredShutdown(until=now + ACK_TIMEOUT_S, drain_s=drain_s)
 
-    def drop(self, task: TaskId) -> None:
+    def remove_task(self, task: TaskId) -> None:
         """Stop holding a task that has terminated or was deleted."""
         self._held.pop(task, None)
 
@@ -129,16 +129,16 @@ class ConnectionDraining:
             if held.epoch is None:
                 held.epoch = epoch
 
-    def holds(self, task: TaskId) -> bool:
+    def is_shutdown_deferred(self, task: TaskId) -> bool:
         return task in self._held
 
-    def agent_view(self, task: Task) -> Task:
+    def get_task_for_agent(self, task: Task) -> Task:
         """Return the task as its agent should see it. While the task is held, its desired state appears as RUNNING."""
         if task.id not in self._held or task.desired_state <= TaskState.RUNNING:
             return task
         return replace(task, desired_state=TaskState.RUNNING)
 
-    def released(self, now: float) -> tuple[TaskId, ...]:
+    def release_drained_tasks(self, now: float) -> tuple[TaskId, ...]:
         """Release and return the tasks whose agents can now be notified."""
         if not self._held:
             return ()
@@ -148,8 +148,8 @@ class ConnectionDraining:
             del self._held[task]
         return free
 
-    def deadline(self) -> float | None:
-        """Return the next time at which ``released`` may return tasks without further input."""
+    def next_release_time(self) -> float | None:
+        """Return the next time at which ``release_drained_tasks`` may return tasks without further input."""
         if not self._held:
             return None
         ends = [
@@ -158,11 +158,11 @@ class ConnectionDraining:
         ends += [gateway.expires_at for gateway in self._gateways.values() if gateway.expires_at is not None]
         return min(ends)
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         for node, gateway in self._gateways.items():
             assert (gateway.streams == 0) == (gateway.expires_at is not None), node
 
-    def _ack_deadline(self, held: _Held) -> float:
+    def _ack_deadline(self, held: _DeferredShutdown) -> float:
         """Return when a task is released even if some gateways haven't acknowledged."""
         return max(held.until, self._discovery_deadline)
 
@@ -176,7 +176,7 @@ class ConnectionDraining:
             del self._gateways[node]
         return min((gateway.epoch for gateway in self._gateways.values()), default=float("inf"))
 
-    def _can_release(self, task: TaskId, held: _Held, min_epoch: float, now: float) -> bool:
+    def _can_release(self, task: TaskId, held: _DeferredShutdown, min_epoch: float, now: float) -> bool:
         if held.release_at is None:
             acknowledged = held.epoch is not None and held.epoch <= min_epoch
             if not acknowledged and now < self._ack_deadline(held):

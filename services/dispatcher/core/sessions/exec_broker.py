@@ -20,7 +20,7 @@ from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, 
 from swarmbus.kit.model.ids import ExecId, NodeId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 EXEC_SESSIONS_MAX = 1024
 """The maximum number of concurrent exec sessions. Further sessions are rejected."""
@@ -45,9 +45,9 @@ class ExecBroker:
     def __init__(self) -> None:
         self._sessions: dict[ExecId, _ExecSession] = {}
 
-    def check(self, view: View, connected: Collection[NodeId], request: OpenExec) -> Task:
+    def check(self, view: StoreView, connected: Collection[NodeId], request: OpenExec) -> Task:
         """Return the task if an exec session can be opened in it now. Otherwise, raise NotFound or another error."""
-        _check_act(request.act)
+        _validate_exec_action(request.act)
         task = view.tasks.get(request.task_id)
         if task is None:
             raise NotFound(f"there is no task {request.task_id!r}")
@@ -93,7 +93,7 @@ class ExecBroker:
         """Validate a node's request for a session's input. Raises NotFound."""
         self._session_for_node(node, exec_id)
 
-    def is_new(self, user: User, item: ExecInput) -> bool:
+    def is_new_input(self, user: User, item: ExecInput) -> bool:
         """Return whether an input is new. Raises NotFound, or InvalidArgument if an earlier input is missing."""
         session = self._sessions.get(item.conversation_id)
         if session is None or session.user != user or session.is_done:
@@ -119,7 +119,7 @@ class ExecBroker:
         return session
 
 
-def cause_of(act: Act) -> str:
+def describe_exec_action(act: Act) -> str:
     """Describe a user's action in a task, for the event log. The environment and input are private and omitted."""
     match act:
         case messages.RunCommand():
@@ -140,12 +140,12 @@ def cause_of(act: Act) -> str:
     return text if len(text) <= CAUSE_LENGTH_MAX else text[: CAUSE_LENGTH_MAX - 1] + "…"
 
 
-def is_recorded(act: Act) -> bool:
+def is_audited_action(act: Act) -> bool:
     """Return whether an action is recorded in the event log. Everything except reading usage statistics is."""
     return not isinstance(act, messages.Measure)
 
 
-def _check_act(act: Act) -> None:
+def _validate_exec_action(act: Act) -> None:
     match act:
         case messages.RunCommand() if not act.argv:
             raise InvalidArgument.at("act.argv", "is missing")

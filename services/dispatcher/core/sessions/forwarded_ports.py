@@ -19,7 +19,7 @@ from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 _NAMESPACE_SUBNET = ip_network(NAMESPACE_ADDRESS_RANGE)
 FORWARDED_PORTS = range(1024, 32768)
@@ -27,12 +27,12 @@ FORWARDED_PORTS = range(1024, 32768)
 
 
 @lru_cache(1 << 12)
-def namespace_address(node: NodeId) -> str:
+def overlay_namespace_address(node: NodeId) -> str:
     """Return the address of a node's overlay namespace. It is never the first address, which denotes the subnet."""
     return str(_NAMESPACE_SUBNET[1 + _hash_to_int("room", node) % (_NAMESPACE_SUBNET.num_addresses - 2)])
 
 
-def forwarded_port_of(view: View, task: Task, port: PortConfig) -> int:
+def get_forwarded_port(view: StoreView, task: Task, port: PortConfig) -> int:
     """Return the forwarded port that gateways use for a task's published port, or 0 if there is none."""
     if port.protocol is not Protocol.TCP or not task.networks or not port.target_port or not port.published_port:
         return 0
@@ -41,12 +41,12 @@ def forwarded_port_of(view: View, task: Task, port: PortConfig) -> int:
     return _derive_port(task.id, port.target_port)
 
 
-def forwarded_ports(view: View, task: Task) -> dict[int, int]:
+def get_task_forwarded_ports(view: StoreView, task: Task) -> dict[int, int]:
     """Return a task's forwarded ports, mapped to the ports that it listens on."""
     service = view.services.get(task.service_id)
     ports = () if service is None or service.endpoint is None else service.endpoint.ports
     return {
-        forwarded_port: port.target_port for port in ports if (forwarded_port := forwarded_port_of(view, task, port))
+        forwarded_port: port.target_port for port in ports if (forwarded_port := get_forwarded_port(view, task, port))
     }
 
 
@@ -59,7 +59,7 @@ def _derive_port(task: TaskId, port: int) -> int:
     return FORWARDED_PORTS[_hash_to_int("entrance", task, str(port)) % len(FORWARDED_PORTS)]
 
 
-def _is_on_overlay(view: View, task: Task) -> bool:
+def _is_on_overlay(view: StoreView, task: Task) -> bool:
     for attachment in task.networks:
         network = view.networks.get(attachment.network_id)
         if network is not None and is_overlay(network):

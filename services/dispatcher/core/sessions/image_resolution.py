@@ -12,12 +12,12 @@ from swarmbus.kit.messages.images import ImageResult, RegistryImage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.image_names import is_digest
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 ENGINE = "docker"
 
 
-def choose_engine(view: View, capable_nodes: Collection[NodeId]) -> NodeId:
+def choose_resolver_node(view: StoreView, capable_nodes: Collection[NodeId]) -> NodeId:
     """Return the node whose container engine queries the registry.
 
     The choice is deterministic, so that deployments get consistent results. Only managers are candidates, because the
@@ -31,7 +31,7 @@ def choose_engine(view: View, capable_nodes: Collection[NodeId]) -> NodeId:
     return min(engines)
 
 
-def resolved_image(reply: ImageResult) -> RegistryImage:
+def parse_resolved_image(reply: ImageResult) -> RegistryImage:
     """Return the image that a node resolved.
 
     Raises FailedPrecondition if the node found no image or returned an invalid digest. The digest is validated because

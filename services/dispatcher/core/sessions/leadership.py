@@ -16,7 +16,7 @@ from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 
 
-class Leadership:
+class DispatcherLeadership:
     """Decides when the dispatcher's leadership term opens and closes."""
 
     def __init__(self, node: NodeId) -> None:
@@ -25,7 +25,7 @@ class Leadership:
         """The latest Raft status, or None while the raft process is unreachable."""
         self.open_term: int | None = None
 
-    def apply_status(self, status: RaftStatus | None) -> bool:
+    def apply_raft_status(self, status: RaftStatus | None) -> bool:
         """Process a Raft status update. Return True if it closes the open term."""
         self.status = status
         if self.open_term is not None and (not self.is_leader or status is None or status.term != self.open_term):

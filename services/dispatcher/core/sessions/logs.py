@@ -21,8 +21,8 @@ from swarmbus.kit.messages.logs import LogLine, LogRequest, PublishLogs, Subscri
 from swarmbus.kit.model.ids import NodeId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.view import View, node_name
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import StoreView, get_node_name
 
 NodeLogRequest = tuple[NodeId, LogRequest]
 """A node, and the request to send to it."""
@@ -45,16 +45,18 @@ class LogBroker:
     def __init__(self) -> None:
         self._subscriptions: dict[SubscriptionId, _Subscription] = {}
 
-    def subscribe(self, view: View, subscription_id: SubscriptionId, request: SubscribeLogs) -> list[NodeLogRequest]:
+    def subscribe(
+        self, view: StoreView, subscription_id: SubscriptionId, request: SubscribeLogs
+    ) -> list[NodeLogRequest]:
         """Start a subscription and return the requests to send. Raises NotFound if a selected object doesn't exist."""
-        _check(view, request)
+        _validate_log_selector(view, request)
         subscription = _Subscription(request=request)
         self._subscriptions[subscription_id] = subscription
         for task in _selected_tasks(view, request):
             self._add_task(subscription, task)
         for node in subscription.requested:
-            if _is_unavailable(view.nodes.get(node), request):
-                self._mark_missing(subscription, node)
+            if _is_node_unavailable(view.nodes.get(node), request):
+                self._mark_node_unavailable(subscription, node)
         return [
             (node, self._request(subscription_id, subscription, tasks))
             for node, tasks in subscription.requested.items()
@@ -80,12 +82,12 @@ class LogBroker:
         if node not in subscription.requested or any(line.node_id != node for line in batch.lines):
             raise PermissionDenied(f"node {node} sent log lines that the subscription did not request")
         if batch.error:
-            self._mark_missing(subscription, node)
+            self._mark_node_unavailable(subscription, node)
         elif batch.done:
             subscription.waiting.pop(node, None)
-        return subscription.cursor.new_lines(batch.lines)
+        return subscription.cursor.filter_new_lines(batch.lines)
 
-    def joined(self, node: NodeId) -> list[LogRequest]:
+    def on_node_connected(self, node: NodeId) -> list[LogRequest]:
         """Return the requests to send to a node that has opened a session."""
         requests: list[LogRequest] = []
         for subscription_id, subscription in self._subscriptions.items():
@@ -93,17 +95,19 @@ class LogBroker:
             if tasks and (subscription.request.options.follow or node in subscription.waiting):
                 subscription.waiting[node] = None
                 request = self._request(subscription_id, subscription, tasks)
-                requests.append(replace(request, options=subscription.cursor.reopen(request.options, tasks)))
+                requests.append(
+                    replace(request, options=subscription.cursor.build_resume_options(request.options, tasks))
+                )
         return requests
 
-    def notice(self, event: Event) -> list[NodeLogRequest]:
+    def on_store_event(self, event: ObjectChangeEvent) -> list[NodeLogRequest]:
         """Process a store event, and return log requests for newly assigned tasks that match a ``follow`` subscription.
 
         Deleted tasks are dropped, and unavailable nodes are marked as missing.
         """
         task = event.object
         if isinstance(task, Node):
-            self._notice_node(task.id, task if event.new is not None else None)
+            self._on_node_change(task.id, task if event.new is not None else None)
         if not isinstance(task, Task) or task.node_id is None:
             return []
         requested: list[NodeLogRequest] = []
@@ -123,18 +127,18 @@ class LogBroker:
                     requested.append((task.node_id, self._request(subscription_id, subscription, (task.id,))))
         return requested
 
-    def _notice_node(self, node_id: NodeId, node: Node | None) -> None:
+    def _on_node_change(self, node_id: NodeId, node: Node | None) -> None:
         for subscription in self._subscriptions.values():
-            if node_id in subscription.waiting and _is_unavailable(node, subscription.request):
-                self._mark_missing(subscription, node_id)
+            if node_id in subscription.waiting and _is_node_unavailable(node, subscription.request):
+                self._mark_node_unavailable(subscription, node_id)
 
-    def pop_missing(self, view: View, subscription_id: SubscriptionId) -> tuple[str, ...]:
+    def pop_unavailable_nodes(self, view: StoreView, subscription_id: SubscriptionId) -> tuple[str, ...]:
         """Return the names of nodes that couldn't respond and haven't been reported yet."""
         subscription = self._subscriptions.get(subscription_id)
         if subscription is None:
             return ()
         missing, subscription.missing = subscription.missing, {}
-        return tuple(sorted(node_name(view, node) for node in missing))
+        return tuple(sorted(get_node_name(view, node) for node in missing))
 
     def is_finished(self, subscription_id: SubscriptionId) -> bool:
         """Return whether the subscription has received all its lines."""
@@ -148,7 +152,7 @@ class LogBroker:
             subscription.requested.setdefault(task.node_id, {})[task.id] = None
             subscription.waiting[task.node_id] = None
 
-    def _mark_missing(self, subscription: _Subscription, node: NodeId) -> None:
+    def _mark_node_unavailable(self, subscription: _Subscription, node: NodeId) -> None:
         subscription.waiting.pop(node, None)
         if node not in subscription.reported:
             subscription.missing[node] = None
@@ -160,7 +164,7 @@ class LogBroker:
         return LogRequest(subscription_id=subscription_id, task_ids=tuple(tasks), options=subscription.request.options)
 
 
-def _is_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
+def _is_node_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
     """Return whether a subscription should stop waiting for a node.
 
     With ``follow``, the subscription keeps waiting for a node that is only restarting.
@@ -169,7 +173,7 @@ def _is_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
     return node is None or node.status.state in unavailable
 
 
-def _check(view: View, request: SubscribeLogs) -> None:
+def _validate_log_selector(view: StoreView, request: SubscribeLogs) -> None:
     selector = request.selector
     for noun, ids, known in (
         ("service", selector.service_ids, view.services),
@@ -181,7 +185,7 @@ def _check(view: View, request: SubscribeLogs) -> None:
                 raise NotFound(f"there is no {noun} {each!r}")
 
 
-def _selected_tasks(view: View, request: SubscribeLogs) -> list[Task]:
+def _selected_tasks(view: StoreView, request: SubscribeLogs) -> list[Task]:
     selector = request.selector
     chosen: dict[TaskId, Task] = {}
     for service in selector.service_ids:

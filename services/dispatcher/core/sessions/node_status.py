@@ -10,16 +10,16 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
-from swarmbus.dispatcher.core.planning.time_slicing import Slices, batches
-from swarmbus.kit.messages.input_limits import fitted
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
+from swarmbus.kit.messages.input_limits import truncate_to_size_limit
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 LEADER_CHANGED = "no heartbeat since the leader changed"
 
@@ -46,55 +46,56 @@ class NodeStatusLoop:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         """Truncate stored descriptions that exceed the size limit, so that their nodes can be written again."""
         self._inbox = {}
-        for nodes in batches(view.nodes.values()):
+        for nodes in iter_batches(view.nodes.values()):
             yield
             for node in nodes:
-                if fitted(node.description) is not node.description:
+                if truncate_to_size_limit(node.description) is not node.description:
                     self._inbox[node.id] = NodeUpdate(state=node.status.state, message=node.status.message)
         return list(self._inbox)
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return no keys: store events don't affect this loop."""
         return ()
 
-    def apply_update(self, view: View, node_id: NodeId, node_update: NodeUpdate) -> bool:
+    def queue_node_update(self, view: StoreView, node_id: NodeId, node_update: NodeUpdate) -> bool:
         """Queue a node update. Return False if the store already matches it and no earlier update is pending."""
         node = view.nodes.get(node_id)
-        if node is None or (node_id not in self._inbox and _with_update(node, node_update, 0.0) is None):
+        if node is None or (node_id not in self._inbox and _apply_node_update(node, node_update, 0.0) is None):
             return False
         self._inbox[node_id] = replace(
-            node_update, description=None if node_update.description is None else fitted(node_update.description)
+            node_update,
+            description=None if node_update.description is None else truncate_to_size_limit(node_update.description),
         )
         return True
 
-    def stored(self, event: Event) -> NodeId | None:
+    def on_node_stored(self, event: ObjectChangeEvent) -> NodeId | None:
         """Process a stored node change. Return the node's ID if its pending update is now stored or obsolete."""
         node_id = NodeId(event.object.id)
         node_update = self._inbox.get(node_id)
         if node_update is None or (
-            isinstance(event.new, Node) and _with_update(event.new, node_update, 0.0) is not None
+            isinstance(event.new, Node) and _apply_node_update(event.new, node_update, 0.0) is not None
         ):
             return None
         del self._inbox[node_id]
         return node_id
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
         """Write the pending updates.
 
-        An update that changes nothing is written too, because only a write causes ``stored`` to remove it from the
+        An update that changes nothing is written too, because only a write causes ``on_node_stored`` to remove it from the
         inbox.
         """
-        steps: list[Step] = []
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
             node_id = NodeId(str(key))
             node_update, node = self._inbox.get(node_id), view.nodes.get(node_id)
             if node_update is not None and node is not None:
-                steps.append(Step(key=key, puts=(_with_update(node, node_update, now) or node,)))
-        return Plan(steps=steps)
+                steps.append(AtomicWriteStep(key=key, puts=(_apply_node_update(node, node_update, now) or node,)))
+        return ReconcilePlan(steps=steps)
 
 
-def _with_update(node: Node, node_update: NodeUpdate, now: float) -> Node | None:
+def _apply_node_update(node: Node, node_update: NodeUpdate, now: float) -> Node | None:
     """Return the node with the update applied, or None if nothing changes."""
     old = node.status
     since = old.since if old.state is node_update.state else now
@@ -106,5 +107,7 @@ def _with_update(node: Node, node_update: NodeUpdate, now: float) -> Node | None
         since=since,
         archived=old.archived and node_update.state is NodeState.DOWN,
     )
-    fresh = replace(node, status=status, description=fitted(node_update.description or node.description))
+    fresh = replace(
+        node, status=status, description=truncate_to_size_limit(node_update.description or node.description)
+    )
     return None if fresh == node else fresh

@@ -16,8 +16,8 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
-from swarmbus.dispatcher.core.sessions.forwarded_ports import forwarded_ports, namespace_address
-from swarmbus.dispatcher.core.sessions.slot_names import SlotNames, is_placed
+from swarmbus.dispatcher.core.sessions.forwarded_ports import get_task_forwarded_ports, overlay_namespace_address
+from swarmbus.dispatcher.core.sessions.slot_names import SlotDnsNames, is_task_on_live_node
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.overlay import (
     OverlayNetwork,
@@ -28,14 +28,14 @@ from swarmbus.kit.messages.overlay import (
     WatchOverlays,
     to_overlay_network,
 )
-from swarmbus.kit.model.data_mounts import filled_in
+from swarmbus.kit.model.data_mounts import expand_slot_hostname
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import StoreView
 
 GATEWAY_NETWORK = NetworkId("between-rooms")
 """The ID of a pseudo-network for traffic between gateways.
@@ -53,16 +53,16 @@ KeyT = TypeVar("KeyT")
 Row = OverlayNetwork | OverlayNode | OverlayTask | OverlayService
 
 
-class _Entry(NamedTuple):
+class _OverlayTableEntry(NamedTuple):
     networks: frozenset[NetworkId]
     """Nodes on any of these networks receive the row."""
     row: Row
 
 
 class OverlayTableBuilder:
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: StoreView) -> None:
         self.epoch = 0
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _OverlayTableEntry] = {}
         self._changed: dict[str, frozenset[NetworkId]] = {}
         """The rows that changed in the newest table version, with the networks that they were on before."""
         self._tunnel_endpoints: dict[NodeId, WatchOverlays] = {}
@@ -81,7 +81,7 @@ class OverlayTableBuilder:
 
         The dicts above do the same for other objects.
         """
-        self._slots = SlotNames()
+        self._slots = SlotDnsNames()
         if any(is_overlay(network) for network in view.networks.values()):
             self._networks = dict.fromkeys(view.networks)
             for task in view.tasks.values():
@@ -95,7 +95,7 @@ class OverlayTableBuilder:
     def is_stale(self) -> bool:
         return bool(self._networks or self._tasks or self._services or self._members)
 
-    def notice(self, event: Event) -> None:
+    def on_store_event(self, event: ObjectChangeEvent) -> None:
         obj = event.object
         if isinstance(obj, Task):
             if obj.networks and _task_changed(event.old, event.new):
@@ -104,10 +104,10 @@ class OverlayTableBuilder:
         elif isinstance(obj, Service):
             if obj.spec.task.networks or obj.id in self._of_service:
                 self._services[obj.id] = None
-                if _ports(event.old) != _ports(event.new):
+                if _get_service_ports(event.old) != _get_service_ports(event.new):
                     self._published[obj.id] = None
         elif isinstance(obj, Node):
-            self._notice_node(event, obj)
+            self._on_node_change(event, obj)
         elif isinstance(obj, Network) and is_overlay(obj):
             self._networks[obj.id] = None
         elif isinstance(obj, Cluster) and _encryption_settings(event.old) != _encryption_settings(event.new):
@@ -115,12 +115,12 @@ class OverlayTableBuilder:
             self._networks |= {row.id: None for row in rows if isinstance(row, OverlayNetwork)}
             self._members |= dict.fromkeys(self._tunnel_endpoints)
 
-    def _notice_node(self, event: Event, node: Node) -> None:
+    def _on_node_change(self, event: ObjectChangeEvent, node: Node) -> None:
         """Mark a node's rows for recomputation. Its tasks are omitted from the table while it is down."""
-        if self._entries and _address_and_state(event.old) != _address_and_state(event.new):
+        if self._entries and _get_node_address_and_state(event.old) != _get_node_address_and_state(event.new):
             self._members[node.id] = None
 
-    def set_tunnel_endpoint(self, view: View, node: NodeId, tunnel_endpoint: WatchOverlays) -> None:
+    def set_tunnel_endpoint(self, view: StoreView, node: NodeId, tunnel_endpoint: WatchOverlays) -> None:
         """Record a node's tunnel endpoint. It is retained while the node's overlay process is temporarily down.
 
         Raises InvalidArgument in two cases:
@@ -136,53 +136,53 @@ class OverlayTableBuilder:
                 for other, known in self._tunnel_endpoints.items()
                 if known.public_key == tunnel_endpoint.public_key
             ]
-            if any(other != node and _is_alive(view, other) for other in owners):
+            if any(other != node and _is_node_ready(view, other) for other in owners):
                 raise InvalidArgument("another node in this cluster uses the same WireGuard tunnel key")
             self._tunnel_endpoints[node] = tunnel_endpoint
             self._members[node] = None
             self._refresh_gateway_network(view, node)
 
-    def refresh(self, view: View) -> bool:
+    def refresh(self, view: StoreView) -> bool:
         """Recompute the rows that may have changed. Return whether that created a new version of the table."""
         if not self.is_stale:
             return False
         changed: dict[str, frozenset[NetworkId]] = {}
-        for network_id in _pop_all(self._networks):
-            self._put(changed, network_id, _network_entry(view, network_id))
+        for network_id in _pop_stale_keys(self._networks):
+            self._set_entry(changed, network_id, _build_network_entry(view, network_id))
         moved = dict.fromkeys(self._members)
         self._mark_stale_tasks(view)
-        for task_id in _pop_all(self._tasks):
+        for task_id in _pop_stale_keys(self._tasks):
             moved |= dict.fromkeys(self._refresh_task(view, changed, task_id))
-        for service_id in _pop_all(self._services):
+        for service_id in _pop_stale_keys(self._services):
             self._refresh_service(view, changed, service_id)
         for node in moved:
-            self._put(changed, node, self._node_entry(view, node))
+            self._set_entry(changed, node, self._build_node_entry(view, node))
         if not changed:
             return False
         self._changed = changed
         self.epoch += 1
         return True
 
-    def _mark_stale_tasks(self, view: View) -> None:
+    def _mark_stale_tasks(self, view: StoreView) -> None:
         """Mark tasks as stale if their node or published ports changed."""
-        for node in _pop_all(self._members):
+        for node in _pop_stale_keys(self._members):
             for task in view.tasks_of_node(node).values():
                 if task.networks:
-                    self._tasks |= {task.id: None, **dict.fromkeys(self._slots.of_slot(task))}
+                    self._tasks |= {task.id: None, **dict.fromkeys(self._slots.get_tasks_in_slot(task))}
                     self._services[task.service_id] = None
-        for service_id in _pop_all(self._published):
+        for service_id in _pop_stale_keys(self._published):
             self._tasks |= {task.id: None for task in view.tasks_of_service(service_id).values() if task.networks}
 
-    def networks_of(self, node: NodeId) -> frozenset[NetworkId]:
+    def get_node_networks(self, node: NodeId) -> frozenset[NetworkId]:
         """Return a node's networks: those of its tasks, and ``GATEWAY_NETWORK`` if it is a member."""
         own = frozenset(network for networks in self._on_node.get(node, {}).values() for network in networks)
         return own | {GATEWAY_NETWORK} if node in self._gateway_network_nodes else own
 
-    def full(self, networks: frozenset[NetworkId]) -> OverlayTable:
+    def build_full_table(self, networks: frozenset[NetworkId]) -> OverlayTable:
         rows = (entry.row for entry in self._entries.values() if entry.networks & networks)
-        return _table(self.epoch, rows, (), full=True)
+        return _build_overlay_table(self.epoch, rows, (), full=True)
 
-    def change(self, networks: frozenset[NetworkId]) -> OverlayTable | None:
+    def build_incremental_update(self, networks: frozenset[NetworkId]) -> OverlayTable | None:
         """Return the changes in the newest table version for a node on these networks, or None if there are none."""
         rows, removed = [], []
         for key, before in self._changed.items():
@@ -191,7 +191,7 @@ class OverlayTableBuilder:
                 rows.append(entry.row)
             elif before & networks:
                 removed.append(key)
-        return _table(self.epoch, rows, removed, full=False) if rows or removed else None
+        return _build_overlay_table(self.epoch, rows, removed, full=False) if rows or removed else None
 
     def routes_to(self, task: Task) -> bool:
         """Return whether the service's name or virtual IP can route to a task."""
@@ -199,7 +199,7 @@ class OverlayTableBuilder:
 
     # -- table entries
 
-    def _put(self, changed: dict[str, frozenset[NetworkId]], key: str, entry: _Entry | None) -> None:
+    def _set_entry(self, changed: dict[str, frozenset[NetworkId]], key: str, entry: _OverlayTableEntry | None) -> None:
         before = self._entries.get(key)
         if before == entry:
             return
@@ -209,12 +209,16 @@ class OverlayTableBuilder:
         else:
             self._entries[key] = entry
 
-    def _refresh_task(self, view: View, changed: dict[str, frozenset[NetworkId]], task_id: TaskId) -> Iterator[NodeId]:
+    def _refresh_task(
+        self, view: StoreView, changed: dict[str, frozenset[NetworkId]], task_id: TaskId
+    ) -> Iterator[NodeId]:
         """Recompute a task's row, and yield the nodes whose networks may have changed."""
         before = self._entries.get(task_id)
         task = view.tasks.get(task_id)
-        entry = None if task is None else _task_entry(view, task, has_slot=self._slots.has_name(view, task))
-        self._put(changed, task_id, entry)
+        entry = (
+            None if task is None else _build_task_entry(view, task, has_slot=self._slots.resolves_to_task(view, task))
+        )
+        self._set_entry(changed, task_id, entry)
         if before is not None and isinstance(before.row, OverlayTask):
             node = before.row.node_id
             self._on_node.get(node, {}).pop(task_id, None)
@@ -225,25 +229,27 @@ class OverlayTableBuilder:
             self._on_node.setdefault(entry.row.node_id, {})[task_id] = entry.networks
             yield entry.row.node_id
 
-    def _refresh_service(self, view: View, changed: dict[str, frozenset[NetworkId]], service_id: ServiceId) -> None:
+    def _refresh_service(
+        self, view: StoreView, changed: dict[str, frozenset[NetworkId]], service_id: ServiceId
+    ) -> None:
         service = view.services.get(service_id)
-        entries = {} if service is None else {entry.row.key: entry for entry in _service_entries(view, service)}
+        entries = {} if service is None else {entry.row.key: entry for entry in _build_service_entries(view, service)}
         for key in self._of_service.pop(service_id, ()):
             if key not in entries:
-                self._put(changed, key, None)
+                self._set_entry(changed, key, None)
         for key, entry in entries.items():
-            self._put(changed, key, _Entry(entry.networks, entry.row))
+            self._set_entry(changed, key, _OverlayTableEntry(entry.networks, entry.row))
         if entries:
             self._of_service[service_id] = tuple(entries)
 
-    def _node_entry(self, view: View, node_id: NodeId) -> _Entry | None:
+    def _build_node_entry(self, view: StoreView, node_id: NodeId) -> _OverlayTableEntry | None:
         tunnel_endpoint, node = self._tunnel_endpoints.get(node_id), view.nodes.get(node_id)
         if node is None or not node.status.addr:
             return None
         if tunnel_endpoint is None:
             return self._unregistered_node_entry(node)
         self._refresh_gateway_network(view, node_id)
-        networks = self.networks_of(node_id)
+        networks = self.get_node_networks(node_id)
         if not networks:
             return None
         row = OverlayNode(
@@ -252,12 +258,12 @@ class OverlayTableBuilder:
             addr=node.status.addr,
             port=tunnel_endpoint.port,
             plain_port=0 if _is_encrypted(view.cluster) else tunnel_endpoint.plain_port,
-            room=namespace_address(node_id) if node_id in self._gateway_network_nodes else "",
+            room=overlay_namespace_address(node_id) if node_id in self._gateway_network_nodes else "",
             is_room_plain=_is_gateway_network_unencrypted(view),
         )
-        return _Entry(networks, row)
+        return _OverlayTableEntry(networks, row)
 
-    def _refresh_gateway_network(self, view: View, node: NodeId) -> None:
+    def _refresh_gateway_network(self, view: StoreView, node: NodeId) -> None:
         """Add a node to ``GATEWAY_NETWORK`` if the kernel handles its tunnel traffic, and remove it otherwise."""
         tunnel_endpoint = self._tunnel_endpoints[node]
         if tunnel_endpoint.tunnel == KERNEL_TUNNEL or (
@@ -267,15 +273,17 @@ class OverlayTableBuilder:
         else:
             self._gateway_network_nodes.discard(node)
 
-    def _unregistered_node_entry(self, node: Node) -> _Entry | None:
+    def _unregistered_node_entry(self, node: Node) -> _OverlayTableEntry | None:
         """Return a placeholder row for a node that hasn't sent its tunnel endpoint to this leader yet.
 
         The placeholder makes other nodes keep their existing routes to the node's overlay namespace.
         """
         if node.id not in self._on_node:
             return None
-        row = OverlayNode(id=node.id, public_key=b"", addr=node.status.addr, port=0, room=namespace_address(node.id))
-        return _Entry(frozenset((GATEWAY_NETWORK,)), row)
+        row = OverlayNode(
+            id=node.id, public_key=b"", addr=node.status.addr, port=0, room=overlay_namespace_address(node.id)
+        )
+        return _OverlayTableEntry(frozenset((GATEWAY_NETWORK,)), row)
 
 
 class _ServiceEntry(NamedTuple):
@@ -283,16 +291,16 @@ class _ServiceEntry(NamedTuple):
     row: OverlayService
 
 
-def _network_entry(view: View, network_id: NetworkId) -> _Entry | None:
+def _build_network_entry(view: StoreView, network_id: NetworkId) -> _OverlayTableEntry | None:
     if not _is_overlay_network(view, network_id):
         return None
-    return _Entry(
+    return _OverlayTableEntry(
         frozenset((network_id,)), to_overlay_network(view.networks[network_id], encrypted=_is_encrypted(view.cluster))
     )
 
 
-def _task_entry(view: View, task: Task, *, has_slot: bool) -> _Entry | None:
-    if task.node_id is None or not is_placed(view, task):
+def _build_task_entry(view: StoreView, task: Task, *, has_slot: bool) -> _OverlayTableEntry | None:
+    if task.node_id is None or not is_task_on_live_node(view, task):
         return None
     attachments = tuple(each for each in task.networks if _is_overlay_network(view, each.network_id))
     if not attachments:
@@ -302,20 +310,22 @@ def _task_entry(view: View, task: Task, *, has_slot: bool) -> _Entry | None:
         id=task.id,
         node_id=task.node_id,
         networks=attachments,
-        names=tuple(_names(view, task)),
-        entrances=forwarded_ports(view, task),
+        names=tuple(_iter_task_dns_names(view, task)),
+        entrances=get_task_forwarded_ports(view, task),
         service_id=task.service_id,
         slot=task.slot if has_slot else 0,
         stack="" if spec is None else spec.annotations.labels.get(STACK_LABEL, ""),
     )
-    return _Entry(frozenset(each.network_id for each in attachments), row)
+    return _OverlayTableEntry(frozenset(each.network_id for each in attachments), row)
 
 
-def _names(view: View, task: Task) -> Iterable[str]:
+def _iter_task_dns_names(view: StoreView, task: Task) -> Iterable[str]:
     spec = view.spec(task.service_id, task.spec_version)
     if spec is not None:
         yield f"{spec.annotations.name}.{task.slot or task.node_id}.{task.id}"
-        host = filled_in(spec.task.container.hostname, spec, task.service_id, task.slot or NodeId(task.node_id or ""))
+        host = expand_slot_hostname(
+            spec.task.container.hostname, spec, task.service_id, task.slot or NodeId(task.node_id or "")
+        )
         if host:
             yield host
     container = _CONTAINER_NAME.match(task.status.container_id)
@@ -324,7 +334,7 @@ def _names(view: View, task: Task) -> Iterable[str]:
         yield container[0]
 
 
-def _service_entries(view: View, service: Service) -> Iterable[_ServiceEntry]:
+def _build_service_entries(view: StoreView, service: Service) -> Iterable[_ServiceEntry]:
     virtual = {} if service.endpoint is None else {x.network_id: x.addresses for x in service.endpoint.virtual_ips}
     attachment_configs = {
         config.target: config for config in service.spec.task.networks if _is_overlay_network(view, config.target)
@@ -346,14 +356,14 @@ def _service_entries(view: View, service: Service) -> Iterable[_ServiceEntry]:
         yield _ServiceEntry(frozenset((network_id,)), row)
 
 
-def _accepts_connections(view: View, task: Task) -> bool:
+def _accepts_connections(view: StoreView, task: Task) -> bool:
     if task.status.state is not TaskState.RUNNING or task.desired_state > TaskState.COMPLETE or task.node_id is None:
         return False
     node = view.nodes.get(task.node_id)
     return node is not None and node.status.state is not NodeState.DOWN
 
 
-def _ports(service: object) -> object:
+def _get_service_ports(service: object) -> object:
     return service.endpoint.ports if isinstance(service, Service) and service.endpoint is not None else ()
 
 
@@ -361,7 +371,7 @@ def _is_encrypted(cluster: object) -> bool:
     return not isinstance(cluster, Cluster) or cluster.spec.networking.overlay_encrypted
 
 
-def _is_gateway_network_unencrypted(view: View) -> bool:
+def _is_gateway_network_unencrypted(view: StoreView) -> bool:
     return not any(_encryption_settings(view.cluster))
 
 
@@ -370,7 +380,7 @@ def _encryption_settings(cluster: object) -> tuple[bool, bool]:
     return _is_encrypted(cluster), not isinstance(cluster, Cluster) or cluster.spec.ingress.encrypted
 
 
-def _is_overlay_network(view: View, network_id: NetworkId) -> bool:
+def _is_overlay_network(view: StoreView, network_id: NetworkId) -> bool:
     network = view.networks.get(network_id)
     return network is not None and is_overlay(network)
 
@@ -387,23 +397,23 @@ def _task_changed(old: object, new: object) -> bool:
     )
 
 
-def _is_alive(view: View, node_id: NodeId) -> bool:
+def _is_node_ready(view: StoreView, node_id: NodeId) -> bool:
     node = view.nodes.get(node_id)
     return node is not None and node.status.state is NodeState.READY
 
 
-def _address_and_state(node: object) -> object:
+def _get_node_address_and_state(node: object) -> object:
     return (node.status.addr, node.status.state) if isinstance(node, Node) else None
 
 
-def _pop_all(stale: dict[KeyT, None]) -> tuple[KeyT, ...]:
+def _pop_stale_keys(stale: dict[KeyT, None]) -> tuple[KeyT, ...]:
     """Return and clear the stale keys."""
     taken = tuple(stale)
     stale.clear()
     return taken
 
 
-def _table(epoch: int, rows: Iterable[Row], removed: Iterable[str], *, full: bool) -> OverlayTable:
+def _build_overlay_table(epoch: int, rows: Iterable[Row], removed: Iterable[str], *, full: bool) -> OverlayTable:
     known: dict[type[Row], list[Row]] = {}
     for row in rows:
         known.setdefault(type(row), []).append(row)

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.sessions.acme_routes import front_routes
-from swarmbus.dispatcher.core.sessions.addresses import is_reachable
-from swarmbus.dispatcher.core.sessions.forwarded_ports import forwarded_port_of, namespace_address
+from swarmbus.dispatcher.core.sessions.acme_routes import build_port_80_routes
+from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
+from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
 from swarmbus.kit.messages.routes import (
     FAKE_CONTAINER_PREFIX,
     TASK_PORTS,
@@ -35,9 +35,9 @@ from swarmbus.kit.model.objects import Cluster, Node, PortStatus, RevokedCertifi
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, PublishMode, TaskState
 from swarmbus.kit.model.validation.validate import PORT_MAX
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies
-from swarmbus.kit.state.state import Event
-from swarmbus.kit.state.view import View
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import StoreView
 
 _encode = msgspec.msgpack.Encoder().encode
 WEIGHT_MAX = 1000.0
@@ -59,7 +59,7 @@ TABLE_FULL_MESSAGE = (
 class RouteTableBuilder:
     """Maintains the cluster's routes, and publishes their changes as numbered versions (epochs) of the route table."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: StoreView) -> None:
         self._routes: dict[str, Route] = {}
         self._fronts: Mapping[str, Route] = {}
         """The port 80 routes for ACME challenges and HTTPS redirects.
@@ -84,7 +84,7 @@ class RouteTableBuilder:
     def is_stale(self) -> bool:
         return bool(self._stale) or self._is_cluster_stale
 
-    def notice(self, view: View, event: Event) -> None:
+    def on_store_event(self, view: StoreView, event: ObjectChangeEvent) -> None:
         obj, old = event.object, event.old
         if isinstance(obj, Task):
             if obj.service_id in self._of_service and _backend_changed(old, event.new):
@@ -92,39 +92,39 @@ class RouteTableBuilder:
         elif isinstance(obj, Service):
             self._stale[obj.id] = None
         elif isinstance(obj, Node):
-            self._notice_node(view, event, obj)
+            self._on_node_change(view, event, obj)
         elif isinstance(obj, Secret):
-            self._notice_secret(obj.spec.annotations.name)
+            self._on_secret_change(obj.spec.annotations.name)
         elif isinstance(obj, Cluster):
             self._is_cluster_stale = True
             if self._ingress_config != _cluster_ingress_config(view):
                 self._ingress_config = _cluster_ingress_config(view)
                 self._stale |= dict.fromkeys(view.services)
 
-    def refresh(self, view: View) -> RouteTable | None:
+    def refresh(self, view: StoreView) -> RouteTable | None:
         """Return the changes since the last call as the next version of the table, or None if there are none."""
         stale, self._stale = self._stale, {}
         changed: dict[str, Route] = {}
         removed: dict[str, None] = {}
         for service_id in stale:
             service = view.services.get(service_id)
-            found = () if service is None else tuple(self._routes_of(view, service))
+            found = () if service is None else tuple(self._build_service_routes(view, service))
             routes = {route.key: route for route in self._within_size_limit(service_id, found)}
             removed |= dict.fromkeys(key for key in self._of_service.get(service_id, ()) if key not in routes)
             changed |= {key: route for key, route in routes.items() if self._routes.get(key) != route}
             self._of_service.pop(service_id, None)
             if routes:
                 self._of_service[service_id] = tuple(routes)
-        removed_keys = [key for key in removed if key not in changed and not self._is_published(key)]
-        challenges = _acme_challenges(view)
+        removed_keys = [key for key in removed if key not in changed and not self._is_port_still_published(key)]
+        challenges = _get_acme_challenge_responses(view)
         new_challenges = challenges if challenges != self._challenges else None
-        revoked = self._newly_revoked(view)
+        revoked = self._get_revocations_if_changed(view)
         if not changed and not removed_keys and not revoked and new_challenges is None:
             return None
         for key in removed_keys:
             self._routes.pop(key, None)
         self._routes |= changed
-        fronts = front_routes(self._routes.values()) if changed or removed_keys else self._fronts
+        fronts = build_port_80_routes(self._routes.values()) if changed or removed_keys else self._fronts
         changed |= {key: front for key, front in fronts.items() if self._fronts.get(key) != front}
         removed_keys = [key for key in (*removed_keys, *self._fronts) if key not in self._routes and key not in fronts]
         self._fronts, self._challenges = fronts, challenges
@@ -134,8 +134,8 @@ class RouteTableBuilder:
             full=False,
             routes=tuple(changed.values()),
             removed=tuple(removed_keys),
-            revoked=_keys(revoked),
-            removed_nodes=_node_ids(revoked),
+            revoked=_revoked_public_keys(revoked),
+            removed_nodes=_revoked_node_ids(revoked),
             answers=new_challenges,
         )
 
@@ -143,7 +143,7 @@ class RouteTableBuilder:
         """Return a service's routes, or no routes if they would exceed the table's size limit."""
         before = self._sizes.pop(service_id, 0)
         self._omitted.pop(service_id, None)
-        size = sum(map(_config_bytes, routes))
+        size = sum(map(_route_config_size, routes))
         if self._size - before + size > CONFIG_BYTES_MAX:
             self._omitted[service_id] = tuple(route.port_key for route in routes)
             routes, size = (), 0
@@ -154,7 +154,7 @@ class RouteTableBuilder:
             self._stale |= dict.fromkeys(each for each in self._omitted if each != service_id)
         return routes
 
-    def problems(self) -> tuple[PortProblem, ...]:
+    def get_port_problems(self) -> tuple[PortProblem, ...]:
         """Return a problem for each service whose ports were omitted from the table."""
         return tuple(
             PortProblem(port=port_key, service_id=service_id, cause=TABLE_FULL_MESSAGE)
@@ -162,59 +162,63 @@ class RouteTableBuilder:
             for port_key in port_keys[:1]
         )
 
-    def full(self) -> RouteTable:
+    def build_full_table(self) -> RouteTable:
         return RouteTable(
             epoch=self.epoch,
             full=True,
             routes=(*self._routes.values(), *self._fronts.values()),
-            revoked=_keys(self._revoked),
-            removed_nodes=_node_ids(self._revoked),
+            revoked=_revoked_public_keys(self._revoked),
+            removed_nodes=_revoked_node_ids(self._revoked),
             answers=self._challenges,
         )
 
-    def mesh_opened(self, view: View, node: NodeId, port: int) -> None:
+    def record_gateway_mesh_port(self, view: StoreView, node: NodeId, port: int) -> None:
         """Record the port on which a node's gateway accepts connections from other gateways.
 
         The port is retained while the gateway restarts.
         """
         if 0 < port <= PORT_MAX and self._mesh_ports.get(node) != port:
             self._mesh_ports[node] = port
-            self._mark_stale_tasks_of(view, node)
+            self._mark_node_services_stale(view, node)
 
-    def _mark_stale_tasks_of(self, view: View, node: NodeId) -> None:
+    def _mark_node_services_stale(self, view: StoreView, node: NodeId) -> None:
         tasks = view.tasks_of_node(node).values()
         self._stale |= dict.fromkeys(t.service_id for t in tasks if t.service_id in self._of_service)
 
     def routes_to(self, task: Task) -> bool:
         """Return whether gateways can send connections to a task."""
-        return task.service_id in self._of_service and task.status.state is TaskState.RUNNING and bool(_ports_of(task))
+        return (
+            task.service_id in self._of_service
+            and task.status.state is TaskState.RUNNING
+            and bool(_get_task_ports(task))
+        )
 
-    def drain_s(self, service_id: ServiceId) -> float:
+    def get_drain_timeout_s(self, service_id: ServiceId) -> float:
         """Return the time that open connections have to finish before a task of this service is stopped."""
         keys = self._of_service.get(service_id, ())
         return max((self._routes[key].ingress.drain_s for key in keys if key in self._routes), default=0.0)
 
-    def _notice_secret(self, name: str) -> None:
+    def _on_secret_change(self, name: str) -> None:
         for service_id, keys in self._of_service.items():
             secrets = [self._routes[key].ingress.tls_secret for key in keys if key in self._routes]
             if name.lower() in [secret.lower() for secret in secrets]:
                 self._stale[service_id] = None
 
-    def _notice_node(self, view: View, event: Event, node: Node) -> None:
+    def _on_node_change(self, view: StoreView, event: ObjectChangeEvent, node: Node) -> None:
         """Mark the routes that a node change affects: its tasks' backends, and ports that are limited to certain nodes."""
         old = event.old if event.new is not None else None
-        if not isinstance(old, Node) or _backend_fields(old) != _backend_fields(node):
-            self._mark_stale_tasks_of(view, node.id)
-        if not isinstance(old, Node) or _constraint_fields(old) != _constraint_fields(node):
+        if not isinstance(old, Node) or _node_fields_for_backends(old) != _node_fields_for_backends(node):
+            self._mark_node_services_stale(view, node.id)
+        if not isinstance(old, Node) or _node_fields_for_constraints(old) != _node_fields_for_constraints(node):
             for service_id, keys in self._of_service.items():
                 if any(key in self._routes and self._routes[key].nodes is not None for key in keys):
                     self._stale[service_id] = None
 
-    def _routes_of(self, view: View, service: Service) -> Iterable[Route]:
+    def _build_service_routes(self, view: StoreView, service: Service) -> Iterable[Route]:
         if service.endpoint is None:
             return
         labels = service.spec.annotations.labels
-        ports = [effective_port(port, labels) for port in service.endpoint.ports if _is_ingress(port)]
+        ports = [effective_port(port, labels) for port in service.endpoint.ports if _is_ingress_port(port)]
         if not ports:
             return
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
@@ -227,42 +231,42 @@ class RouteTableBuilder:
                 port_name=port.name,
                 target_port=port.target_port,
                 protocol=port.protocol,
-                ingress=self._ingress(port),
-                labels=_proxy_labels(service),
-                nodes=_nodes(view, port),
-                backends=_drain_disconnected(view, list(self._backends(view, port, tasks))),
-                certificate=_certificate(view, port.ingress.tls_secret),
+                ingress=self._resolve_ingress_config(port),
+                labels=_get_reverse_proxy_labels(service),
+                nodes=_find_nodes_serving_port(view, port),
+                backends=_drain_disconnected_backends(view, list(self._build_backends(view, port, tasks))),
+                certificate=_read_tls_secret(view, port.ingress.tls_secret),
             )
 
-    def _ingress(self, port: PortConfig) -> IngressConfig:
+    def _resolve_ingress_config(self, port: PortConfig) -> IngressConfig:
         """Return a port's settings, with the cluster-wide settings applied."""
         if not self._ingress_config.transparent or port.ingress.transparent:
             return port.ingress
         return replace(port.ingress, transparent=True)
 
-    def _backends(self, view: View, port: PortConfig, tasks: Sequence[Task]) -> Iterable[Backend]:
+    def _build_backends(self, view: StoreView, port: PortConfig, tasks: Sequence[Task]) -> Iterable[Backend]:
         for task in tasks:
             node = None if task.node_id is None else view.nodes.get(task.node_id)
-            reported = _reported_port(port, task)
+            reported = _find_reported_port(port, task)
             if node is None or reported is None:
                 continue
             is_private = self._ingress_config.encrypted or _is_on_own_network(task, reported)
-            forwarded_port = forwarded_port_of(view, task, port) if is_private else 0
+            forwarded_port = get_forwarded_port(view, task, port) if is_private else 0
             yield Backend(
                 task_id=task.id,
                 slot=task.slot,
                 node_id=node.id,
-                addr=reported.address if is_reachable(reported.address) else node.status.addr,
+                addr=reported.address if is_routable_address(reported.address) else node.status.addr,
                 port=reported.port,
                 draining=task.desired_state > TaskState.COMPLETE,
                 is_private=is_private,
-                via=self._mesh_address(node) if is_private else "",
-                entrance=f"{namespace_address(node.id)}:{forwarded_port}" if forwarded_port else "",
-                weight=_weight(node, port.ingress.weight_label) if port.ingress.weight_label else 1.0,
-                is_isolated=reported.port in TASK_PORTS and _is_isolated(view, task, reported),
+                via=self._get_gateway_mesh_address(node) if is_private else "",
+                entrance=f"{overlay_namespace_address(node.id)}:{forwarded_port}" if forwarded_port else "",
+                weight=_get_node_backend_weight(node, port.ingress.weight_label) if port.ingress.weight_label else 1.0,
+                is_isolated=reported.port in TASK_PORTS and _has_own_network_namespace(view, task, reported),
             )
 
-    def _mesh_address(self, node: Node) -> str:
+    def _get_gateway_mesh_address(self, node: Node) -> str:
         """Return the address at which a node's gateway accepts connections for its tasks, or an empty string if
         unknown.
         """
@@ -271,11 +275,11 @@ class RouteTableBuilder:
             return ""
         return f"[{addr}]:{port}" if ":" in addr else f"{addr}:{port}"
 
-    def _is_published(self, key: str) -> bool:
+    def _is_port_still_published(self, key: str) -> bool:
         """Return whether another service now publishes a port that this service released."""
         return any(key in keys for keys in self._of_service.values())
 
-    def _newly_revoked(self, view: View) -> tuple[RevokedCertificate, ...]:
+    def _get_revocations_if_changed(self, view: StoreView) -> tuple[RevokedCertificate, ...]:
         """Return all revoked node certificates if any was revoked since the last call.
 
         Otherwise, return an empty tuple.
@@ -289,20 +293,20 @@ class RouteTableBuilder:
         return self._revoked if set(self._revoked) - before else ()
 
 
-def _config_bytes(route: Route) -> int:
+def _route_config_size(route: Route) -> int:
     """Return a route's size without its backends. Its settings count twice if it also has a port 80 redirect."""
     return len(_encode(replace(route, backends=()))) + (len(_encode(route.ingress)) if route.ingress.tls_auto else 0)
 
 
-def _keys(revoked: tuple[RevokedCertificate, ...]) -> tuple[bytes, ...]:
+def _revoked_public_keys(revoked: tuple[RevokedCertificate, ...]) -> tuple[bytes, ...]:
     return tuple(each.public_key for each in revoked)
 
 
-def _node_ids(revoked: tuple[RevokedCertificate, ...]) -> tuple[NodeId, ...]:
+def _revoked_node_ids(revoked: tuple[RevokedCertificate, ...]) -> tuple[NodeId, ...]:
     return tuple(each.node_id for each in revoked)
 
 
-def for_node(table: RouteTable, node: NodeId) -> RouteTable:
+def filter_table_for_node(table: RouteTable, node: NodeId) -> RouteTable:
     """Return a table for one node, without the certificates of ports that the node doesn't serve."""
     if not any(route.certificate and route.nodes is not None and node not in route.nodes for route in table.routes):
         return table
@@ -326,13 +330,13 @@ def split_large_routes(table: RouteTable) -> RouteTable:
     return replace(table, routes=routes, more_backends=tuple(more))
 
 
-def _acme_challenges(view: View) -> dict[str, str]:
+def _get_acme_challenge_responses(view: StoreView) -> dict[str, str]:
     """Return the ACME HTTP challenge responses that gateways serve."""
     orders = () if view.cluster is None else view.cluster.certificate_orders
     return {path: text for order in orders for path, text in order.answers.items()}
 
 
-def _certificate(view: View, name: str) -> bytes:
+def _read_tls_secret(view: StoreView, name: str) -> bytes:
     """Return the data of a secret's current version, or empty bytes if there is no such secret."""
     if not name:
         return b""
@@ -342,36 +346,36 @@ def _certificate(view: View, name: str) -> bytes:
     return b""
 
 
-def _nodes(view: View, port: PortConfig) -> tuple[NodeId, ...] | None:
+def _find_nodes_serving_port(view: StoreView, port: PortConfig) -> tuple[NodeId, ...] | None:
     """Return the nodes that serve a port, or None if all nodes do."""
     if not port.ingress.nodes:
         return None
     constraints = parse_constraints(port.ingress.nodes)
     present = (node for node in view.nodes.values() if not node.status.archived)
-    return tuple(sorted(node.id for node in present if satisfies(node, constraints)))
+    return tuple(sorted(node.id for node in present if satisfies_all_constraints(node, constraints)))
 
 
-def _constraint_fields(node: Node) -> object:
+def _node_fields_for_constraints(node: Node) -> object:
     """Return the fields that determine whether a node serves a port."""
     return node.spec, node.role, node.description, node.status.addr, node.status.archived
 
 
-def _proxy_labels(service: Service) -> dict[str, str]:
+def _get_reverse_proxy_labels(service: Service) -> dict[str, str]:
     labels = service.spec.annotations.labels
     return {name: value for name, value in labels.items() if name.startswith(PROXY_LABELS)}
 
 
-def _cluster_ingress_config(view: View) -> ClusterIngressConfig:
+def _cluster_ingress_config(view: StoreView) -> ClusterIngressConfig:
     """Return the cluster's settings for gateways."""
     return ClusterIngressConfig() if view.cluster is None else view.cluster.spec.ingress
 
 
-def _backend_fields(node: Node) -> object:
+def _node_fields_for_backends(node: Node) -> object:
     """Return the node fields that the routes to its tasks depend on."""
     return node.status.addr, node.status.state is NodeState.DISCONNECTED, node.spec
 
 
-def _drain_disconnected(view: View, backends: Sequence[Backend]) -> tuple[Backend, ...]:
+def _drain_disconnected_backends(view: StoreView, backends: Sequence[Backend]) -> tuple[Backend, ...]:
     """Mark the backends on disconnected nodes as draining, unless no other backend is available."""
     disconnected = {
         each.node_id for each in backends if view.nodes[each.node_id].status.state is NodeState.DISCONNECTED
@@ -381,7 +385,7 @@ def _drain_disconnected(view: View, backends: Sequence[Backend]) -> tuple[Backen
     return tuple(replace(each, draining=True) if each.node_id in disconnected else each for each in backends)
 
 
-def _weight(node: Node, label: str) -> float:
+def _get_node_backend_weight(node: Node, label: str) -> float:
     """Return the weight that a node's label gives its tasks. A value that is invalid or out of range counts as 1."""
     try:
         weight = float(node.spec.annotations.labels.get(label, "1"))
@@ -390,7 +394,7 @@ def _weight(node: Node, label: str) -> float:
     return weight if 0 < weight <= WEIGHT_MAX else 1.0
 
 
-def _ports_of(task: Task) -> tuple[PortStatus, ...]:
+def _get_task_ports(task: Task) -> tuple[PortStatus, ...]:
     """Return the ports that a task listens on.
 
     A task of the fake driver has none, because the port numbers that it reports were chosen by a user.
@@ -398,9 +402,9 @@ def _ports_of(task: Task) -> tuple[PortStatus, ...]:
     return () if task.status.container_id.startswith(FAKE_CONTAINER_PREFIX) else task.status.ports
 
 
-def _is_isolated(view: View, task: Task, reported: PortStatus) -> bool:
+def _has_own_network_namespace(view: StoreView, task: Task, reported: PortStatus) -> bool:
     """Return whether a task has its own network namespace."""
-    if is_reachable(reported.address):
+    if is_routable_address(reported.address):
         return True
     spec = view.spec(task.service_id, task.spec_version)
     if spec is None or spec.task.driver != "docker":
@@ -408,9 +412,9 @@ def _is_isolated(view: View, task: Task, reported: PortStatus) -> bool:
     return bool(spec.task.networks) or spec.task.driver_options.get("network") != "host"
 
 
-def _reported_port(port: PortConfig, task: Task) -> PortStatus | None:
+def _find_reported_port(port: PortConfig, task: Task) -> PortStatus | None:
     """Return the task's status entry for a published port, or None if its node reported no valid port."""
-    for reported in _ports_of(task):
+    for reported in _get_task_ports(task):
         if not 0 < reported.port <= PORT_MAX:
             continue
         same = reported.target_port == port.target_port and reported.protocol == port.protocol
@@ -424,7 +428,7 @@ def _is_on_own_network(task: Task, reported: PortStatus) -> bool:
     return any(reported.address in attachment.addresses for attachment in task.networks)
 
 
-def _is_ingress(port: PortConfig) -> bool:
+def _is_ingress_port(port: PortConfig) -> bool:
     return port.publish_mode is PublishMode.INGRESS and port.published_port > 0
 
 

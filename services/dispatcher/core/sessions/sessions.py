@@ -1,7 +1,7 @@
 """Tracks the agent sessions and heartbeats of all nodes during one leadership term.
 
-Agents' requests arrive through ``register``, ``heartbeat``, and ``end``. To detect missed heartbeats, call
-``record_awake`` and then ``expired`` at the time that ``deadline`` returns.
+Agents' requests arrive through ``register``, ``record_heartbeat``, and ``end``. To detect missed heartbeats, call
+``detect_leader_pause`` and then ``expired`` at the time that ``next_heartbeat_deadline`` returns.
 
 Invariants:
 
@@ -44,7 +44,7 @@ DUPLICATE_WINDOW_S = 60.0
 HEARTBEAT_FAILURE = "heartbeat failure"
 
 
-class _Agent(Struct):
+class _AgentSessionState(Struct):
     session: SessionId | None = None
     expires_at: float = float("inf")
     is_extended: bool = False
@@ -55,7 +55,7 @@ class _Agent(Struct):
     queued_at: float = float("inf")
     """The time of the node's only valid entry in the expiry heap.
 
-    ``deadline`` requeues it if the expiry was postponed.
+    ``next_heartbeat_deadline`` requeues it if the expiry was postponed.
     """
     registrations: int = 0
     registered_at: float = float("-inf")
@@ -68,23 +68,23 @@ class _Agent(Struct):
     """When two hosts with this identity were last detected."""
 
 
-class Sessions:
+class AgentSessions:
     """The agent sessions of one leadership term. Times are in seconds on the leader's clock."""
 
     def __init__(self, rng: random.Random, period_s: float = DispatcherConfig().heartbeat_period_s) -> None:
         self.period_s = period_s
         """The heartbeat period. It can be changed at any time, and applies from the next heartbeat."""
         self._rng = rng
-        self._agents: dict[NodeId, _Agent] = {}
+        self._agents: dict[NodeId, _AgentSessionState] = {}
         self._expiries: list[tuple[float, NodeId]] = []
         self._awake_at = float("inf")
 
     @property
     def sleep_max_s(self) -> float:
-        """The maximum time that the leader can sleep between calls to ``record_awake``."""
+        """The maximum time that the leader can sleep between calls to ``detect_leader_pause``."""
         return self.period_s / 2
 
-    def await_nodes(self, nodes: Iterable[Node], now: float) -> list[NodeId]:
+    def start_heartbeat_deadlines(self, nodes: Iterable[Node], now: float) -> list[NodeId]:
         """Start a heartbeat deadline for every node that isn't known to be down, and return those nodes."""
         known = [node for node in nodes if node.status.state is not NodeState.DOWN]
         for node in known:
@@ -92,7 +92,7 @@ class Sessions:
             # If it was, measure the grace period from ``since`` instead of from now.
             away_s = expected_by(node) - max(now, node.status.since)
             grace_s = max(self.period_s * GRACE_AFTER_LEADER_CHANGE, away_s)
-            self._expect_heartbeat(node.id, self._agents.setdefault(node.id, _Agent()), now, grace_s)
+            self._set_heartbeat_deadline(node.id, self._agents.setdefault(node.id, _AgentSessionState()), now, grace_s)
         return [node.id for node in known]
 
     def register(self, node: NodeId, offered: SessionId, fresh: SessionId, now: float, run: str = "") -> SessionId:
@@ -104,7 +104,7 @@ class Sessions:
         still has a session. A restarted node has only one live process, so this indicates that two hosts use the same
         identity.
         """
-        agent = self._agents.setdefault(node, _Agent())
+        agent = self._agents.setdefault(node, _AgentSessionState())
         if agent.session is not None and run in agent.earlier_runs:
             # Report a duplicate host only on the second attempt. A single delayed request can come from a process that
             # was killed, whereas a live process keeps retrying.
@@ -113,30 +113,32 @@ class Sessions:
             agent.replaced_run_seen_at = now
             raise FailedPrecondition(f"{TWO_MACHINES}, and the other one is connected")
         if offered and offered == agent.session:
-            self._expect_heartbeat(node, agent, now, self.period_s * GRACE)
+            self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE)
             return offered
         self._check_registration_rate(agent, now)
         if run != agent.run:
             earlier = (each for each in (*agent.earlier_runs, agent.run) if each not in {"", run})
             agent.run, agent.earlier_runs = run, tuple(earlier)[-RUNS_MAX:]
         agent.session = fresh
-        self._expect_heartbeat(node, agent, now, self.period_s * GRACE)
+        self._set_heartbeat_deadline(node, agent, now, self.period_s * GRACE)
         return fresh
 
-    def heartbeat(self, node: NodeId, session: SessionId, now: float) -> float:
+    def record_heartbeat(self, node: NodeId, session: SessionId, now: float) -> float:
         """Record a heartbeat and return the time within which the next one is expected."""
         self.check_session(node, session)
         period_s = self.period_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
-        self._expect_heartbeat(node, self._agents[node], now, period_s * GRACE)
+        self._set_heartbeat_deadline(node, self._agents[node], now, period_s * GRACE)
         return period_s
 
     def end(self, node: NodeId, session: SessionId, back_within_s: float, now: float) -> float:
         """Close a node's session at its request, and return the deadline for it to reconnect."""
-        agent = self._agents.setdefault(node, _Agent())
+        agent = self._agents.setdefault(node, _AgentSessionState())
         if agent.session is not None and agent.session != session:
-            raise invalid_session(session)
+            raise invalid_session_error(session)
         agent.session = None
-        self._expect_heartbeat(node, agent, now, max(self.period_s * GRACE, min(back_within_s, RESTART_GRACE_S_MAX)))
+        self._set_heartbeat_deadline(
+            node, agent, now, max(self.period_s * GRACE, min(back_within_s, RESTART_GRACE_S_MAX))
+        )
         return agent.expires_at
 
     def has_duplicate_host(self, node: NodeId, now: float) -> bool:
@@ -150,15 +152,15 @@ class Sessions:
         if agent is None:
             raise NotFound(f"node {node} is not registered with the dispatcher")
         if not session or agent.session != session:
-            raise invalid_session(session)
+            raise invalid_session_error(session)
 
-    def connected(self) -> set[NodeId]:
+    def get_connected_nodes(self) -> set[NodeId]:
         return {node for node, agent in self._agents.items() if agent.session is not None}
 
     def remove(self, node: NodeId) -> None:
         self._agents.pop(node, None)
 
-    def deadline(self) -> float | None:
+    def next_heartbeat_deadline(self) -> float | None:
         """Return the next time at which a node's heartbeat may expire."""
         while self._expiries:
             at, node = self._expiries[0]
@@ -167,10 +169,10 @@ class Sessions:
                 return at
             heapq.heappop(self._expiries)
             if agent is not None and agent.queued_at == at:
-                self._queue(node, agent)
+                self._enqueue_expiry(node, agent)
         return None
 
-    def record_awake(self, now: float) -> bool:
+    def detect_leader_pause(self, now: float) -> bool:
         """Record that the leader is running, and return whether it had been paused, for example in a suspended VM.
 
         A paused leader receives no heartbeats. After a pause, all nodes therefore get the same grace period as after a
@@ -181,14 +183,14 @@ class Sessions:
         grace_s = self.period_s * GRACE_AFTER_LEADER_CHANGE
         for node, agent in self._agents.items() if was_paused else ():
             if not agent.is_extended and agent.expires_at < now + grace_s:
-                self._expect_heartbeat(node, agent, now, grace_s)
+                self._set_heartbeat_deadline(node, agent, now, grace_s)
                 agent.is_extended = True
         return was_paused
 
-    def expired(self, now: float) -> list[NodeId]:
+    def close_expired_sessions(self, now: float) -> list[NodeId]:
         """Close the sessions of nodes whose heartbeats have expired, and return those nodes."""
         expired_nodes: list[NodeId] = []
-        while (at := self.deadline()) is not None and at <= now:
+        while (at := self.next_heartbeat_deadline()) is not None and at <= now:
             _, node = heapq.heappop(self._expiries)
             agent = self._agents[node]
             agent.session = None
@@ -196,17 +198,17 @@ class Sessions:
             expired_nodes.append(node)
         return expired_nodes
 
-    def _expect_heartbeat(self, node: NodeId, agent: _Agent, now: float, grace_s: float) -> None:
+    def _set_heartbeat_deadline(self, node: NodeId, agent: _AgentSessionState, now: float, grace_s: float) -> None:
         """Set the deadline for a node's next heartbeat."""
         agent.expires_at, agent.is_extended = now + grace_s, False
         if agent.expires_at < agent.queued_at:
-            self._queue(node, agent)
+            self._enqueue_expiry(node, agent)
 
-    def _queue(self, node: NodeId, agent: _Agent) -> None:
+    def _enqueue_expiry(self, node: NodeId, agent: _AgentSessionState) -> None:
         agent.queued_at = agent.expires_at
         heapq.heappush(self._expiries, (agent.queued_at, node))
 
-    def _check_registration_rate(self, agent: _Agent, now: float) -> None:
+    def _check_registration_rate(self, agent: _AgentSessionState, now: float) -> None:
         if now - agent.registered_at > REGISTRATION_GAP_S:
             agent.registrations = 0
         if agent.registrations == REGISTRATIONS_MAX:
@@ -215,5 +217,5 @@ class Sessions:
         agent.registered_at = now
 
 
-def invalid_session(session: SessionId) -> InvalidArgument:
+def invalid_session_error(session: SessionId) -> InvalidArgument:
     return InvalidArgument.at("session_id", "session invalid", value=session, hint="register again")

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from swarmbus.dispatcher.core.tasks import is_wanted
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 
-def is_placed(view: View, task: Task) -> bool:
+def is_task_on_live_node(view: StoreView, task: Task) -> bool:
     """Return whether a task is assigned, hasn't terminated, and is on a node that isn't down."""
     if task.node_id is None or task.status.state < TaskState.ASSIGNED or task.status.state.terminal:
         return False
@@ -26,7 +26,7 @@ def is_placed(view: View, task: Task) -> bool:
     return node is not None and node.status.state is not NodeState.DOWN
 
 
-class SlotNames:
+class SlotDnsNames:
     def __init__(self) -> None:
         self._tasks: dict[tuple[ServiceId, int], tuple[TaskId, ...]] = {}
         """The tasks that haven't terminated, by slot."""
@@ -47,20 +47,21 @@ class SlotNames:
             self._tasks.pop(key, None)
         return known
 
-    def of_slot(self, task: Task) -> Iterable[TaskId]:
+    def get_tasks_in_slot(self, task: Task) -> Iterable[TaskId]:
         return self._tasks.get((task.service_id, task.slot), ())
 
-    def has_name(self, view: View, task: Task) -> bool:
-        """Return whether the slot's DNS name resolves to this task. ``is_placed`` must be true for the task."""
+    def resolves_to_task(self, view: StoreView, task: Task) -> bool:
+        """Return whether the slot's DNS name resolves to this task. ``is_task_on_live_node`` must be true for the task."""
         if not task.slot:
             return False
-        others = (view.tasks.get(each) for each in self.of_slot(task) if each != task.id)
+        others = (view.tasks.get(each) for each in self.get_tasks_in_slot(task) if each != task.id)
         return not any(
-            other and is_placed(view, other) and _name_priority(other) > _name_priority(task) for other in others
+            other and is_task_on_live_node(view, other) and _dns_name_priority(other) > _dns_name_priority(task)
+            for other in others
         )
 
 
-def _name_priority(task: Task) -> tuple[bool, bool, bool, float, TaskId]:
+def _dns_name_priority(task: Task) -> tuple[bool, bool, bool, float, TaskId]:
     has_started = task.status.state >= TaskState.STARTING
-    wanted = is_wanted(task)
+    wanted = is_task_active(task)
     return wanted and task.status.state is TaskState.RUNNING, has_started, wanted, task.meta.created_at, task.id

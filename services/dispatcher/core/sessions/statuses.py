@@ -18,17 +18,17 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import Key, Plan, PlannerView, Step
+from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.kit.errors import PermissionDenied
-from swarmbus.kit.messages.input_limits import fitted
+from swarmbus.kit.messages.input_limits import truncate_to_size_limit
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.state import Event
+from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 
 class TaskStatusLoop:
@@ -45,16 +45,16 @@ class TaskStatusLoop:
         self._inbox = {}
         return []
 
-    def notice(self, view: PlannerView, event: Event) -> Iterable[Key]:
+    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         """Return no keys: store events don't affect this loop."""
         return ()
 
-    def offer(self, view: View, node: NodeId, updates: Sequence[StatusUpdate]) -> list[TaskId]:
+    def queue_status_updates(self, view: StoreView, node: NodeId, updates: Sequence[StatusUpdate]) -> list[TaskId]:
         """Queue a node's status report and return the tasks that it will change.
 
         Raises PermissionDenied, and queues nothing, if any task belongs to another node.
         """
-        reported = [(update.task_id, fitted(update.status)) for update in updates]
+        reported = [(update.task_id, truncate_to_size_limit(update.status)) for update in updates]
         accepted: list[TaskId] = []
         for task_id, status in reported:
             task = view.tasks.get(task_id)
@@ -62,38 +62,38 @@ class TaskStatusLoop:
                 continue
             if task.node_id != node:
                 raise PermissionDenied(f"task {task.id} is not assigned to node {node}")
-            if _is_newer(task.status, status):
+            if _is_newer_status(task.status, status):
                 accepted.append(task.id)
         wanted = set(accepted)
         for task_id, status in reported:
             if task_id in wanted:
                 known = self._inbox.get(task_id)
-                if known is None or _is_newer(known, status):
+                if known is None or _is_newer_status(known, status):
                     self._inbox[task_id] = status
         return accepted
 
-    def stored(self, event: Event) -> TaskId | None:
+    def on_task_stored(self, event: ObjectChangeEvent) -> TaskId | None:
         """Process a stored task change. Return the task's ID if its pending status is now stored or obsolete."""
         task_id = TaskId(event.object.id)
         status = self._inbox.get(task_id)
-        if status is None or (isinstance(event.new, Task) and _is_newer(event.new.status, status)):
+        if status is None or (isinstance(event.new, Task) and _is_newer_status(event.new.status, status)):
             return None
         del self._inbox[task_id]
         return task_id
 
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[Plan]:
-        steps: list[Step] = []
+    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
+        steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
             status = self._inbox.get(TaskId(str(key)))
             task = view.tasks.get(TaskId(str(key)))
-            if status is None or task is None or not _is_newer(task.status, status):
-                continue  # The status is already written or obsolete. ``stored`` removes it from the inbox.
-            merged = self._merged(task, status, now)
-            steps.append(Step(key=key, puts=(replace(task, status=merged),)))
-        return Plan(steps=steps)
+            if status is None or task is None or not _is_newer_status(task.status, status):
+                continue  # The status is already written or obsolete. ``on_task_stored`` removes it from the inbox.
+            merged = self._merge_status(task, status, now)
+            steps.append(AtomicWriteStep(key=key, puts=(replace(task, status=merged),)))
+        return ReconcilePlan(steps=steps)
 
-    def _merged(self, task: Task, status: TaskStatus, now: float) -> TaskStatus:
+    def _merge_status(self, task: Task, status: TaskStatus, now: float) -> TaskStatus:
         old = task.status
         if task.desired_state > TaskState.COMPLETE and status.state in {TaskState.FAILED, TaskState.REJECTED}:
             status = replace(status, state=TaskState.SHUTDOWN)
@@ -107,7 +107,7 @@ class TaskStatusLoop:
         )
 
 
-def _is_newer(old: TaskStatus, new: TaskStatus) -> bool:
+def _is_newer_status(old: TaskStatus, new: TaskStatus) -> bool:
     """Return whether the ``new`` status should replace the ``old`` one."""
     if old.state.terminal:
         return False

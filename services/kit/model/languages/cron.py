@@ -52,23 +52,23 @@ class Cron(Value, frozen=True, kw_only=True):
     recurs: bool = False
     """Whether the minute or hour is ``*``. If so, a local time that occurs twice is due both times."""
 
-    def next_after(self, moment: float, zone: tzinfo) -> float | None:
+    def next_due_time(self, moment: float, zone: tzinfo) -> float | None:
         """Return the first due time after ``moment``, or None if there is none. Both are in seconds since the epoch."""
-        due = self._first_after(moment, zone)
+        due = self._next_due_ignoring_repeats(moment, zone)
         if (
             due is None
             or not self.recurs
-            or _offset(moment - CLOCK_SHIFT_MAX_S, zone) == _offset(moment + CLOCK_SHIFT_MAX_S, zone)
+            or _get_utc_offset(moment - CLOCK_SHIFT_MAX_S, zone) == _get_utc_offset(moment + CLOCK_SHIFT_MAX_S, zone)
         ):
             return due
-        for start, offset in ((moment, _offset(moment, zone)), _next_offset(moment, zone)):
-            again = self._first_after(start, timezone(offset))
-            if again is not None and again < due and _offset(again, zone) == offset:
+        for start, offset in ((moment, _get_utc_offset(moment, zone)), _find_next_offset_change(moment, zone)):
+            again = self._next_due_ignoring_repeats(start, timezone(offset))
+            if again is not None and again < due and _get_utc_offset(again, zone) == offset:
                 return again
         return due
 
-    def _first_after(self, moment: float, zone: tzinfo) -> float | None:
-        """Like ``next_after``, but consider only the first occurrence of each local time."""
+    def _next_due_ignoring_repeats(self, moment: float, zone: tzinfo) -> float | None:
+        """Like ``next_due_time``, but consider only the first occurrence of each local time."""
         # Start the search three hours earlier, because local times repeat after clocks are set back.
         wall = datetime.fromtimestamp(moment, zone).replace(tzinfo=None) - timedelta(hours=3)
         day = wall.replace(hour=0, minute=0, second=0, microsecond=0)
@@ -77,7 +77,7 @@ class Cron(Value, frozen=True, kw_only=True):
             if day.month not in self.months:
                 day = (day.replace(day=1) + timedelta(days=32)).replace(day=1)
                 continue
-            for hour in self.hours if self._matches(day) else ():
+            for hour in self.hours if self._matches_day(day) else ():
                 minutes = (day.replace(hour=hour, minute=minute, tzinfo=zone).timestamp() for minute in self.minutes)
                 if day.replace(hour=hour, minute=self.minutes[-1], tzinfo=zone).timestamp() + self.seconds[-1] > moment:
                     return next(
@@ -89,17 +89,17 @@ class Cron(Value, frozen=True, kw_only=True):
             day += timedelta(days=1)
         return None
 
-    def last_before(self, moment: float, after: float, zone: tzinfo) -> float | None:
+    def last_due_time(self, moment: float, after: float, zone: tzinfo) -> float | None:
         """Return the latest due time in (after, moment], None when there is none."""
         for back_s in LOOKBACK_STEPS_S:
-            found, due = None, self.next_after(max(after, moment - back_s), zone)
+            found, due = None, self.next_due_time(max(after, moment - back_s), zone)
             while due is not None and due <= moment:
-                found, due = due, self.next_after(due, zone)
+                found, due = due, self.next_due_time(due, zone)
             if found is not None or after >= moment - back_s:
                 return found
         return None
 
-    def _matches(self, day: datetime) -> bool:
+    def _matches_day(self, day: datetime) -> bool:
         of_month, of_week = day.day in self.days, (day.weekday() + 1) % 7 in self.weekdays
         if self.any_day or self.any_weekday:
             return of_month and of_week
@@ -110,12 +110,12 @@ CLOCK_SHIFT_MAX_S = 3 * 3600.0
 """The maximum amount by which clocks are set back."""
 
 
-def _offset(moment: float, zone: tzinfo) -> timedelta:
+def _get_utc_offset(moment: float, zone: tzinfo) -> timedelta:
     """Return a zone's UTC offset at a point in time."""
     return datetime.fromtimestamp(moment, zone).utcoffset() or timedelta()
 
 
-def _next_offset(moment: float, zone: tzinfo) -> tuple[float, timedelta]:
+def _find_next_offset_change(moment: float, zone: tzinfo) -> tuple[float, timedelta]:
     """Return the last second before the next clock change, and the UTC offset after it.
 
     If there is no change within ``CLOCK_SHIFT_MAX_S``, return the end of that period.
@@ -123,11 +123,11 @@ def _next_offset(moment: float, zone: tzinfo) -> tuple[float, timedelta]:
     before, after = int(moment), int(moment + CLOCK_SHIFT_MAX_S)
     while after - before > 1:
         middle = (before + after) // 2
-        if _offset(middle, zone) == _offset(moment, zone):
+        if _get_utc_offset(middle, zone) == _get_utc_offset(moment, zone):
             before = middle
         else:
             after = middle
-    return float(before), _offset(after, zone)
+    return float(before), _get_utc_offset(after, zone)
 
 
 LOOKBACK_STEPS_S = (5.0, 300.0, 3600.0, 24 * 3600.0)
@@ -143,12 +143,12 @@ def parse_cron(text: str) -> Cron:
     tokens = NAMES.get(text.strip().lower(), text).split()
     seconds: tuple[int, ...] = (0,)
     if len(tokens) == len(_FIELDS) + 1:
-        seconds = tuple(sorted(_field(tokens.pop(0), *_SECOND)))
+        seconds = tuple(sorted(_parse_field(tokens.pop(0), *_SECOND)))
     if len(tokens) != len(_FIELDS):
         raise ValueError(
             "expected five fields (minute, hour, day of month, month, day of week), or six with the seconds first"
         )
-    sets = [_field(token, *field) for token, field in zip(tokens, _FIELDS, strict=True)]
+    sets = [_parse_field(token, *field) for token, field in zip(tokens, _FIELDS, strict=True)]
     cron = Cron(
         minutes=tuple(sorted(sets[0])),
         hours=tuple(sorted(sets[1])),
@@ -160,7 +160,7 @@ def parse_cron(text: str) -> Cron:
         seconds=seconds,
         recurs=tokens[0].startswith("*") or tokens[1].startswith("*"),
     )
-    if cron.next_after(datetime(2000, 1, 1, tzinfo=UTC).timestamp(), UTC) is None:
+    if cron.next_due_time(datetime(2000, 1, 1, tzinfo=UTC).timestamp(), UTC) is None:
         raise ValueError("the schedule never runs: there is no such day in the given months")
     return cron
 
@@ -175,7 +175,7 @@ def parse_zone(name: str) -> tzinfo:
         raise ValueError(f"there is no time zone {name!r}") from None
 
 
-def _field(text: str, name: str, low: int, high: int) -> frozenset[int]:
+def _parse_field(text: str, name: str, low: int, high: int) -> frozenset[int]:
     values: set[int] = set()
     for part in text.split(","):
         span, _, step_text = part.partition("/")

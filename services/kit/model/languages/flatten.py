@@ -13,7 +13,7 @@ REDACTED = "(redacted)"
 REGISTRY_AUTH = "registry_auth"
 
 
-def key_aliases(fields: dict[str, Any]) -> dict[str, Any]:
+def get_json_key_aliases(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the additional JSON keys of an issue or finding.
 
     They are the documented aliases of its field names, such as ``remedy`` for ``mend``.
@@ -21,15 +21,15 @@ def key_aliases(fields: dict[str, Any]) -> dict[str, Any]:
     return {key: fields[name] for name, key in (("mend", "remedy"), ("words", "last_log_lines")) if name in fields}
 
 
-def plain(value: object) -> Any:
+def to_json_value(value: object) -> Any:
     """Convert a value to dicts, lists, strings, and numbers."""
     match value:
         case msgspec.Struct():
-            fields = {name: plain(getattr(value, name)) for name in value.__struct_fields__}
+            fields = {name: to_json_value(getattr(value, name)) for name in value.__struct_fields__}
             if fields.get(REGISTRY_AUTH):
                 fields[REGISTRY_AUTH] = REDACTED  # Hide the credentials, which only nodes need.
             if "mend" in fields:
-                fields |= key_aliases(fields)
+                fields |= get_json_key_aliases(fields)
             tag = value.__struct_config__.tag
             return fields if tag is None else {"type": tag, **fields}
         case IntEnum():
@@ -39,17 +39,17 @@ def plain(value: object) -> Any:
         case bytes():
             return base64.b64encode(value).decode()
         case dict():
-            return {str(key): plain(item) for key, item in value.items()}
+            return {str(key): to_json_value(item) for key, item in value.items()}
         case tuple() | list():
-            return [plain(item) for item in value]
+            return [to_json_value(item) for item in value]
         case _:
             return value
 
 
-def leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_json(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the leaves of a JSON value with their dotted names. Lists and empty objects are treated as leaves."""
     if isinstance(value, dict) and value:
         for key, inner in value.items():
-            yield from leaves(inner, f"{path}.{key}" if path else key)
+            yield from flatten_json(inner, f"{path}.{key}" if path else key)
     else:
         yield path, value

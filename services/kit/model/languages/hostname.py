@@ -11,7 +11,7 @@ _ID: Final = "i" * 25
 _FIELD: Final = re.compile(r"\{\{-?\s*(\.[\w.]+)\s*-?\}\}")
 
 
-def shortest_hostname(template: str, service_name: str) -> int:
+def min_hostname_length(template: str, service_name: str) -> int:
     """Return the minimum hostname length. Fields that are unknown until the task has a node count as empty."""
     known = {
         ".Service.Name": service_name,
@@ -25,7 +25,7 @@ def shortest_hostname(template: str, service_name: str) -> int:
     return 0 if "{{" in filled else len(filled)
 
 
-def hosts_line(entry: str) -> str:
+def format_hosts_entry(entry: str) -> str:
     """Format a container's hosts entry as ``address name``. The model also allows ``name:address``."""
     if " " in entry:
         return entry

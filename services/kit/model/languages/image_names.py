@@ -11,7 +11,7 @@ _ID = re.compile(r"(sha256:)?[0-9a-f]{64}")
 _DIGEST = re.compile(r"sha(256:[0-9a-f]{64}|512:[0-9a-f]{128})")
 
 
-def host_of(image: str) -> str:
+def parse_registry_host(image: str) -> str:
     """Return the registry host of an image name, or an empty string for Docker Hub."""
     first, slash, _ = image.partition("/")
     return first if slash and (first == "localhost" or "." in first or ":" in first) else ""
@@ -25,7 +25,7 @@ def split_image(image: str) -> tuple[str, str, str]:
     return f"{head}{slash}{last}", tag, digest
 
 
-def is_exact(image: str) -> bool:
+def is_immutable_reference(image: str) -> bool:
     """Return whether a name is immutable: it has a digest, or is an engine image ID."""
     return "@" in image or _ID.fullmatch(image) is not None
 

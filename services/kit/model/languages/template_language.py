@@ -6,7 +6,7 @@
     {{range .List}} {{.}} {{else}} … {{end}} {{range $key, $value := .Map}} … {{end}} {{with .Field}} … {{end}}
     functions: index, eq, ne, and, or, not, len, and any that the caller adds
 
-The caller defines the available names, and whether loops and variables are allowed (``Names.inside``). There is no I/O.
+The caller defines the available names, and whether loops and variables are allowed (``Names.with_dot_value``). There is no I/O.
 
 A short template can still produce a lot of output or work, because each ``{{…}}`` action can repeat a large value. To
 expand a template from a spec, therefore pass a ``Budget`` (a set of size limits) from ``template_limits``.
@@ -33,7 +33,7 @@ from swarmbus.kit.model.languages.template_reader import (
     Node,
     Position,
     TemplateTooLarge,
-    read,
+    parse_template,
 )
 
 _ACTION = re.compile(r"\{\{.*?\}\}", re.DOTALL)
@@ -48,10 +48,10 @@ class Names(Protocol):
         Raises KeyError if the field doesn't exist. May also raise BadTemplate.
         """
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         """Call a function, or a field with arguments. Raises KeyError if it doesn't exist, or BadTemplate."""
 
-    def inside(self, value: object) -> Names:
+    def with_dot_value(self, value: object) -> Names:
         """Return the names that are available when the dot is set to this value."""
         raise BadTemplate("loops and variables are not supported in this template")
 
@@ -64,7 +64,7 @@ class Names(Protocol):
         return str(value)
 
 
-def fill(text: str, names: Names, budget: Budget, length_max: int = sys.maxsize) -> str:
+def expand_template(text: str, names: Names, budget: Budget, length_max: int = sys.maxsize) -> str:
     """Expand the templates in a text; raises BadTemplate with the position.
 
     A text without templates is returned unchanged, and the limits don't apply to it.
@@ -72,14 +72,14 @@ def fill(text: str, names: Names, budget: Budget, length_max: int = sys.maxsize)
     return text if "{{" not in text else Template(text, budget).fill(names, budget, length_max)
 
 
-def fill_known(text: str, names: Names, budget: Budget) -> str:
+def expand_valid_templates(text: str, names: Names, budget: Budget) -> str:
     """Expand the valid templates in a text and keep the others, which may be meant for the task's own program.
 
     Raises TemplateTooLarge.
     """
     before = budget.code
     try:
-        return fill(text, names, budget)
+        return expand_template(text, names, budget)
     except TemplateTooLarge:
         raise
     except BadTemplate:
@@ -87,14 +87,14 @@ def fill_known(text: str, names: Names, budget: Budget) -> str:
             return text
     parsed, budget.code = budget.code, before  # Reset the count, so that the actions parsed below aren't counted twice.
 
-    def fill_action(action: re.Match[str]) -> str:
+    def expand_action(action: re.Match[str]) -> str:
         code = budget.code
-        filled = fill_known(action[0], names, budget)
-        budget.add_code(code + len(action[0]) - budget.code, Position(1, 1))  # Count invalid actions too.
+        filled = expand_valid_templates(action[0], names, budget)
+        budget.charge_action_size(code + len(action[0]) - budget.code, Position(1, 1))  # Count invalid actions too.
         return filled
 
     closed = text.rfind("}}") + 2  # No action can end after the last closing braces.
-    filled = _ACTION.sub(fill_action, text[:closed]) + text[closed:]
+    filled = _ACTION.sub(expand_action, text[:closed]) + text[closed:]
     budget.code = max(budget.code, parsed)
     return filled
 
@@ -103,35 +103,35 @@ class Template:
     """A parsed template. The constructor raises BadTemplate. Without a ``Budget``, no size limits apply."""
 
     def __init__(self, text: str, budget: Budget | None = None) -> None:
-        self._nodes = read(text, budget or Budget())
+        self._nodes = parse_template(text, budget or Budget())
 
     def fill(self, names: Names, budget: Budget | None = None, length_max: int = sys.maxsize) -> str:
         budget = budget or Budget()
-        output = _Output(budget, length_max)
-        _write(self._nodes, _Scope(names, ChainMap({"$": names}), budget), output)
+        output = _TemplateOutputBuffer(budget, length_max)
+        _render_nodes(self._nodes, _TemplateScope(names, ChainMap({"$": names}), budget), output)
         return "".join(output.parts)
 
-    def heading(self, of: Callable[[str], str]) -> str:
+    def format_table_heading(self, of: Callable[[str], str]) -> str:
         """Return the template's text as a table heading.
 
         Each field is replaced with the heading that the function ``of`` returns for the field's name.
         """
-        return "".join(_headings(self._nodes, of))
+        return "".join(_render_headings(self._nodes, of))
 
 
-class _Scope(NamedTuple):
+class _TemplateScope(NamedTuple):
     """The names and variables that are available at one point in a template."""
 
     names: Names
     variables: ChainMap[str, Names]
     budget: Budget
 
-    def at(self, names: Names) -> _Scope:
+    def at(self, names: Names) -> _TemplateScope:
         """Return the scope of a nested block in which the dot refers to ``names``."""
-        return _Scope(names, self.variables.new_child(), self.budget)
+        return _TemplateScope(names, self.variables.new_child(), self.budget)
 
 
-class _Output:
+class _TemplateOutputBuffer:
     """The expanded text of one template, limited to ``length_max`` characters."""
 
     def __init__(self, budget: Budget, length_max: int) -> None:
@@ -142,18 +142,18 @@ class _Output:
         self._location: Position | None = None
 
     def add(self, text: str) -> None:
-        self._check_fit(len(text))
-        self._budget.add_output(len(text), self._location)
+        self._check_length_limit(len(text))
+        self._budget.charge_output_size(len(text), self._location)
         self._length += len(text)
         self.parts.append(text)
 
     def add_value(self, value: object, names: Names, location: Position) -> None:
         self._location = location
         if isinstance(value, Mapping):
-            self._check_fit(len(value))  # Reject a large map before spending time to sort and format it.
+            self._check_length_limit(len(value))  # Reject a large map before spending time to sort and format it.
         self.add(names.format_value(value))
 
-    def _check_fit(self, size: int) -> None:
+    def _check_length_limit(self, size: int) -> None:
         if self._length + size > self._length_max:
             # Count the rejected text too, so that a caller that continues with other texts eventually reaches the
             # limit.
@@ -161,21 +161,21 @@ class _Output:
             raise TemplateTooLarge(f"the template expands to more than {self._length_max:,} characters", self._location)
 
 
-def _write(nodes: Sequence[Node], scope: _Scope, parts: _Output) -> None:
+def _render_nodes(nodes: Sequence[Node], scope: _TemplateScope, parts: _TemplateOutputBuffer) -> None:
     for node in nodes:
         match node:
             case str():
                 parts.add(node)
             case Action(variable="") as action:
-                parts.add_value(_value(action.expression, scope, action.place), scope.names, action.place)
+                parts.add_value(_evaluate_expression(action.expression, scope, action.place), scope.names, action.place)
             case Action() as action:
-                _assign(action, scope)
+                _assign_variable(action, scope)
             case Block() as block:
-                _write_block(block, scope, parts)
+                _render_block(block, scope, parts)
 
 
-def _assign(action: Action, scope: _Scope) -> None:
-    names = _inside(scope, _value(action.expression, scope, action.place), action.place)
+def _assign_variable(action: Action, scope: _TemplateScope) -> None:
+    names = _bind_dot_to_value(scope, _evaluate_expression(action.expression, scope, action.place), action.place)
     holders = scope.variables.maps[:1] if action.is_new else scope.variables.maps
     holder = next((each for each in holders if action.is_new or action.variable in each), None)
     if holder is None:
@@ -183,24 +183,24 @@ def _assign(action: Action, scope: _Scope) -> None:
     holder[action.variable] = names
 
 
-def _write_block(block: Block, scope: _Scope, parts: _Output) -> None:
-    value = _value(block.expression, scope, block.place)
+def _render_block(block: Block, scope: _TemplateScope, parts: _TemplateOutputBuffer) -> None:
+    value = _evaluate_expression(block.expression, scope, block.place)
     if block.keyword == "if" and not block.variables:
-        _write(block.then if value else block.otherwise, scope.at(scope.names), parts)
+        _render_nodes(block.then if value else block.otherwise, scope.at(scope.names), parts)
         return
-    held = _inside(scope, value, block.place)
+    held = _bind_dot_to_value(scope, value, block.place)
     if block.keyword != "range":
         inner = scope.at(held if block.keyword == "with" and value else scope.names)
         inner.variables.update(dict.fromkeys(block.variables, held))
-        _write(block.then if value else block.otherwise, inner, parts)
+        _render_nodes(block.then if value else block.otherwise, inner, parts)
         return
     items = _items(value, block.place)
     for key, item in items:
-        inner = scope.at(held.inside(item))
-        inner.variables.update(zip(reversed(block.variables), (inner.names, held.inside(key)), strict=False))
-        _write(block.then, inner, parts)
+        inner = scope.at(held.with_dot_value(item))
+        inner.variables.update(zip(reversed(block.variables), (inner.names, held.with_dot_value(key)), strict=False))
+        _render_nodes(block.then, inner, parts)
     if not items:
-        _write(block.otherwise, scope.at(scope.names), parts)
+        _render_nodes(block.otherwise, scope.at(scope.names), parts)
 
 
 def _items(value: object, location: Position) -> list[tuple[object, object]]:
@@ -216,39 +216,39 @@ def _items(value: object, location: Position) -> list[tuple[object, object]]:
             raise BadTemplate("the template action range supports only lists and maps", location)
 
 
-def _headings(nodes: Sequence[Node], of: Callable[[str], str]) -> Iterator[str]:
+def _render_headings(nodes: Sequence[Node], of: Callable[[str], str]) -> Iterator[str]:
     for node in nodes:
         match node:
             case str():
                 yield node
             case Action(expression=expression, variable=variable):
-                yield "" if variable else of(_last_field(expression))
+                yield "" if variable else of(_find_main_field_name(expression))
             case Block() as block:
-                yield from _headings(block.then, of)
+                yield from _render_headings(block.then, of)
 
 
-def _last_field(expression: Expression) -> str:
+def _find_main_field_name(expression: Expression) -> str:
     """Return the name of the main field in an expression, or an empty string if there is none."""
     match expression:
         case Member(field=field):
             return field
         case Call(name=name, arguments=arguments):
-            return name if "." in name else next(filter(None, map(_last_field, reversed(arguments))), "")
+            return name if "." in name else next(filter(None, map(_find_main_field_name, reversed(arguments))), "")
         case _:
             return ""
 
 
-def _value(expression: Expression, scope: _Scope, location: Position) -> object:
+def _evaluate_expression(expression: Expression, scope: _TemplateScope, location: Position) -> object:
     match expression:
         case Literal(value=value):
             return value
         case Member(of=owner, field=field):
-            names = _inside(scope, _value(owner, scope, location), location)
-            return _resolve(field, (), names, location)
+            names = _bind_dot_to_value(scope, _evaluate_expression(owner, scope, location), location)
+            return _resolve_field_or_function(field, (), names, location)
         case Call(name=("and" | "or") as name, arguments=(_, *_) as arguments):
             found: object = None  # The template operators `and` and `or` both short-circuit.
             for argument in arguments:
-                found = _value(argument, scope, location)
+                found = _evaluate_expression(argument, scope, location)
                 if bool(found) is (name == "or"):
                     break
             return found
@@ -256,30 +256,30 @@ def _value(expression: Expression, scope: _Scope, location: Position) -> object:
             return _evaluate_call(call, scope, location)
 
 
-def _evaluate_call(call: Call, scope: _Scope, location: Position) -> object:
+def _evaluate_call(call: Call, scope: _TemplateScope, location: Position) -> object:
     names, name = scope.names, call.name
     if name.startswith("$"):
         variable, _, field = name.partition(".")
         if variable not in scope.variables:
             raise BadTemplate(f"the template has no variable {variable}", location)
         names, name = scope.variables[variable], f".{field}"
-    values = tuple(_value(argument, scope, location) for argument in call.arguments)
+    values = tuple(_evaluate_expression(argument, scope, location) for argument in call.arguments)
     if name in {"eq", "ne"}:
-        scope.budget.add_work(sum(map(_size, values)), location)
-    result = _resolve(name, values, names, location)
+        scope.budget.charge_evaluation_cost(sum(map(_estimate_comparison_cost, values)), location)
+    result = _resolve_field_or_function(name, values, names, location)
     if values and isinstance(result, str):
-        scope.budget.add_work(len(result), location)
+        scope.budget.charge_evaluation_cost(len(result), location)
     return result
 
 
-def _size(value: object) -> int:
+def _estimate_comparison_cost(value: object) -> int:
     """Return the cost of comparing a value. An entry of a map costs about as much as 100 characters of text."""
     if isinstance(value, Mapping):
         return 100 * len(value)
     return len(value) if isinstance(value, str) else 0
 
 
-def _resolve(name: str, arguments: tuple[object, ...], names: Names, location: Position) -> object:
+def _resolve_field_or_function(name: str, arguments: tuple[object, ...], names: Names, location: Position) -> object:
     """Evaluate a field or function. Errors include the position in the template."""
     try:
         return names.field(name) if name.startswith(".") and not arguments else _call_function(name, arguments, names)
@@ -290,9 +290,9 @@ def _resolve(name: str, arguments: tuple[object, ...], names: Names, location: P
         raise type(error)(error.reason, location, error.hint) from None
 
 
-def _inside(scope: _Scope, value: object, location: Position) -> Names:
+def _bind_dot_to_value(scope: _TemplateScope, value: object, location: Position) -> Names:
     try:
-        return scope.names.inside(value)
+        return scope.names.with_dot_value(value)
     except BadTemplate as error:
         raise BadTemplate(error.reason, location) from None
 
@@ -312,7 +312,7 @@ def _call_function(name: str, arguments: tuple[object, ...], names: Names) -> ob
         case (("index" | "eq" | "ne" | "not" | "and" | "or" | "len"), _):
             raise _argument_error(name)
         case _:
-            return names.call(name, arguments)
+            return names.call_function(name, arguments)
 
 
 def _index_into(held: object, key: object) -> object:

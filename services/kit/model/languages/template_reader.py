@@ -69,24 +69,24 @@ class Budget:
         self._code_max, self._output_max, self._work_max = code_max, output_max, work_max
         self.code = self.output = self.work = 0
 
-    def add_code(self, size: int, location: Position) -> None:
+    def charge_action_size(self, size: int, location: Position) -> None:
         self.code += size
         if self.code > self._code_max:
             reason = f"{self._subject} may contain at most {self._code_max:,} characters of template actions"
             raise TemplateTooLarge(reason, location)
 
-    def add_output(self, size: int, location: Position | None) -> None:
+    def charge_output_size(self, size: int, location: Position | None) -> None:
         self.output += size
         if self.output > self._output_max:
             raise TemplateTooLarge(f"{self._subject} may expand to at most {self._output_max:,} characters", location)
 
-    def add_work(self, size: int, location: Position) -> None:
+    def charge_evaluation_cost(self, size: int, location: Position) -> None:
         self.work += size
         if self.work > self._work_max:
             raise TemplateTooLarge(f"{self._subject} may process at most {self._work_max:,} characters", location)
 
 
-def literal_parts(text: str) -> list[str]:
+def split_literal_text(text: str) -> list[str]:
     """Return the texts before, between, and after the actions of a template, without parsing the actions."""
     parts, position = [], 0
     while (start := text.find("{{", position)) >= 0 and (end := text.find("}}", start + 2)) >= 0:
@@ -95,7 +95,7 @@ def literal_parts(text: str) -> list[str]:
     return [*parts, text[position:]]
 
 
-def action_at(text: str, location: Position) -> str:
+def find_action_at_position(text: str, location: Position) -> str:
     """Return the action at this position, with its braces, or an empty string if it isn't closed.
 
     The surrounding text is omitted because it may be secret.
@@ -104,32 +104,32 @@ def action_at(text: str, location: Position) -> str:
     return "" if found is None else found[0]
 
 
-def read(text: str, budget: Budget) -> tuple[Node, ...]:
+def parse_template(text: str, budget: Budget) -> tuple[Node, ...]:
     """Parse a template into its syntax tree. Raises BadTemplate."""
-    return _Reader(list(_split_segments(text, budget))).parse()
+    return _SyntaxTreeBuilder(list(_split_segments(text, budget))).parse()
 
 
-def calls(nodes: Iterable[Node]) -> Iterator[Call]:
+def find_template_calls(nodes: Iterable[Node]) -> Iterator[Call]:
     """Yield all calls in a template, including those in branches that may never be evaluated."""
     for node in nodes:
         match node:
             case Action(expression=expression):
-                yield from _calls_in(expression)
+                yield from _find_expression_calls(expression)
             case Block(expression=expression, then=then, otherwise=otherwise):
-                yield from _calls_in(expression)
-                yield from calls((*then, *otherwise))
+                yield from _find_expression_calls(expression)
+                yield from find_template_calls((*then, *otherwise))
             case str():
                 pass
 
 
-def _calls_in(expression: Expression) -> Iterator[Call]:
+def _find_expression_calls(expression: Expression) -> Iterator[Call]:
     match expression:
         case Call(arguments=arguments):
             yield expression
             for argument in arguments:
-                yield from _calls_in(argument)
+                yield from _find_expression_calls(argument)
         case Member(of=owner):
-            yield from _calls_in(owner)
+            yield from _find_expression_calls(owner)
         case Literal():
             pass
 
@@ -152,17 +152,19 @@ def _split_segments(text: str, budget: Budget) -> Iterator[_Segment]:
         previous_start, last_newline = start, max(last_newline, text.rfind("\n", previous_start, start))
         location = Position(line, start - last_newline)
         end = _end_of_action(text, start + 2, location)
-        budget.add_code(end + 2 - start, location)
+        budget.charge_action_size(end + 2 - start, location)
         action = text[start + 2 : end]
-        yield _Segment(_trimmed(before, left=trim, right=action.startswith("- ")), is_action=False, place=location)
+        yield _Segment(
+            _trim_whitespace(before, left=trim, right=action.startswith("- ")), is_action=False, place=location
+        )
         trim = action.endswith(" -")
         yield _Segment(action.removeprefix("- ").removesuffix(" -").strip(), is_action=True, place=location)
         line += action.count("\n")
         position = end + 2
-    yield _Segment(_trimmed(text[position:], left=trim, right=False), is_action=False, place=Position(line, 1))
+    yield _Segment(_trim_whitespace(text[position:], left=trim, right=False), is_action=False, place=Position(line, 1))
 
 
-def _trimmed(text: str, *, left: bool, right: bool) -> str:
+def _trim_whitespace(text: str, *, left: bool, right: bool) -> str:
     if left:
         text = text.lstrip()
     return text.rstrip() if right else text
@@ -199,7 +201,7 @@ class Block(Struct, frozen=True):
 Node = str | Action | Block
 
 
-class _Reader:
+class _SyntaxTreeBuilder:
     """Builds the syntax tree from segments."""
 
     def __init__(self, segments: list[_Segment]) -> None:
@@ -227,19 +229,21 @@ class _Reader:
             keyword = re.split(r"\W", segment.text, maxsplit=1)[0]
             if keyword in {"end", "else"}:
                 return tuple(nodes), segment
-            nodes.append(self._block(segment, keyword, segment.text) if keyword in BLOCKS else _action(segment))
+            nodes.append(
+                self._parse_block(segment, keyword, segment.text) if keyword in BLOCKS else _parse_action(segment)
+            )
         return tuple(nodes), None
 
-    def _block(self, opened: _Segment, keyword: str, text: str) -> Block:
+    def _parse_block(self, opened: _Segment, keyword: str, text: str) -> Block:
         self._depth += 1
         if self._depth > NESTING_MAX:
             raise BadTemplate(f"more than {NESTING_MAX} nested {keyword} blocks", opened.place)
-        variables, expression = _declaration(text.removeprefix(keyword), opened.place)
+        variables, expression = _parse_declaration(text.removeprefix(keyword), opened.place)
         then, stop = self._parse_until_stop()
         otherwise: tuple[Node, ...] = ()
         again = None if stop is None else re.fullmatch(r"else\s+((if|with)\b.*)", stop.text, re.DOTALL)
         if stop is not None and again is not None:
-            otherwise = (self._block(stop, again[2], again[1]),)
+            otherwise = (self._parse_block(stop, again[2], again[1]),)
         elif stop is not None and stop.text == "else":
             otherwise, stop = self._parse_until_stop()
             if stop is None or stop.text != "end":
@@ -252,22 +256,22 @@ class _Reader:
         return Block(keyword, variables, expression, opened.place, then, otherwise)
 
 
-def _action(segment: _Segment) -> Action:
+def _parse_action(segment: _Segment) -> Action:
     declared = _DECLARED.match(segment.text)
     if declared is None:
-        return Action(_expression(segment.text, segment.place), segment.place)
+        return Action(_parse_expression(segment.text, segment.place), segment.place)
     if declared[1]:
         raise BadTemplate("in a template, only range can declare two variables", segment.place)
-    value = _expression(segment.text[declared.end() :], segment.place)
+    value = _parse_expression(segment.text[declared.end() :], segment.place)
     return Action(value, segment.place, variable=declared[2], is_new=declared[3] == ":=")
 
 
-def _declaration(text: str, location: Position) -> tuple[tuple[str, ...], Expression]:
+def _parse_declaration(text: str, location: Position) -> tuple[tuple[str, ...], Expression]:
     """Parse the text after a block's keyword: an expression, with optional variables for its value."""
     declared = _DECLARED.match(text.strip())
     if declared is None:
-        return (), _expression(text, location)
-    return tuple(filter(None, declared.groups()[:2])), _expression(text.strip()[declared.end() :], location)
+        return (), _parse_expression(text, location)
+    return tuple(filter(None, declared.groups()[:2])), _parse_expression(text.strip()[declared.end() :], location)
 
 
 # -- expressions ------------------------------------------------------------------------------------------------------
@@ -291,11 +295,11 @@ class Member(Struct, frozen=True):
 Expression = Literal | Call | Member
 
 
-def _expression(text: str, location: Position) -> Expression:
-    return _Parser(_tokens(text, location), text, location).parse()
+def _parse_expression(text: str, location: Position) -> Expression:
+    return _ExpressionParser(_tokenize_action(text, location), text, location).parse()
 
 
-class _Parser:
+class _ExpressionParser:
     """Parses the tokens of one action."""
 
     def __init__(self, tokens: list[tuple[str, str]], text: str, location: Position) -> None:
@@ -307,41 +311,41 @@ class _Parser:
         self._pipes = 0
 
     def parse(self) -> Expression:
-        found = self._pipeline()
-        if self._peek() is not None:
+        found = self._parse_pipeline()
+        if self._peek_token() is not None:
             raise self._syntax_error()
         return found
 
-    def _pipeline(self) -> Expression:
+    def _parse_pipeline(self) -> Expression:
         self._depth += 1
         if self._depth > NESTING_MAX:
             raise self._syntax_error()
-        found = self._command()
-        while self._peek() == ("sign", "|"):
+        found = self._parse_command()
+        while self._peek_token() == ("sign", "|"):
             self._next += 1
             self._pipes += 1  # Limit pipes, because each one nests the earlier commands a level deeper.
             if self._pipes > NESTING_MAX:
                 raise BadTemplate(f"more than {NESTING_MAX} pipes in one template action", self._location)
-            function = self._command()
+            function = self._parse_command()
             if not isinstance(function, Call):
                 raise self._syntax_error()
             found = Call(function.name, (*function.arguments, found))
         self._depth -= 1
         return found
 
-    def _command(self) -> Expression:
-        first = self._operand()
+    def _parse_command(self) -> Expression:
+        first = self._parse_operand()
         arguments: list[Expression] = []
-        while (token := self._peek()) is not None and token not in {("sign", "|"), ("sign", ")")}:
-            arguments.append(self._operand())
+        while (token := self._peek_token()) is not None and token not in {("sign", "|"), ("sign", ")")}:
+            arguments.append(self._parse_operand())
         if not arguments:
             return first
         if not isinstance(first, Call) or first.arguments:
             raise self._syntax_error()
         return Call(first.name, tuple(arguments))
 
-    def _operand(self) -> Expression:
-        match self._pop():
+    def _parse_operand(self) -> Expression:
+        match self._pop_token():
             case ("text", text):
                 return Literal(text)
             case ("number", digits) if len(digits) <= DIGITS_MAX:
@@ -351,10 +355,10 @@ class _Parser:
             case (("field" | "word"), name):
                 return Call(name, ())
             case ("sign", "("):
-                found = self._pipeline()
-                if self._pop() != ("sign", ")"):
+                found = self._parse_pipeline()
+                if self._pop_token() != ("sign", ")"):
                     raise self._syntax_error()
-                member = self._peek()
+                member = self._peek_token()
                 if member is None or member[0] != "member":
                     return found
                 self._next += 1
@@ -362,11 +366,11 @@ class _Parser:
             case _:
                 raise self._syntax_error()
 
-    def _peek(self) -> tuple[str, str] | None:
+    def _peek_token(self) -> tuple[str, str] | None:
         return self._tokens[self._next] if self._next < len(self._tokens) else None
 
-    def _pop(self) -> tuple[str, str] | None:
-        token = self._peek()
+    def _pop_token(self) -> tuple[str, str] | None:
+        token = self._peek_token()
         self._next += 1
         return token
 
@@ -374,7 +378,7 @@ class _Parser:
         return BadTemplate(f"cannot read {{{{{self._text}}}}}", self._location)
 
 
-def _tokens(action: str, location: Position) -> list[tuple[str, str]]:
+def _tokenize_action(action: str, location: Position) -> list[tuple[str, str]]:
     tokens: list[tuple[str, str]] = []
     position = 0
     action = action.strip()
@@ -388,12 +392,12 @@ def _tokens(action: str, location: Position) -> list[tuple[str, str]]:
         if match is None or match.lastgroup is None:
             raise BadTemplate(f"cannot read {{{{{action}}}}}", location)
         kind, token = match.lastgroup, match[match.lastgroup]
-        tokens.append((kind, _unquoted(token, location) if kind == "text" else token))
+        tokens.append((kind, _unquote_string(token, location) if kind == "text" else token))
         position = match.end()
     return tokens
 
 
-def _unquoted(token: str, location: Position) -> str:
+def _unquote_string(token: str, location: Position) -> str:
     if token.startswith("`"):
         return token[1:-1]
     try:

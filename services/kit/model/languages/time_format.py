@@ -11,7 +11,7 @@ _STEPS = ((60.0, 1.0, "second"), (3600.0, 60.0, "minute"), (86400.0, 3600.0, "ho
 _WEEK_S = 7 * 86400.0
 
 
-def age(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format a duration, such as ``3 minutes``."""
     if seconds < 1:
         return "a moment"
@@ -22,16 +22,16 @@ def age(seconds: float) -> str:
     return f"{int(seconds // _WEEK_S)} weeks"
 
 
-def ago(then: float, now: float) -> str:
+def format_time_ago(then: float, now: float) -> str:
     """Format the time since an event. If clock skew puts the event in the future, return ``a moment ago``."""
-    return f"{age(max(0.0, now - then))} ago"
+    return f"{format_age(max(0.0, now - then))} ago"
 
 
-def clock_time(seconds: float) -> str:
+def format_time_of_day(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%H:%M:%S")
 
 
-def timestamp(seconds: float) -> str:
+def format_timestamp(seconds: float) -> str:
     """Format a date and time in UTC, or return a dash if the time is unset."""
     if seconds <= 0:
         return "-"

@@ -35,7 +35,7 @@ def reject_value(path: str, reason: str, value: object, hint: str = "") -> NoRet
     raise InvalidArgument.at(path, reason, value=str(value)[:80], hint=hint)
 
 
-def duration_s(text: str, path: str) -> float:
+def parse_duration_s(text: str, path: str) -> float:
     """Parse a duration such as ``1m30s``, ``500ms``, ``0``, or a plain number into seconds, capped at 290 years."""
     compact = text.strip().replace(" ", "")
     total, position = 0.0, 0
@@ -49,7 +49,7 @@ def duration_s(text: str, path: str) -> float:
     reject_value(path, "is not a duration", text, "use a value such as 1m30s, 500ms or 10s")
 
 
-def size_bytes(text: str, path: str) -> int:
+def parse_size_bytes(text: str, path: str) -> int:
     """Parse a size such as ``64m``, ``1.5GiB``, or ``4096`` into bytes. Units are powers of 1024, as in Docker."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
@@ -99,7 +99,7 @@ def parse_int(text: str, path: str, *, least: int = 0) -> int:
     return number
 
 
-def boolean(text: str, path: str) -> bool:
+def parse_bool(text: str, path: str) -> bool:
     match text.lower():
         case "true" | "1":
             return True
@@ -109,7 +109,7 @@ def boolean(text: str, path: str) -> bool:
             reject_value(path, "is not a boolean", text, "use true or false")
 
 
-def choice(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
+def parse_enum(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
     """Parse the value of an enum, ignoring case."""
     for member in kind:
         if member.value == text.strip().lower():
@@ -117,6 +117,6 @@ def choice(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
     reject_value(path, "is not one of the possible values", text, "use " + ", ".join(member.value for member in kind))
 
 
-def one_of(kind: type[ChoiceT]) -> Callable[[str, str], ChoiceT]:
-    """Return a parser that calls ``choice`` for this enum."""
-    return partial(choice, kind)
+def make_enum_parser(kind: type[ChoiceT]) -> Callable[[str, str], ChoiceT]:
+    """Return a parser that calls ``parse_enum`` for this enum."""
+    return partial(parse_enum, kind)

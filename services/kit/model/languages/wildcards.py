@@ -35,7 +35,7 @@ class NameSet:
         return "".join(parts) + text[position:]
 
 
-def matches_parts(parts: Sequence[str], name: str) -> bool:
+def matches_literal_parts(parts: Sequence[str], name: str) -> bool:
     """Return whether a name consists of these parts in order, with any text between them."""
     if len(parts) == 1:
         return name == parts[0]
@@ -56,25 +56,25 @@ def matches_wildcards(pattern: str, name: str) -> bool:
         return False
     first, *others = pattern.split("*")
     if not others:
-        return len(first) == len(name) and _matches_at(first, name, 0)
+        return len(first) == len(name) and _part_matches_at(first, name, 0)
     position, end = len(first), len(name) - len(others[-1])
-    if not _matches_at(first, name, 0) or not _matches_at(others[-1], name, end):
+    if not _part_matches_at(first, name, 0) or not _part_matches_at(others[-1], name, end):
         return False
     for part in filter(None, others[:-1]):
-        found = next((at for at in range(position, end - len(part) + 1) if _matches_at(part, name, at)), None)
+        found = next((at for at in range(position, end - len(part) + 1) if _part_matches_at(part, name, at)), None)
         if found is None:
             return False
         position = found + len(part)
     return True
 
 
-def _matches_at(part: str, name: str, position: int) -> bool:
+def _part_matches_at(part: str, name: str, position: int) -> bool:
     if "?" not in part:
         return name.startswith(part, position)
     return all(character in {"?", name[position + index]} for index, character in enumerate(part))
 
 
-def find_slot(pattern: str, placeholder: str, name: str) -> int | None:
+def extract_slot_number(pattern: str, placeholder: str, name: str) -> int | None:
     """Return the slot number that turns a pattern into a name when it replaces every placeholder, or None.
 
     The placeholder is one character.

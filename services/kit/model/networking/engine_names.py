@@ -23,12 +23,12 @@ def normalize_architecture(architecture: str) -> str:
     return _ARCHITECTURES.get(architecture.lower(), architecture.lower())
 
 
-def engine_architecture(name: str) -> str:
+def to_engine_architecture(name: str) -> str:
     """Return the name that engines and images use for a CPU architecture."""
     return _ENGINE_ARCHITECTURES.get(name.lower(), name.lower())
 
 
-def engine_network(network_id: str) -> str:
+def to_engine_network_name(network_id: str) -> str:
     """Return the engine's name for a cluster network."""
     return f"{NETWORK_PREFIX}{network_id}"
 

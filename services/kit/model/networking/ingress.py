@@ -17,7 +17,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import InvalidArgument, Problem
-from swarmbus.kit.model.languages.value_parsing import boolean, choice, duration_s, parse_int, reject_value, size_bytes
+from swarmbus.kit.model.languages.value_parsing import (
+    parse_bool,
+    parse_duration_s,
+    parse_enum,
+    parse_int,
+    parse_size_bytes,
+    reject_value,
+)
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, Protocol, ProxyVersion, PublishMode
 
@@ -43,8 +50,8 @@ _NUMBER = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 Read = Callable[[str, str], Any]
 
 
-def _flag(text: str, path: str) -> bool:
-    return not text or boolean(text, path)
+def _parse_flag_option(text: str, path: str) -> bool:
+    return not text or parse_bool(text, path)
 
 
 def _text(text: str, path: str) -> str:
@@ -53,44 +60,44 @@ def _text(text: str, path: str) -> str:
     return text
 
 
-def _per_second(text: str, path: str) -> float:
+def _parse_request_rate(text: str, path: str) -> float:
     if not _NUMBER.fullmatch(text.strip()):
         reject_value(path, "must be a number of requests per second", text, "use a value such as 10 or 0.5")
     return float(text)
 
 
-def _auto(text: str, path: str) -> bool:
+def _parse_tls_auto(text: str, path: str) -> bool:
     if text != "auto":
         reject_value(path, "must be auto", text, "use tls=auto, or specify a secret with tls-secret")
     return True
 
 
 _SINGLE: Mapping[str, tuple[str, Read]] = {
-    "balance": ("algorithm", lambda text, path: choice(BalanceAlgorithm, text, path)),
+    "balance": ("algorithm", lambda text, path: parse_enum(BalanceAlgorithm, text, path)),
     "weight-label": ("weight_label", _text),
-    "local-first": ("local_first", _flag),
-    "slow-start": ("slow_start_s", duration_s),
-    "drain": ("drain_s", duration_s),
-    "idle-timeout": ("idle_timeout_s", duration_s),
+    "local-first": ("local_first", _parse_flag_option),
+    "slow-start": ("slow_start_s", parse_duration_s),
+    "drain": ("drain_s", parse_duration_s),
+    "idle-timeout": ("idle_timeout_s", parse_duration_s),
     "connections-max": ("connections_max", parse_int),
-    "transparent": ("transparent", _flag),
-    "proxy-to": ("proxy_to", lambda text, path: choice(ProxyVersion, text, path)),
+    "transparent": ("transparent", _parse_flag_option),
+    "proxy-to": ("proxy_to", lambda text, path: parse_enum(ProxyVersion, text, path)),
     "tls-secret": ("tls_secret", _text),
-    "tls": ("tls_auto", _auto),
-    "plane": ("plane", lambda text, path: choice(DataPlane, text, path)),
+    "tls": ("tls_auto", _parse_tls_auto),
+    "plane": ("plane", lambda text, path: parse_enum(DataPlane, text, path)),
 }
 """The port options that take one value, each with the field that stores it and its parser."""
 _LISTS: Mapping[str, str] = {"address": "addresses", "node": "nodes", "proxy-from": "proxy_from", "sni": "sni"}
 """The port options that can be repeated, each with the field that stores its values."""
 _HTTP_SINGLE: Mapping[str, tuple[str, Read]] = {
-    "http-head-max": ("head_bytes_max", size_bytes),
-    "http-head-timeout": ("head_timeout_s", duration_s),
-    "http-body-max": ("body_bytes_max", size_bytes),
-    "http-response-timeout": ("answer_timeout_s", duration_s),
-    "rate": ("rate_per_s", _per_second),
+    "http-head-max": ("head_bytes_max", parse_size_bytes),
+    "http-head-timeout": ("head_timeout_s", parse_duration_s),
+    "http-body-max": ("body_bytes_max", parse_size_bytes),
+    "http-response-timeout": ("answer_timeout_s", parse_duration_s),
+    "rate": ("rate_per_s", _parse_request_rate),
     "rate-burst": ("rate_burst", parse_int),
-    "access-log": ("access_log", _flag),
-    "hsts": ("hsts_s", duration_s),
+    "access-log": ("access_log", _parse_flag_option),
+    "hsts": ("hsts_s", parse_duration_s),
 }
 _HTTP_LISTS: Mapping[str, str] = {"host": "hosts", "path": "paths", "upgrade": "upgrades"}
 """Options of HTTP ports. Setting any of them enables HTTP on the port."""
@@ -112,13 +119,13 @@ A label is stored under the alias, because nodes of every release recognize that
 _STORED_NAMES = {name: alias for alias, name in OPTION_ALIASES.items()}
 
 
-def stored_label(label: str) -> str:
+def to_stored_label_key(label: str) -> str:
     """Return the key under which a service label is stored."""
     port, _, option = label.rpartition(".")
     return f"{port}.{_STORED_NAMES[option]}" if label.startswith(LABELS) and option in _STORED_NAMES else label
 
 
-def read_ingress(base: IngressConfig, options: Iterable[tuple[str, str]], path: str) -> IngressConfig:
+def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]], path: str) -> IngressConfig:
     """Return ``base`` with these options applied. List options replace the existing lists. Raises InvalidArgument."""
     fields: dict[str, Any] = {}
     http: dict[str, Any] = {}
@@ -127,7 +134,7 @@ def read_ingress(base: IngressConfig, options: Iterable[tuple[str, str]], path: 
     for written, text in options:
         name, where = OPTION_ALIASES.get(written, written), f"{path}: {written}"
         if name == "http":
-            is_http = _flag(text, where)
+            is_http = _parse_flag_option(text, where)
         elif name in _SINGLE:
             field, read = _SINGLE[name]
             fields[field] = read(text, where)
@@ -145,27 +152,27 @@ def read_ingress(base: IngressConfig, options: Iterable[tuple[str, str]], path: 
     return replace(base, **fields)
 
 
-def certificates_of(spec: ServiceSpec) -> set[str]:
+def get_tls_secret_names(spec: ServiceSpec) -> set[str]:
     """Return the lowercase names of the secrets that gateways use for a service's ports."""
     ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
     return {port.ingress.tls_secret.lower() for port in ports}
 
 
-def ordered_certificates(spec: ServiceSpec) -> Mapping[str, frozenset[str]]:
+def get_acme_hosts_by_secret(spec: ServiceSpec) -> Mapping[str, frozenset[str]]:
     """Return the hosts of each of a service's automatic certificates, keyed by lowercase secret name."""
     found: dict[str, frozenset[str]] = {}
     for port in spec.endpoint.ports:
         ingress = effective_port(port, spec.annotations.labels).ingress
         if ingress.tls_auto and ingress.tls_secret and port.publish_mode is PublishMode.INGRESS:
             secret = ingress.tls_secret.lower()
-            found[secret] = found.get(secret, frozenset()) | frozenset(certified_names(ingress))
+            found[secret] = found.get(secret, frozenset()) | frozenset(get_certificate_hostnames(ingress))
     return found
 
 
 # -- labels
 
 
-def with_labels(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
+def apply_labels_to_port(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
     """Return a port with its service's labels applied. Raises InvalidArgument."""
     names = {str(port.target_port), port.name}
     options: list[tuple[str, str]] = []
@@ -174,13 +181,16 @@ def with_labels(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
         if target in names:
             if option in _STORED_NAMES:  # With this name, an older node would ignore all of the port's labels.
                 reject_value(
-                    "annotations.labels", f"cannot store the option {option!r}", label, f"use {stored_label(label)}"
+                    "annotations.labels",
+                    f"cannot store the option {option!r}",
+                    label,
+                    f"use {to_stored_label_key(label)}",
                 )
             many = option in _LISTS or option in _HTTP_LISTS
             options += [(option, text.strip()) for text in (labels[label].split(",") if many else (labels[label],))]
     if options:
-        port = replace(port, ingress=read_ingress(port.ingress, options, "annotations.labels"))
-    return _with_secret(port)
+        port = replace(port, ingress=apply_ingress_options(port.ingress, options, "annotations.labels"))
+    return _with_default_tls_secret(port)
 
 
 def effective_port(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
@@ -189,30 +199,30 @@ def effective_port(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
     If the labels are invalid, which is possible if they were stored without validation, they are ignored.
     """
     if not any(label.startswith(LABELS) for label in labels):
-        return _with_secret(port)
+        return _with_default_tls_secret(port)
     try:
-        return with_labels(port, labels)
+        return apply_labels_to_port(port, labels)
     except InvalidArgument:
-        return _with_secret(port)
+        return _with_default_tls_secret(port)
 
 
-def _with_secret(port: PortConfig) -> PortConfig:
+def _with_default_tls_secret(port: PortConfig) -> PortConfig:
     """Return the port with the default secret name for its automatic certificate, if it doesn't specify one."""
     ingress = port.ingress
     if not ingress.tls_auto or ingress.tls_secret:
         return port
-    first = next(iter(certified_names(ingress)), "")
+    first = next(iter(get_certificate_hostnames(ingress)), "")
     name = first.replace(WILDCARD, "wildcard.", 1) if first.startswith(WILDCARD) else first
     return replace(port, ingress=replace(ingress, tls_secret=name))
 
 
-def certified_names(ingress: IngressConfig) -> tuple[str, ...]:
+def get_certificate_hostnames(ingress: IngressConfig) -> tuple[str, ...]:
     return tuple(name.lower() for name in (ingress.sni if ingress.http is None else ingress.http.hosts))
 
 
-def ports_of(spec: ServiceSpec) -> tuple[PortConfig, ...]:
+def get_effective_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
     """Return a service's ports with its labels applied. Raises InvalidArgument."""
-    return tuple(with_labels(port, spec.annotations.labels) for port in spec.endpoint.ports)
+    return tuple(apply_labels_to_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
 
 
 def port_limit_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
@@ -233,7 +243,7 @@ def port_limit_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
     return ()
 
 
-def label_problems(spec: ServiceSpec) -> Iterable[Problem]:
+def validate_ingress_labels(spec: ServiceSpec) -> Iterable[Problem]:
     ports = spec.endpoint.ports
     known = {str(port.target_port) for port in ports} | {port.name for port in ports if port.name}
     for label in sorted(spec.annotations.labels):
@@ -246,7 +256,7 @@ def label_problems(spec: ServiceSpec) -> Iterable[Problem]:
                 hint=hint,
             )
     try:
-        ports_of(spec)
+        get_effective_ports(spec)
     except InvalidArgument as error:
         yield from error.problems
 
@@ -254,7 +264,7 @@ def label_problems(spec: ServiceSpec) -> Iterable[Problem]:
 # -- sharing
 
 
-def is_shareable(port: PortConfig) -> bool:
+def is_port_shareable(port: PortConfig) -> bool:
     """Return whether other services can use the same published port."""
     return (
         is_routed_by_name(port.ingress) and port.protocol is Protocol.TCP and port.publish_mode is PublishMode.INGRESS
@@ -271,17 +281,17 @@ def is_tls(ingress: IngressConfig) -> bool:
     return bool(ingress.sni) or bool(ingress.tls_secret)
 
 
-def names_of(ingress: IngressConfig) -> frozenset[str]:
+def get_routed_hostnames(ingress: IngressConfig) -> frozenset[str]:
     """Return the host names that route to the service. Each of its paths applies to each name."""
-    return _lowered((ingress.sni if ingress.http is None else ingress.http.hosts) or (ANY,))
+    return _lowercase_hostnames((ingress.sni if ingress.http is None else ingress.http.hosts) or (ANY,))
 
 
-def paths_of(http: HttpConfig) -> frozenset[str]:
+def get_routed_paths(http: HttpConfig) -> frozenset[str]:
     return frozenset(path.rstrip("/") or "/" for path in http.paths or ("/",))
 
 
 @lru_cache(maxsize=256)
-def _lowered(names: tuple[str, ...]) -> frozenset[str]:
+def _lowercase_hostnames(names: tuple[str, ...]) -> frozenset[str]:
     """Return the hostnames in lowercase.
 
     The result is cached, because a port can have thousands of hostnames and is compared with every other service on
@@ -290,11 +300,11 @@ def _lowered(names: tuple[str, ...]) -> frozenset[str]:
     return frozenset(map(str.lower, names))
 
 
-def sharing_conflict(one: PortConfig, other: PortConfig) -> str:
+def find_port_sharing_conflict(one: PortConfig, other: PortConfig) -> str:
     """Return the reason that two services can't share a published port, or an empty string if they can."""
     if one.publish_mode is PublishMode.HOST and other.publish_mode is PublishMode.HOST:
         return ""  # There is no conflict, because the scheduler places the tasks on different nodes.
-    if not is_shareable(one) or not is_shareable(other):
+    if not is_port_shareable(one) or not is_port_shareable(other):
         return "uses it exclusively"
     ours, theirs = one.ingress, other.ingress
     for field in ("addresses", "nodes", "proxy_from", "connections_max", "idle_timeout_s"):
@@ -308,8 +318,8 @@ def sharing_conflict(one: PortConfig, other: PortConfig) -> str:
             theirs.http.head_timeout_s,
         ):
             return "can share it only with the same request header limits"
-        paths = paths_of(ours.http) & paths_of(theirs.http)
+        paths = get_routed_paths(ours.http) & get_routed_paths(theirs.http)
     else:
         paths = frozenset({""})  # Without HTTP there are no paths, so each hostname can have only one owner.
-    names = names_of(ours) & names_of(theirs)
+    names = get_routed_hostnames(ours) & get_routed_hostnames(theirs)
     return f"serves {min(names)}{min(paths)} on it" if names and paths else ""

@@ -23,14 +23,16 @@ _ENGINE = "docker"
 _LISTED_NODES_MAX = 5
 
 
-def stack_driver(nodes: Collection[Node], options: Collection[str] = ()) -> str:
+def choose_stack_network_driver(nodes: Collection[Node], options: Collection[str] = ()) -> str:
     """Return the driver for a stack's new network.
 
     The driver is overlay if any node supports it. Otherwise it's empty, which means a bridge on each node. Options that
     overlay networks don't support also select a bridge.
     """
     return (
-        OVERLAY if any(map(_supports_overlay, _container_nodes(nodes))) and OVERLAY_OPTIONS.issuperset(options) else ""
+        OVERLAY
+        if any(map(_supports_overlay, _find_nodes_with_engine(nodes))) and OVERLAY_OPTIONS.issuperset(options)
+        else ""
     )
 
 
@@ -46,7 +48,7 @@ def is_overlay(network: Network) -> bool:
 
 def describe_unsupported_nodes(nodes: Collection[Node]) -> str:
     """Describe the nodes that don't support overlay networks and what they need, or return an empty string."""
-    names = sorted(node.name for node in _container_nodes(nodes) if not _supports_overlay(node))
+    names = sorted(node.name for node in _find_nodes_with_engine(nodes) if not _supports_overlay(node))
     more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
     return (
         f"tasks on overlay networks cannot run on {', '.join(names[:_LISTED_NODES_MAX])}{more}: {OVERLAY_REQUIREMENTS}"
@@ -55,13 +57,13 @@ def describe_unsupported_nodes(nodes: Collection[Node]) -> str:
     )
 
 
-def warnings(spec: NetworkSpec, nodes: Collection[Node]) -> Iterator[str]:
+def get_network_warnings(spec: NetworkSpec, nodes: Collection[Node]) -> Iterator[str]:
     """Yield warnings for the user who creates a network."""
     if spec.driver.name == OVERLAY and (problem := describe_unsupported_nodes(nodes)):
         yield problem
 
 
-def _container_nodes(nodes: Collection[Node]) -> Collection[Node]:
+def _find_nodes_with_engine(nodes: Collection[Node]) -> Collection[Node]:
     """Return the nodes that have a container engine, or all nodes if none has one.
 
     Nodes with an engine matter most, because most networks are used by containers.

@@ -13,9 +13,9 @@ from swarmbus.kit.model.networking.subnets import (
     Subnet,
     allocatable_range,
     contains_address,
-    overlap,
+    find_overlapping_subnets,
     with_default_gateway,
-    with_reserved,
+    with_reserved_address,
 )
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, TaskSpec
@@ -49,7 +49,7 @@ SUBNETS_MAX = 16
 """Maximum number of address ranges in one network."""
 
 
-def network_spec_problems(problems: Problems, spec: NetworkSpec) -> None:
+def check_network_spec(problems: Problems, spec: NetworkSpec) -> None:
     name = spec.annotations.name
     if name.lower() in ENGINE_BUILTIN_NETWORKS:
         problems.add("annotations.name", "is reserved for a built-in network of the container engine", name)
@@ -68,10 +68,10 @@ def network_spec_problems(problems: Problems, spec: NetworkSpec) -> None:
         )
     elif spec.ipam_driver.options:
         problems.add("ipam_driver.options", "are not supported", ", ".join(sorted(spec.ipam_driver.options)))
-    _ipam(problems, spec)
+    _check_ipam(problems, spec)
 
 
-def networking_problems(problems: Problems, path: str, config: NetworkingConfig) -> None:
+def check_networking_config(problems: Problems, path: str, config: NetworkingConfig) -> None:
     if not SUBNET_SIZE_MIN <= config.subnet_size <= SUBNET_SIZE_MAX:
         reason = f"must be between {SUBNET_SIZE_MIN} and {SUBNET_SIZE_MAX}"
         problems.add(f"{path}.subnet_size", reason, config.subnet_size)
@@ -80,7 +80,7 @@ def networking_problems(problems: Problems, path: str, config: NetworkingConfig)
     if not 1 <= len(config.default_address_pools) <= POOLS_MAX:
         problems.add(where, f"must be 1 to {POOLS_MAX} pools", len(config.default_address_pools))
     for index, text in enumerate(config.default_address_pools):
-        pool = _network(problems, f"{where}[{index}]", text)
+        pool = _parse_subnet(problems, f"{where}[{index}]", text)
         if pool is None:
             continue
         if not isinstance(pool, IPv4Network):
@@ -93,7 +93,7 @@ def networking_problems(problems: Problems, path: str, config: NetworkingConfig)
             pools.append(pool)
 
 
-def task_network_problems(problems: Problems, path: str, task: TaskSpec) -> None:
+def check_task_networks(problems: Problems, path: str, task: TaskSpec) -> None:
     if not task.networks:
         return
     if "network" in task.driver_options:
@@ -110,7 +110,7 @@ def task_network_problems(problems: Problems, path: str, task: TaskSpec) -> None
             problems.add(f"{path}.networks", "must not list a network twice", target)
 
 
-def _ipam(problems: Problems, spec: NetworkSpec) -> None:
+def _check_ipam(problems: Problems, spec: NetworkSpec) -> None:
     if spec.ingress and spec.ipam:
         problems.add("ipam", "the ingress network has no addresses: nothing is attached to it")
     if len(spec.ipam) > SUBNETS_MAX:
@@ -119,12 +119,13 @@ def _ipam(problems: Problems, spec: NetworkSpec) -> None:
     before = len(problems.found)
     is_overlay = spec.driver.name == OVERLAY
     families = [
-        _range(problems, f"ipam[{index}]", config, is_overlay=is_overlay) for index, config in enumerate(spec.ipam)
+        _check_ipam_range(problems, f"ipam[{index}]", config, is_overlay=is_overlay)
+        for index, config in enumerate(spec.ipam)
     ]
     if len(problems.found) > before:
         return
     for index, config in enumerate(spec.ipam):
-        shared = overlap((config,), spec.ipam[:index])
+        shared = find_overlapping_subnets((config,), spec.ipam[:index])
         if shared is not None:
             problems.add(f"ipam[{index}].subnet", f"overlaps {shared[1]}", shared[0])
     if spec.ipv6 and 6 not in families:
@@ -133,40 +134,42 @@ def _ipam(problems: Problems, spec: NetworkSpec) -> None:
         problems.add("ipam", "has an IPv6 subnet, but IPv6 is not enabled", hint="set ipv6")
 
 
-def _range(problems: Problems, path: str, config: IpamConfig, *, is_overlay: bool) -> int:
+def _check_ipam_range(problems: Problems, path: str, config: IpamConfig, *, is_overlay: bool) -> int:
     """Validate one range and return its IP version. A range without a subnet is assigned an IPv4 subnet."""
     if not config.subnet:
         if config.range or config.gateway or config.reserved:
             problems.add(f"{path}.subnet", "is required if a range, a gateway, or reserved addresses are set")
         return 4
-    subnet = _network(problems, f"{path}.subnet", config.subnet)
+    subnet = _parse_subnet(problems, f"{path}.subnet", config.subnet)
     if subnet is None:
         return 0
     before = len(problems.found)
-    _parts(problems, path, config, subnet)
-    if len(problems.found) == before and (subnet.num_addresses < ADDRESSES_MIN or _size(config, is_overlay) < 1):
+    _check_subnet_contents(problems, path, config, subnet)
+    if len(problems.found) == before and (
+        subnet.num_addresses < ADDRESSES_MIN or _count_allocatable_addresses(config, is_overlay) < 1
+    ):
         problems.add(f"{path}.subnet", "has no address left for a task", config.subnet)
     return subnet.version
 
 
-def _size(config: IpamConfig, is_overlay: bool) -> int:
+def _count_allocatable_addresses(config: IpamConfig, is_overlay: bool) -> int:
     """Return the number of allocatable addresses in a range. An overlay network reserves one for DNS."""
     whole = with_default_gateway(config)
-    return allocatable_range(with_reserved(whole, ROUTER) if is_overlay else whole).size
+    return allocatable_range(with_reserved_address(whole, ROUTER) if is_overlay else whole).size
 
 
-def _parts(problems: Problems, path: str, config: IpamConfig, subnet: Subnet) -> None:
+def _check_subnet_contents(problems: Problems, path: str, config: IpamConfig, subnet: Subnet) -> None:
     if config.range:
-        part = _network(problems, f"{path}.range", config.range)
-        if part is not None and not _is_within(part, subnet):
+        part = _parse_subnet(problems, f"{path}.range", config.range)
+        if part is not None and not _is_within_subnet(part, subnet):
             problems.add(f"{path}.range", f"is not within {subnet}", config.range)
     if config.gateway:
-        _address(problems, f"{path}.gateway", config.gateway, subnet)
+        _check_address_in_subnet(problems, f"{path}.gateway", config.gateway, subnet)
     for name, address in sorted(config.reserved.items()):
-        _address(problems, f"{path}.reserved.{name}", address, subnet)
+        _check_address_in_subnet(problems, f"{path}.reserved.{name}", address, subnet)
 
 
-def _address(problems: Problems, path: str, text: str, subnet: Subnet) -> None:
+def _check_address_in_subnet(problems: Problems, path: str, text: str, subnet: Subnet) -> None:
     try:
         address = ip_address(text)
     except ValueError:
@@ -178,12 +181,12 @@ def _address(problems: Problems, path: str, text: str, subnet: Subnet) -> None:
         problems.add(path, f"is the network address of {subnet}", text)
 
 
-def _is_within(part: Subnet, subnet: Subnet) -> bool:
+def _is_within_subnet(part: Subnet, subnet: Subnet) -> bool:
     whole = part.prefixlen >= subnet.prefixlen
     return part.version == subnet.version and whole and contains_address(subnet, part.network_address)
 
 
-def _network(problems: Problems, path: str, text: str) -> Subnet | None:
+def _parse_subnet(problems: Problems, path: str, text: str) -> Subnet | None:
     try:
         return ip_network(text)
     except ValueError:

@@ -46,7 +46,7 @@ def allocatable_range(config: IpamConfig) -> DealtRange:
     return DealtRange(version=subnet.version, first=first, last=last, reserved=reserved)
 
 
-def address_text(version: int, number: int) -> str:
+def format_ip_address(version: int, number: int) -> str:
     return str(IPv4Address(number) if version == 4 else IPv6Address(number))
 
 
@@ -57,7 +57,7 @@ def with_default_gateway(config: IpamConfig) -> IpamConfig:
     return replace(config, subnet=str(subnet), gateway=gateway)
 
 
-def with_reserved(config: IpamConfig, name: str) -> IpamConfig:
+def with_reserved_address(config: IpamConfig, name: str) -> IpamConfig:
     """Return the range with an additional address reserved under ``name``. The range must have a subnet.
 
     The reserved address is the highest free one below the subnet's last address. The last address is skipped because it
@@ -71,12 +71,12 @@ def with_reserved(config: IpamConfig, name: str) -> IpamConfig:
     free = next(
         text
         for number in range(last, last - len(taken) - 1, -1)
-        if (text := address_text(subnet.version, number)) not in taken
+        if (text := format_ip_address(subnet.version, number)) not in taken
     )
     return replace(config, reserved={**config.reserved, name: free})
 
 
-def overlap(ours: Iterable[IpamConfig], theirs: Iterable[IpamConfig]) -> tuple[str, str] | None:
+def find_overlapping_subnets(ours: Iterable[IpamConfig], theirs: Iterable[IpamConfig]) -> tuple[str, str] | None:
     """Return a pair of overlapping subnets, one from each argument, or None."""
     others = [ip_network(config.subnet) for config in theirs if config.subnet]
     for config in ours:

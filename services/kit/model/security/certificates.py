@@ -37,12 +37,12 @@ The search for the end of a block stops at the next marker, so that many BEGIN l
 """
 
 
-def order_bytes(names: Iterable[str]) -> int:
+def max_acme_order_bytes(names: Iterable[str]) -> int:
     """Return the maximum size of a certificate order, including the challenges for each name."""
     return _ORDER_BYTES + sum(4 * len(name) + 300 for name in names)
 
 
-def certificate_problem(pem: bytes) -> str:
+def find_certificate_problem(pem: bytes) -> str:
     """Return the reason that a gateway can't use this PEM data, or an empty string if it's valid."""
     pem = pem.removeprefix(b"\xef\xbb\xbf")
     for number, line in enumerate(pem.split(b"\n"), 1):
@@ -76,7 +76,7 @@ def certificate_problem(pem: bytes) -> str:
 
 
 @lru_cache(maxsize=4096)
-def validity_period(pem: bytes) -> tuple[float, float]:
+def parse_validity_period(pem: bytes) -> tuple[float, float]:
     """Return the first certificate's validity period in seconds since the epoch, or zeros if there is no certificate."""
     try:
         leaf = x509.load_pem_x509_certificate(pem)

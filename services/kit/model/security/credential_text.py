@@ -33,7 +33,7 @@ def redact_credentials(text: str) -> str:
     return text
 
 
-def credential_kind(value: str) -> str:
+def detect_credential_kind(value: str) -> str:
     """Return the kind of credential that a value is, such as "a join token", or an empty string if it is none."""
     text = value.lstrip("\ufeff \t\r\n\"'`")
     if len(text) < _SHORTEST or not text.lower().startswith(("{", "swm", "-----", "key", "eyj")):

@@ -26,11 +26,11 @@ def is_cross_origin(method: str, headers: Iterable[tuple[str, str]], *, on_loopb
     last = dict(lowered)
     site, origin = last.get("sec-fetch-site", ""), last.get("origin", "")
     if site:
-        return site not in _TRUSTED_FETCH_SITES and not _follows_link(method, last)
+        return site not in _TRUSTED_FETCH_SITES and not _is_link_navigation(method, last)
     return bool(origin) and origin.partition("://")[2] != last.get("host", "")
 
 
-def _follows_link(method: str, headers: dict[str, str]) -> bool:
+def _is_link_navigation(method: str, headers: dict[str, str]) -> bool:
     """Return whether the user followed a link. The response is then a separate page that the referrer can't read."""
     return method == "GET" and (headers.get("sec-fetch-mode"), headers.get("sec-fetch-dest")) == (
         "navigate",

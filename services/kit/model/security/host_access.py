@@ -46,10 +46,10 @@ def task_host_access(task: TaskSpec) -> str:
         return f"backup of volume {task.copies.name}"
     if task.driver == "fake":
         return ""  # The fake driver doesn't run anything.
-    return next(_host_access_settings(task), "")
+    return next(_find_host_access_settings(task), "")
 
 
-def _host_access_settings(task: TaskSpec) -> Iterator[str]:
+def _find_host_access_settings(task: TaskSpec) -> Iterator[str]:
     container = task.container
     if task.driver != "docker":
         yield f"driver {task.driver}"
@@ -65,17 +65,17 @@ def _host_access_settings(task: TaskSpec) -> Iterator[str]:
             yield name.replace("_", " ")
     if replace(container.privileges, no_new_privileges=False) != Privileges():
         yield "privileges"
-    yield from (f"mount of {mount.source or mount.type}" for mount in container.mounts if not _is_isolated(mount))
-    yield from _devices(task)
+    yield from (f"mount of {mount.source or mount.type}" for mount in container.mounts if not _is_mount_isolated(mount))
+    yield from _list_requested_devices(task)
 
 
-def _devices(task: TaskSpec) -> Iterator[str]:
+def _list_requested_devices(task: TaskSpec) -> Iterator[str]:
     for resource in task.resources.reservations.generic:
         if "/" in resource.kind:  # Devices are generic resources named like vendor.com/class.
             yield f"device {resource.kind}"
 
 
-def _is_isolated(mount: Mount) -> bool:
+def _is_mount_isolated(mount: Mount) -> bool:
     if mount.type in {MountType.TMPFS, MountType.CLUSTER}:
         return True
     is_plain = mount.volume_driver in {"", "local"} and not mount.volume_driver_options

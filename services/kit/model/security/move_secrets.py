@@ -12,13 +12,13 @@ from typing import Final
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.volume_backups import MOVE_SECRET
-from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, system_task
+from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, classify_system_task
 
 MOVE_ID_BYTES: Final = 6
 _SECRET_NAME: Final = re.compile(rf"{MOVE_SECRET}-[0-9a-f]{{{2 * MOVE_ID_BYTES}}}")
 
 
-def move_secret_name(move_id: str) -> str:
+def build_move_secret_name(move_id: str) -> str:
     return f"{MOVE_SECRET}-{move_id}"
 
 
@@ -30,13 +30,13 @@ def is_move_secret_name(name: str) -> bool:
     return _SECRET_NAME.fullmatch(name) is not None
 
 
-def move_secrets(spec: ServiceSpec) -> list[SecretId]:
+def get_volume_move_secret_ids(spec: ServiceSpec) -> list[SecretId]:
     """Return the secrets that were created for the volume move that a service belongs to.
 
     Older clients use one secret named ``MOVE_SECRET`` for all moves. A secret with that name could belong to a user, so
     it is never included.
     """
-    if not isinstance(system_task(spec), MoveSend | MoveReceive):
+    if not isinstance(classify_system_task(spec), MoveSend | MoveReceive):
         return []
     references = spec.task.container.secrets
     return [

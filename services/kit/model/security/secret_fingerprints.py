@@ -25,7 +25,7 @@ SALT_BYTES = 16
 _SCRYPT_COST = 1 << 12
 
 
-def fingerprint(data: bytes, salt: bytes) -> str:
+def compute_fingerprint(data: bytes, salt: bytes) -> str:
     """Return a salted hash that detects changes to the data. It's slow to compute, which hinders guessing."""
     digest = hashlib.scrypt(data, salt=salt, n=_SCRYPT_COST, r=8, p=1, dklen=16)
     return f"{salt.hex()}:{digest.hex()}"
@@ -41,20 +41,20 @@ def without_fingerprints(labels: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in labels.items() if name not in {FINGERPRINT, REJECTED_FINGERPRINT_LABEL}}
 
 
-def fingerprint_labels(labels: dict[str, str]) -> dict[str, str]:
+def select_fingerprint_labels(labels: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in labels.items() if name in {FINGERPRINT, REJECTED_FINGERPRINT_LABEL}}
 
 
-def with_rejection(labels: dict[str, str], data: bytes, salt: str) -> dict[str, str]:
+def with_rejected_fingerprint(labels: dict[str, str], data: bytes, salt: str) -> dict[str, str]:
     """Return labels that record these contents as rejected."""
-    return {**labels, REJECTED_FINGERPRINT_LABEL: fingerprint(data, salt.encode()[:SALT_BYTES])}
+    return {**labels, REJECTED_FINGERPRINT_LABEL: compute_fingerprint(data, salt.encode()[:SALT_BYTES])}
 
 
-def is_rejected(labels: dict[str, str], data: bytes) -> bool:
+def is_content_rejected(labels: dict[str, str], data: bytes) -> bool:
     return matches_fingerprint(labels.get(REJECTED_FINGERPRINT_LABEL, ""), data)
 
 
-def without_rejection(labels: dict[str, str], data: bytes) -> dict[str, str]:
+def without_rejected_fingerprint(labels: dict[str, str], data: bytes) -> dict[str, str]:
     """Return the labels for a new version of a secret or config.
 
     If the new version has the contents that were recorded as rejected, the rejection label is removed.
@@ -62,10 +62,10 @@ def without_rejection(labels: dict[str, str], data: bytes) -> dict[str, str]:
     return {
         name: value
         for name, value in labels.items()
-        if name != REJECTED_FINGERPRINT_LABEL or not is_rejected(labels, data)
+        if name != REJECTED_FINGERPRINT_LABEL or not is_content_rejected(labels, data)
     }
 
 
 def matches_fingerprint(value_fingerprint: str, data: bytes) -> bool:
     salt, _, _ = value_fingerprint.partition(":")
-    return bool(value_fingerprint) and fingerprint(data, bytes.fromhex(salt)) == value_fingerprint
+    return bool(value_fingerprint) and compute_fingerprint(data, bytes.fromhex(salt)) == value_fingerprint

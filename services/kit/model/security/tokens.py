@@ -32,45 +32,47 @@ class Token(Value, frozen=True, kw_only=True):
         return f"{PREFIX}-{VERSION}-{self.digest}-{self.secret}"
 
 
-def root_digest(bundle: bytes) -> str:
+def compute_root_ca_digest(bundle: bytes) -> str:
     """Return the digest of a PEM root bundle, as it appears in tokens."""
-    return _base36(hashlib.sha256(bundle).digest(), DIGEST_DIGITS)
+    return _encode_base36(hashlib.sha256(bundle).digest(), DIGEST_DIGITS)
 
 
-def make_token(digest: str, entropy: bytes) -> str:
+def build_join_token(digest: str, entropy: bytes) -> str:
     """Return a join token for the root CA with this digest. ``entropy`` must be 16 new random bytes."""
     assert len(entropy) == SECRET_BYTES, "a join secret requires 16 bytes"
-    return str(Token(digest=digest, secret=_base36(entropy, SECRET_DIGITS)))
+    return str(Token(digest=digest, secret=_encode_base36(entropy, SECRET_DIGITS)))
 
 
 def parse_token(text: str) -> Token:
     """Parse a join token. Raises InvalidArgument, whose message never includes the token."""
     parts = text.strip().split("-")
     if len(parts) != 4 or parts[0] != PREFIX:
-        raise _malformed(f"the token must have the form {_FORM}")
+        raise _malformed_token_error(f"the token must have the form {_FORM}")
     _, version, digest, secret = parts
     if version != VERSION:
-        raise _malformed(f"the token's version is {version[:8]!r}, but this release supports version {VERSION}")
+        raise _malformed_token_error(
+            f"the token's version is {version[:8]!r}, but this release supports version {VERSION}"
+        )
     for name, part, length in (("digest", digest, DIGEST_DIGITS), ("secret", secret, SECRET_DIGITS)):
         if len(part) != length:
-            raise _malformed(f"the token's {name} has {len(part)} characters instead of {length}")
+            raise _malformed_token_error(f"the token's {name} has {len(part)} characters instead of {length}")
         if any(c not in _DIGITS for c in part):
-            raise _malformed(f"the token's {name} has characters other than 0-9 and a-z")
+            raise _malformed_token_error(f"the token's {name} has characters other than 0-9 and a-z")
     return Token(digest=digest, secret=secret)
 
 
-def matches(presented: str, expected: str) -> bool:
+def tokens_match(presented: str, expected: str) -> bool:
     """Compare two tokens in constant time. An empty token never matches."""
     equal = hmac.compare_digest(presented.encode(), expected.encode())
     return equal and bool(expected)
 
 
-def _malformed(reason: str) -> InvalidArgument:
+def _malformed_token_error(reason: str) -> InvalidArgument:
     hint = "copy the entire token from `swarmctl cluster inspect` on a manager"
     return InvalidArgument.at("join_token", f"not a join token: {reason}", hint=hint)
 
 
-def _base36(data: bytes, digits: int) -> str:
+def _encode_base36(data: bytes, digits: int) -> str:
     number = int.from_bytes(data, "big")
     text = ""
     while number:

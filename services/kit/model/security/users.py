@@ -77,13 +77,13 @@ def format_expiry(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
-def make_token(entropy: bytes) -> str:
+def build_user_token(entropy: bytes) -> str:
     """Return a user's token for HTTP. ``entropy`` must be 32 new random bytes."""
     assert len(entropy) == TOKEN_BYTES, "a token must be as long as a key"
     return TOKEN_PREFIX + entropy.hex()
 
 
-def digest_of(token: str) -> bytes:
+def hash_token(token: str) -> bytes:
     """Return the digest that is stored for a token.
 
     A fast, unsalted hash is enough, because the token's 32 random bytes can't be guessed.
@@ -98,17 +98,17 @@ def is_user_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def resource_name(name: str) -> str:
+def user_resource_name(name: str) -> str:
     return _PREFIX + name
 
 
-def resource_of(user: User) -> ResourceSpec:
+def encode_user_resource(user: User) -> ResourceSpec:
     """Encode a user as a resource."""
     record = msgspec.to_builtins(user)
     if user.stacks:
         record["role"] += _STACK_ROLE_SUFFIX
     return ResourceSpec(
-        annotations=Annotations(name=resource_name(user.name)), kind=KIND, payload=msgspec.json.encode(record)
+        annotations=Annotations(name=user_resource_name(user.name)), kind=KIND, payload=msgspec.json.encode(record)
     )
 
 
@@ -126,7 +126,7 @@ def decode_user(resource: Resource) -> User | None:
         user = msgspec.convert({**record, "role": role.removesuffix(_STACK_ROLE_SUFFIX)}, User)
     except msgspec.DecodeError:
         return None
-    is_valid = is_user_name(user.name) and resource.name == resource_name(user.name)
+    is_valid = is_user_name(user.name) and resource.name == user_resource_name(user.name)
     is_valid = (
         is_valid
         and bool(user.stacks) is role.endswith(_STACK_ROLE_SUFFIX)

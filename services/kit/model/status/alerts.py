@@ -72,7 +72,7 @@ class Alert(Value, frozen=True, kw_only=True):
     """The time when deliveries started to fail, in seconds since the epoch."""
 
 
-def is_alert_name(name: str) -> bool:
+def is_valid_alert_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
@@ -80,23 +80,25 @@ def alert_resource_name(name: str) -> str:
     return _PREFIX + name
 
 
-def address_secret(name: str) -> str:
+def address_secret_name(name: str) -> str:
     """Return the name of the secret with an alert's address."""
     return f"alert-{name}"
 
 
-def payload_of(alert: Alert) -> bytes:
+def encode_alert_payload(alert: Alert) -> bytes:
     return msgspec.json.encode(alert)
 
 
-def alert_resource(alert: Alert) -> ResourceSpec:
+def encode_alert_resource(alert: Alert) -> ResourceSpec:
     """Encode an alert as a resource."""
     return ResourceSpec(
-        annotations=Annotations(name=alert_resource_name(alert.name)), kind=ALERT_KIND, payload=payload_of(alert)
+        annotations=Annotations(name=alert_resource_name(alert.name)),
+        kind=ALERT_KIND,
+        payload=encode_alert_payload(alert),
     )
 
 
-def alert_of(spec: ResourceSpec) -> Alert | None:
+def decode_alert(spec: ResourceSpec) -> Alert | None:
     """Decode an alert from a resource. Return None if it isn't an alert, or if this release can't decode it."""
     if spec.kind != ALERT_KIND:
         return None
@@ -107,7 +109,7 @@ def alert_of(spec: ResourceSpec) -> Alert | None:
     return alert if spec.annotations.name == alert_resource_name(alert.name) else None
 
 
-def is_address(address: str) -> bool:
+def is_valid_receiver_address(address: str) -> bool:
     """Return whether an address is a valid alert receiver."""
     if address.startswith(MAIL):
         return _MAILS.fullmatch(address) is not None
@@ -127,7 +129,7 @@ def redact_address(address: str) -> str:
     return f"{url.scheme}://{url.netloc.rpartition('@')[2]}/…"
 
 
-def detect_format(address: str) -> AlertFormat | None:
+def detect_receiver_format(address: str) -> AlertFormat | None:
     """Return a receiver's format if its address determines it, or None."""
     if address.startswith(MAIL):
         return AlertFormat.MAIL

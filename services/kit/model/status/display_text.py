@@ -18,7 +18,7 @@ _REPLACEMENTS = {
 }
 
 
-def display_text(text: str) -> str:
+def format_status_message(text: str) -> str:
     """Return the display form of a stored status message.
 
     Never store or parse the result, or use it in API output.

@@ -67,11 +67,11 @@ class Counts(Protocol):
     def unknown(self) -> int: ...
 
 
-def slot_key(task: Task) -> SlotKey:
+def get_slot_key(task: Task) -> SlotKey:
     return task.service_id, task.slot, None if task.slot else task.node_id
 
 
-def is_wanted(task: Task) -> bool:
+def should_task_run(task: Task) -> bool:
     """Return whether a task should be running or starting. A job's task should run until it completes."""
     return task.desired_state <= TaskState.COMPLETE and task.status.state is not TaskState.COMPLETE
 
@@ -80,48 +80,48 @@ def format_failure_cause(error: str) -> str:
     return _EXIT.sub(r"exit code \1", error.removeprefix("task: "))
 
 
-def newest_errors(tasks: Iterable[Task]) -> Mapping[SlotKey, str]:
+def latest_errors_by_slot(tasks: Iterable[Task]) -> Mapping[SlotKey, str]:
     ended = sorted(
         (task for task in tasks if task.status.state.terminal and task.status.error),
         key=lambda task: (task.status.timestamp, task.id),
     )
-    return {slot_key(task): format_failure_cause(task.status.error) for task in ended}
+    return {get_slot_key(task): format_failure_cause(task.status.error) for task in ended}
 
 
-def is_unsteady(task: Task, now: float) -> bool:
+def has_recently_restarted(task: Task, now: float) -> bool:
     """Return whether a task has only recently restarted after failures."""
     since = task.status.applied_at or task.status.timestamp
     return task.status.state is TaskState.RUNNING and task.attempt > 0 and now - since < STEADY_S
 
 
-def task_reason(task: Task, errors: Mapping[SlotKey, str], now: float) -> str:
+def get_task_failure_reason(task: Task, errors: Mapping[SlotKey, str], now: float) -> str:
     """Return a task's own error, or the error of the failed tasks that it replaces."""
     state = task.status.state
     if state < TaskState.ASSIGNED and (task.status.error or task.status.waiting not in {"", PENDING}):
         return _NO_NODE.sub(r"no node can run it: \1", task.status.error or task.status.waiting)
-    before = errors.get(slot_key(task), "")
-    if before and task.attempt and (state < TaskState.RUNNING or is_unsteady(task, now)):
-        return f"failed {format_times(task.attempt)}: {before}"
+    before = errors.get(get_slot_key(task), "")
+    if before and task.attempt and (state < TaskState.RUNNING or has_recently_restarted(task, now)):
+        return f"failed {format_occurrence_count(task.attempt)}: {before}"
     return format_failure_cause(task.status.error)
 
 
-def format_times(number: int) -> str:
+def format_occurrence_count(number: int) -> str:
     return "once" if number == 1 else f"{number} times"
 
 
-def task_health(task: Task, reason: str, now: float) -> str:
-    """Return a task's health level. ``reason`` is the result of ``task_reason`` for the task."""
+def compute_task_health(task: Task, reason: str, now: float) -> str:
+    """Return a task's health level. ``reason`` is the result of ``get_task_failure_reason`` for the task."""
     state = task.status.state
     if state in _FAILURE_STATES:
         return BAD
     if state.terminal:
         return DONE
     if state is TaskState.RUNNING:
-        return BAD if is_unsteady(task, now) else GOOD
+        return BAD if has_recently_restarted(task, now) else GOOD
     return BAD if reason and state is not TaskState.NEW else WAIT
 
 
-def service_health(
+def compute_service_health(
     service: Service, status: Counts, tasks: Sequence[Stand], errors: Mapping[SlotKey, str], without_data: str = ""
 ) -> tuple[str, str]:
     """Return a service's health level and the reason. ``tasks`` are the service's tasks.
@@ -181,7 +181,7 @@ def _most_common_reason(reasons: Iterable[str]) -> str:
     return max(same)[1] + (f" (and {format_count(len(found) - 1, 'other reason')})" if len(found) > 1 else "")
 
 
-def node_health(node: Node) -> str:
+def compute_node_health(node: Node) -> str:
     if node.status.archived:
         return DONE
     if expected_by(node):
@@ -193,7 +193,7 @@ def node_health(node: Node) -> str:
     return GOOD if node.spec.availability is Availability.ACTIVE else WARN
 
 
-def is_overdue(node: Node, now: float) -> bool:
+def is_cert_renewal_overdue(node: Node, now: float) -> bool:
     """Return whether a node's certificate renewal is overdue."""
     certificate = node.certificate
     life_s = certificate.not_after - certificate.issued_at

@@ -24,7 +24,7 @@ _RESTARTING = "restarting, expected by "
 _TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"
 
 
-def restarting(expected_by: float) -> str:
+def format_restarting_message(expected_by: float) -> str:
     """Return the status message for a node that is expected back at a wall-clock time."""
     return _RESTARTING + datetime.fromtimestamp(expected_by, UTC).strftime(_TIME_FORMAT)
 

@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
-from swarmbus.kit.model.languages.template_reader import literal_parts
-from swarmbus.kit.model.languages.wildcards import matches_parts
+from swarmbus.kit.model.languages.template_reader import split_literal_text
+from swarmbus.kit.model.languages.wildcards import matches_literal_parts
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Mount, TaskSpec
 from swarmbus.kit.model.stacks import name_in_stack
@@ -65,33 +65,33 @@ def is_volume_name(text: str) -> bool:
     return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}", text) is not None
 
 
-def key_of(volume: HeldVolume) -> VolumeKey:
+def get_volume_key(volume: HeldVolume) -> VolumeKey:
     return VolumeKey(engine=volume.engine, name=volume.name)
 
 
-def local_volume_id(node: NodeId, key: VolumeKey) -> LocalVolumeId:
+def build_local_volume_id(node: NodeId, key: VolumeKey) -> LocalVolumeId:
     return LocalVolumeId(f"{node}/{key.engine}/{key.name}")
 
 
-def key_names(key: VolumeKey) -> tuple[str, str]:
+def get_volume_reference_names(key: VolumeKey) -> tuple[str, str]:
     """Return the names by which users can refer to a volume: its plain name, and its name with the engine prefix."""
     return key.name, f"{key.engine or NODE_ENGINE_NAME}/{key.name}"
 
 
-def engine_of(driver: str) -> str:
+def get_volume_engine(driver: str) -> str:
     """Return the engine that manages the volumes of a driver's tasks, or an empty string if the node does."""
     return driver if driver == DOCKER else ""
 
 
-def local_mounts(template: TaskSpec) -> Iterator[Mount]:
+def find_local_volume_mounts(template: TaskSpec) -> Iterator[Mount]:
     """Yield the mounts in a task spec that are named volumes stored on the task's node.
 
     Their source names can contain templates.
     """
-    return filter(_is_local, template.container.mounts)
+    return filter(_is_local_volume_mount, template.container.mounts)
 
 
-def may_mount(template: TaskSpec, key: VolumeKey) -> bool:
+def can_mount_volume(template: TaskSpec, key: VolumeKey) -> bool:
     """Return whether tasks with this spec could use a volume.
 
     That is the case if they back up, restore, or move it, or if a templated mount source could expand to its name.
@@ -99,13 +99,13 @@ def may_mount(template: TaskSpec, key: VolumeKey) -> bool:
     copied = template.copies
     if copied is not None and (copied.engine, copied.name) == (key.engine, key.name):
         return True
-    sources = (mount.source for mount in local_mounts(template))
-    return engine_of(template.driver) == key.engine and any(
-        matches_parts(literal_parts(source), key.name) for source in sources
+    sources = (mount.source for mount in find_local_volume_mounts(template))
+    return get_volume_engine(template.driver) == key.engine and any(
+        matches_literal_parts(split_literal_text(source), key.name) for source in sources
     )
 
 
-def _is_local(mount: Mount) -> bool:
+def _is_local_volume_mount(mount: Mount) -> bool:
     is_named = mount.type is MountType.VOLUME and bool(mount.source)
     return is_named and is_stored_on_node(mount.volume_driver, mount.volume_driver_options)
 
@@ -115,15 +115,15 @@ def is_stored_on_node(volume_driver: str, options: Mapping[str, str]) -> bool:
     return volume_driver in {"", "local"} and not options.get("type", "").lower().startswith(_NON_LOCAL_FS_PREFIXES)
 
 
-def own_name(source: str, labels: Mapping[str, str]) -> str:
+def get_volume_base_name(source: str, labels: Mapping[str, str]) -> str:
     """Return a volume's base name, which can be empty.
 
     The base name has no templated parts, and no prefix for the stack that is named in the service's labels.
     """
-    return name_in_stack("".join(literal_parts(source)), labels).strip("-_.")
+    return name_in_stack("".join(split_literal_text(source)), labels).strip("-_.")
 
 
-def requested_pin(mount: Mount) -> bool | None:
+def get_requested_pinning(mount: Mount) -> bool | None:
     """Return whether the user requested that a mount's volume be pinned, or None if unspecified."""
     return _PIN_VALUES.get(mount.labels.get(PIN_LABEL, "").lower())
 
@@ -143,9 +143,9 @@ def check_pin_label(problems: Problems, path: str, mount: Mount) -> None:
     value = mount.labels.get(PIN_LABEL)
     if value is None:
         return
-    if requested_pin(mount) is None:
+    if get_requested_pinning(mount) is None:
         problems.add(f"{path}.labels.{PIN_LABEL}", "must be yes or no", value, "use yes or no")
-    elif requested_pin(mount) and not _is_local(mount):
+    elif get_requested_pinning(mount) and not _is_local_volume_mount(mount):
         hint = (
             "give the volume a name, and do not set a driver" if mount.type is MountType.VOLUME else "remove the option"
         )

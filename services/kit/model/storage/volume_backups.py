@@ -64,7 +64,7 @@ _WITH_PIPEFAIL: Final = (
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 
 
-def shell_command(line: str) -> tuple[str, ...]:
+def build_shell_command(line: str) -> tuple[str, ...]:
     """Return the command that runs a hook or a check, with ``pipefail`` so that any failure in a pipeline counts.
 
     If ``sh`` lacks ``pipefail``, as on Debian 12, a pipeline runs in bash instead, provided that bash is installed.
@@ -72,7 +72,7 @@ def shell_command(line: str) -> tuple[str, ...]:
     return ("sh", "-c", _WITH_PIPEFAIL, "sh", line) if "|" in line else ("sh", "-c", line)
 
 
-def copy_problems(problems: Problems, path: str, task: TaskSpec) -> None:
+def check_volume_copy_settings(problems: Problems, path: str, task: TaskSpec) -> None:
     """Validate a task's settings for copying a volume."""
     copied = task.copies
     if copied is None:

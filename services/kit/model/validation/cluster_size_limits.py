@@ -28,7 +28,7 @@ REVOKED_GRACE_S = 7 * 24 * 3600.0
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def settings_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
+def validate_settings_size(spec: ClusterSpec) -> tuple[Problem, ...]:
     """Return a problem if the settings exceed their size limit."""
     size = len(_encode(spec))
     if size <= SETTINGS_BYTES_MAX:
@@ -42,7 +42,7 @@ def settings_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
     return (Problem(path=path, reason=reason, value=f"{fields[path]:,} bytes", hint="shorten it"),)
 
 
-def with_revocation(cluster: Cluster, revoked: RevokedCertificate, now: float) -> Cluster:
+def with_revoked_certificate(cluster: Cluster, revoked: RevokedCertificate, now: float) -> Cluster:
     """Return the cluster with a revocation added and expired revocations removed."""
     retained = (each for each in cluster.revoked if each.expires_at + REVOKED_GRACE_S > now)
     return trim_to_size_limit(replace(cluster, revoked=(*retained, revoked)))

@@ -10,10 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget, Literal, calls, read
+from swarmbus.kit.model.languages.template_reader import (
+    BadTemplate,
+    Budget,
+    Literal,
+    find_template_calls,
+    parse_template,
+)
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.validation.template_limits import spec_budget
+from swarmbus.kit.model.validation.template_limits import spec_template_limits
 
 DRIVER: Final = "process"
 _DIRECTORIES: Final = {"secret": "/run/secrets/", "config": "/"}
@@ -22,18 +28,18 @@ _LISTED_MAX: Final = 500
 """The maximum length of the list of names in an error's hint, in characters."""
 
 
-def secret_variables(task: TaskSpec) -> Mapping[str, str]:
+def find_secret_env_templates(task: TaskSpec) -> Mapping[str, str]:
     """Return the templates, by variable name, that the task's driver expands with secrets and configs."""
     if task.driver != DRIVER:
         return {}
     variables = [entry.partition("=")[::2] for entry in task.container.env]
-    budget = spec_budget()
-    templated = {name for name, text in variables if any(referenced_secrets(text, budget))}
+    budget = spec_template_limits()
+    templated = {name for name, text in variables if any(find_referenced_secrets(text, budget))}
     # If a variable is set twice, the last value is used.
     return {name: text for name, text in variables if name in templated}
 
 
-def referenced_secrets(text: str, budget: Budget | None = None) -> Iterator[tuple[str, str]]:
+def find_referenced_secrets(text: str, budget: Budget | None = None) -> Iterator[tuple[str, str]]:
     """Yield the type and file name of each secret and config that a template uses.
 
     The name is empty if it depends on the task.
@@ -41,10 +47,10 @@ def referenced_secrets(text: str, budget: Budget | None = None) -> Iterator[tupl
     if "{{" not in text or not any(noun in text for noun in _DIRECTORIES):
         return
     try:
-        nodes = read(text, budget or spec_budget())
+        nodes = parse_template(text, budget or spec_template_limits())
     except BadTemplate:
         return  # Ignore the error here, because it is reported when the template is expanded.
-    for call in calls(nodes):
+    for call in find_template_calls(nodes):
         if call.name in _DIRECTORIES:
             match call.arguments:
                 case (Literal(value=str() as name),):
@@ -60,11 +66,11 @@ def secret_variable_problems(problems: Problems, path: str, task: TaskSpec) -> N
         "secret": dict.fromkeys(secret.target.name for secret in container.secrets),
         "config": dict.fromkeys(config.target.name for config in container.configs if config.target is not None),
     }
-    budget = spec_budget()
+    budget = spec_template_limits()
     listed = {noun: ", ".join(names)[:_LISTED_MAX] for noun, names in files.items()}
     for index, entry in enumerate(container.env):
         variable = entry.partition("=")[0][:_LISTED_MAX]
-        for noun, name in dict.fromkeys(referenced_secrets(entry, budget)):
+        for noun, name in dict.fromkeys(find_referenced_secrets(entry, budget)):
             where = f"{path}.container.env[{index}]"
             if task.driver != DRIVER:
                 file = name if name.startswith("/") else f"{_DIRECTORIES[noun]}{name}"

@@ -21,22 +21,26 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def spec_size_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
     """Return a problem if a spec is too large. The problem identifies the largest field."""
-    size = len(_encode(spec)) + endpoint_growth(spec)
-    return () if size <= SPEC_BYTES_MAX else (too_large(spec, f"{size:,} bytes, but the limit is {SPEC_BYTES_MAX:,}"),)
+    size = len(_encode(spec)) + estimate_endpoint_bytes(spec)
+    return (
+        ()
+        if size <= SPEC_BYTES_MAX
+        else (build_spec_too_large_problem(spec, f"{size:,} bytes, but the limit is {SPEC_BYTES_MAX:,}"),)
+    )
 
 
-def endpoint_growth(spec: ServiceSpec, allocated: object = None) -> int:
+def estimate_endpoint_bytes(spec: ServiceSpec, allocated: object = None) -> int:
     """Return the number of bytes by which a service grows when its ports are allocated."""
     return max(0, 2 * len(_encode(spec.endpoint)) - len(_encode(allocated)))
 
 
-def too_large(spec: ServiceSpec, why: str) -> Problem:
-    share, path = max((len(_encode(value)), path) for path, value in _parts(spec))
+def build_spec_too_large_problem(spec: ServiceSpec, why: str) -> Problem:
+    share, path = max((len(_encode(value)), path) for path, value in _list_spec_fields(spec))
     reason = f"is the largest part of service {spec.annotations.name!r}, which is too large ({why})"
     return Problem(path=path, reason=reason, value=f"{share:,} bytes", hint="pass large values as configs or secrets")
 
 
-def _parts(spec: ServiceSpec) -> Iterator[tuple[str, object]]:
+def _list_spec_fields(spec: ServiceSpec) -> Iterator[tuple[str, object]]:
     yield "annotations.labels", spec.annotations.labels
     for prefix, value in (("task.container", spec.task.container), ("task", spec.task), ("", spec)):
         for field in value.__struct_fields__:

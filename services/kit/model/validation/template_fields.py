@@ -27,15 +27,15 @@ HINT = f"""templates can use {", ".join(FIELDS)}; write {{{{"{{{{"}}}} for two b
 _FIELD = re.compile(r"\{\{-?\s*(\.[\w.]*)")
 
 
-def template_problems(problems: Problems, path: str, container: ContainerSpec) -> None:
+def check_container_templates(problems: Problems, path: str, container: ContainerSpec) -> None:
     """Validate a container's templates."""
-    for name, text in _templated(path, container):
-        error = template_error(text)
+    for name, text in _list_templated_fields(path, container):
+        error = find_template_error(text)
         if error:
             problems.add(name, error, text, HINT)
 
 
-def _templated(path: str, container: ContainerSpec) -> Iterable[tuple[str, str]]:
+def _list_templated_fields(path: str, container: ContainerSpec) -> Iterable[tuple[str, str]]:
     """Yield the path and text of each field to validate as a template.
 
     The command and arguments are skipped, because any braces in them may be meant for the application.
@@ -48,7 +48,7 @@ def _templated(path: str, container: ContainerSpec) -> Iterable[tuple[str, str]]
         yield f"{path}.mounts[{index}].target", mount.target
 
 
-def template_error(text: str) -> str:
+def find_template_error(text: str) -> str:
     """Return the error in a text that can contain templates, or an empty string. A lone ``}}`` is literal text."""
     if "{{" not in text:
         return ""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX
-from swarmbus.kit.model.languages.template_language import Names, fill, fill_known
+from swarmbus.kit.model.languages.template_language import Names, expand_template, expand_valid_templates
 from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget, TemplateTooLarge
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Mount, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import MountType
@@ -34,23 +34,23 @@ _WORK_MAX: Final = 32 << 20
 _HINT: Final = "use fewer template actions, or shorten the labels, variables, and files that they insert"
 
 
-def hostname_budget() -> Budget:
+def hostname_template_limits() -> Budget:
     """Return the template limits for a host name. They are low, because the leader expands every task's host name."""
     return Budget("the host name", code_max=512, work_max=1 << 20)
 
 
-def sources_budget() -> Budget:
+def mount_source_template_limits() -> Budget:
     """Return the template limits for the sources of all of a task's mounts, which the leader also expands."""
     return Budget("all mount sources together", code_max=2048, output_max=1 << 19, work_max=1 << 20)
 
 
-def spec_budget() -> Budget:
+def spec_template_limits() -> Budget:
     """Return the template limits for a task's environment, command, and mount fields other than the source."""
     subject = "the environment, command, and mounts together"
     return Budget(subject, code_max=_CODE_MAX, output_max=1 << 20, work_max=_WORK_MAX)
 
 
-def payloads_budget() -> Budget:
+def secret_config_template_limits() -> Budget:
     """Return the template limits for all of a task's templated secrets and configs."""
     subject = "the secrets and configs of a task together"
     return Budget(subject, code_max=_CODE_MAX, output_max=8 << 20, work_max=_WORK_MAX)
@@ -71,24 +71,28 @@ class MountedPayload(NamedTuple):
 
 def template_size_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
     """Return a problem for the first field of a service whose templates exceed a limit."""
-    names = _SampleNames(spec.annotations)
-    container, sources, others = spec.task.container, sources_budget(), spec_budget()
+    names = _SampleTemplateContext(spec.annotations)
+    container, sources, others = spec.task.container, mount_source_template_limits(), spec_template_limits()
     path = "hostname"
     try:
-        _expand(fill, container.hostname, names, hostname_budget(), HOSTNAME_MAX)
+        _check_expanded_size(expand_template, container.hostname, names, hostname_template_limits(), HOSTNAME_MAX)
         for index, mount in enumerate(container.mounts):
             path = f"mounts[{index}].source"
-            _expand(fill, mount.source, names, sources, source_length_max(mount))
+            _check_expanded_size(expand_template, mount.source, names, sources, source_length_max(mount))
             path = f"mounts[{index}].target"
-            _expand(fill, mount.target, names, others, PATH_LENGTH_MAX)
+            _check_expanded_size(expand_template, mount.target, names, others, PATH_LENGTH_MAX)
             for field in ("labels", "volume_driver_options"):
                 path = f"mounts[{index}].{field}"
                 for text in getattr(mount, field).values():
-                    _expand(fill, text, names, others)
-        for field, expand in (("command", fill_known), ("args", fill_known), ("env", fill)):
+                    _check_expanded_size(expand_template, text, names, others)
+        for field, expand in (
+            ("command", expand_valid_templates),
+            ("args", expand_valid_templates),
+            ("env", expand_template),
+        ):
             for index, text in enumerate(getattr(container, field)):
                 path = f"{field}[{index}]"
-                _expand(expand, text, names, others)
+                _check_expanded_size(expand, text, names, others)
     except TemplateTooLarge as error:
         return (Problem(path=f"task.container.{path}", reason=error.reason, hint=_HINT),)
     return ()
@@ -97,7 +101,7 @@ def template_size_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
 def payload_size_problems(spec: SecretSpec | ConfigSpec) -> tuple[Problem, ...]:
     """Return a problem if a templated secret or config would exceed a limit regardless of the service that uses it."""
     try:
-        _expand_payload(spec, _SampleNames(Annotations(name="")), payloads_budget())
+        _check_payload_expansion(spec, _SampleTemplateContext(Annotations(name="")), secret_config_template_limits())
     except TemplateTooLarge as error:
         return (Problem(path="data", reason=error.reason, hint=_HINT),)
     return ()
@@ -114,22 +118,22 @@ def mounted_payload_problems(spec: ServiceSpec, payloads: Iterable[MountedPayloa
     values = {(each.noun, each.target): each.spec.data for each in payloads}
     variables = (entry.partition("=") for entry in spec.task.container.env)
     values |= {("env", name): text.encode() for name, _, text in variables if "{{" not in text}
-    names, budget = _SampleNames(spec.annotations, values), payloads_budget()
+    names, budget = _SampleTemplateContext(spec.annotations, values), secret_config_template_limits()
     for each in payloads:
         try:
-            _expand_payload(each.spec, names, budget)
+            _check_payload_expansion(each.spec, names, budget)
         except TemplateTooLarge as error:
             name = each.spec.annotations.name
             yield Problem(path=f"task.container.{each.noun}s", reason=error.reason, value=name, hint=_HINT)
             return
 
 
-def _expand_payload(spec: SecretSpec | ConfigSpec, names: Names, budget: Budget) -> None:
+def _check_payload_expansion(spec: SecretSpec | ConfigSpec, names: Names, budget: Budget) -> None:
     if spec.templating == GOLANG:
-        _expand(fill, spec.data.decode(errors="replace"), names, budget)
+        _check_expanded_size(expand_template, spec.data.decode(errors="replace"), names, budget)
 
 
-def _expand(expand: Callable[..., str], text: str, names: Names, budget: Budget, *length_max: int) -> None:
+def _check_expanded_size(expand: Callable[..., str], text: str, names: Names, budget: Budget, *length_max: int) -> None:
     """Expand a text only to check its size. Raises TemplateTooLarge.
 
     Other template errors are ignored here. The agent reports them when it expands the text with the real values.
@@ -142,7 +146,7 @@ def _expand(expand: Callable[..., str], text: str, names: Names, budget: Budget,
         return
 
 
-class _SampleNames(Names):
+class _SampleTemplateContext(Names):
     """Sample template values for validation.
 
     Values that are known before a task exists are real. All others are as short as possible.
@@ -169,7 +173,7 @@ class _SampleNames(Names):
             return self._labels.get(name.removeprefix(".Service.Labels."), "")
         return self._labels if name == ".Service.Labels" else self._fields[name]
 
-    def call(self, name: str, arguments: tuple[object, ...]) -> object:
+    def call_function(self, name: str, arguments: tuple[object, ...]) -> object:
         match name, arguments:
             case (("env" | "secret" | "config"), (str() as argument,)):
                 return self._values.get((name, argument), b"").decode(errors="replace")

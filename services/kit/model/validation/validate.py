@@ -17,13 +17,18 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
-from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX, shortest_hostname
+from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX, min_hostname_length
 from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
-from swarmbus.kit.model.networking.ingress import effective_port, is_routed_by_name, label_problems, port_limit_problems
+from swarmbus.kit.model.networking.ingress import (
+    effective_port,
+    is_routed_by_name,
+    port_limit_problems,
+    validate_ingress_labels,
+)
 from swarmbus.kit.model.networking.network_rules import (
-    network_spec_problems,
-    networking_problems,
-    task_network_problems,
+    check_network_spec,
+    check_networking_config,
+    check_task_networks,
 )
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import (
@@ -50,17 +55,17 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import DataPlane, EndpointMode, MountType, Protocol, PublishMode
 from swarmbus.kit.model.storage.local_volumes import check_pin_label
-from swarmbus.kit.model.storage.volume_backups import copy_problems
+from swarmbus.kit.model.storage.volume_backups import check_volume_copy_settings
 from swarmbus.kit.model.storage.volumes import GROUP
 from swarmbus.kit.model.validation.secret_variables import secret_variable_problems
 from swarmbus.kit.model.validation.spec_size_limits import spec_size_problems
-from swarmbus.kit.model.validation.template_fields import template_problems
+from swarmbus.kit.model.validation.template_fields import check_container_templates
 from swarmbus.kit.model.validation.template_limits import PATH_LENGTH_MAX, payload_size_problems, template_size_problems
-from swarmbus.kit.model.validation.validate_external_servers import external_server_problems
-from swarmbus.kit.model.validation.validate_ingress import ingress_problems
+from swarmbus.kit.model.validation.validate_external_servers import check_external_servers
+from swarmbus.kit.model.validation.validate_ingress import check_ingress_config
 from swarmbus.kit.model.validation.validate_tls import HTTPS
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
-from swarmbus.kit.model.workloads.driver_fields import unsupported_fields
+from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.model.workloads.stack_expiry import check_volumes_label
 
 NAME_LENGTH_MAX = 63
@@ -101,24 +106,24 @@ _IMAGE = re.compile(
 _LABEL_FAMILIES = ("node.labels.", "engine.labels.")
 
 
-def service_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
+def validate_service_spec(spec: ServiceSpec) -> tuple[Problem, ...]:
     if too_costly := port_limit_problems(spec):
         return too_costly
     problems = Problems()
-    _name(problems, "annotations.name", spec.annotations.name)
+    _check_object_name(problems, "annotations.name", spec.annotations.name)
     _task(problems, "task", spec.task)
-    _mode(problems, "mode", spec.mode)
-    _update(problems, "update", spec.update)
-    _update(problems, "rollback", spec.rollback)
-    _endpoint(problems, "endpoint", spec.endpoint, spec.annotations.labels)
-    problems.found += label_problems(spec)
+    _check_service_mode(problems, "mode", spec.mode)
+    _check_update_config(problems, "update", spec.update)
+    _check_update_config(problems, "rollback", spec.rollback)
+    _check_endpoint_spec(problems, "endpoint", spec.endpoint, spec.annotations.labels)
+    problems.found += validate_ingress_labels(spec)
     problems.found += spec_size_problems(spec)
-    if shortest_hostname(spec.task.container.hostname, spec.annotations.name) > HOSTNAME_MAX:
+    if min_hostname_length(spec.task.container.hostname, spec.annotations.name) > HOSTNAME_MAX:
         reason = f"expands to more than {HOSTNAME_MAX} characters, which is the limit for a hostname"
         problems.add("task.container.hostname", reason, spec.task.container.hostname)
     else:
         problems.found += template_size_problems(spec)
-    _dependencies(problems, "depends_on", spec)
+    _check_dependencies(problems, "depends_on", spec)
     if isinstance(spec.mode, ReplicatedJob | GlobalJob) and spec.update != UpdateConfig():
         problems.add(
             "update", "a job cannot have an update configuration", hint="remove it: updating a job runs it again"
@@ -126,7 +131,7 @@ def service_problems(spec: ServiceSpec) -> tuple[Problem, ...]:
     return tuple(problems.found)
 
 
-def service_warnings(spec: ServiceSpec) -> tuple[Problem, ...]:
+def find_service_warnings(spec: ServiceSpec) -> tuple[Problem, ...]:
     """Return the problems that don't cause the cluster to reject a service, matching SwarmKit's behavior.
 
     These are a constraint on an unknown key, a reservation of a named resource, and a spread preference that isn't a
@@ -134,26 +139,26 @@ def service_warnings(spec: ServiceSpec) -> tuple[Problem, ...]:
     them on purpose.
     """
     problems = Problems()
-    _check_unsatisfiable(problems, "task.placement", spec.task.placement)
+    _check_placement_satisfiable(problems, "task.placement", spec.task.placement)
     _check_named_resources(problems, "task.resources", spec.task.resources)
     return tuple(problems.found)
 
 
-def service_errors(spec: ServiceSpec) -> tuple[Problem, ...]:
+def find_service_errors(spec: ServiceSpec) -> tuple[Problem, ...]:
     """Return the problems for which the cluster rejects a service."""
-    warnings = service_warnings(spec)
-    return tuple(problem for problem in service_problems(spec) if problem not in warnings)
+    warnings = find_service_warnings(spec)
+    return tuple(problem for problem in validate_service_spec(spec) if problem not in warnings)
 
 
-def node_problems(spec: NodeSpec) -> tuple[Problem, ...]:
+def validate_node_spec(spec: NodeSpec) -> tuple[Problem, ...]:
     problems = Problems()
     if spec.annotations.name:
-        _name(problems, "annotations.name", spec.annotations.name)
+        _check_object_name(problems, "annotations.name", spec.annotations.name)
     check_labels(problems, "annotations.labels", spec.annotations.labels)
     return tuple(problems.found)
 
 
-def cluster_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
+def validate_cluster_spec(spec: ClusterSpec) -> tuple[Problem, ...]:
     problems = Problems()
     if spec.annotations.name != "default":
         problems.add("annotations.name", "the cluster's name cannot change", spec.annotations.name, 'it is "default"')
@@ -179,8 +184,8 @@ def cluster_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
     for field, factor in (("cpu", scheduling.cpu_overcommit), ("memory", scheduling.memory_overcommit)):
         if not 0 < factor <= OVERCOMMIT_MAX:
             problems.add(f"scheduling.{field}_overcommit", f"must be more than 0 and at most {OVERCOMMIT_MAX}", factor)
-    networking_problems(problems, "networking", spec.networking)
-    external_server_problems(problems, spec)
+    check_networking_config(problems, "networking", spec.networking)
+    check_external_servers(problems, spec)
     if spec.log_driver.options and not spec.log_driver.name:
         problems.add("log_driver.options", "require a log driver", "", "also specify the log driver")
     problems.at_least("raft.snapshot_interval", spec.raft.snapshot_interval, 1)
@@ -203,40 +208,40 @@ def cluster_problems(spec: ClusterSpec) -> tuple[Problem, ...]:
     return tuple(problems.found)
 
 
-def network_problems(spec: NetworkSpec) -> tuple[Problem, ...]:
+def validate_network_spec(spec: NetworkSpec) -> tuple[Problem, ...]:
     problems = Problems()
-    _name(problems, "annotations.name", spec.annotations.name)
+    _check_object_name(problems, "annotations.name", spec.annotations.name)
     check_labels(problems, "annotations.labels", spec.annotations.labels)
-    network_spec_problems(problems, spec)
+    check_network_spec(problems, spec)
     return tuple(problems.found)
 
 
-def secret_problems(spec: SecretSpec) -> tuple[Problem, ...]:
+def validate_secret_spec(spec: SecretSpec) -> tuple[Problem, ...]:
     problems = Problems()
-    _file_name(problems, spec.annotations.name)
+    _check_secret_or_config_name(problems, spec.annotations.name)
     check_labels(problems, "annotations.labels", spec.annotations.labels)
     if not spec.driver.name:
-        _size(problems, len(spec.data), SECRET_BYTES_MAX)
+        _check_data_size(problems, len(spec.data), SECRET_BYTES_MAX)
     elif spec.data:
         problems.add("data", "must be empty: the driver provides the data", f"{len(spec.data)} bytes")
     return (*problems.found, *payload_size_problems(spec))
 
 
-def config_problems(spec: ConfigSpec) -> tuple[Problem, ...]:
+def validate_config_spec(spec: ConfigSpec) -> tuple[Problem, ...]:
     problems = Problems()
-    _file_name(problems, spec.annotations.name)
+    _check_secret_or_config_name(problems, spec.annotations.name)
     check_labels(problems, "annotations.labels", spec.annotations.labels)
-    _size(problems, len(spec.data), CONFIG_BYTES_MAX)
+    _check_data_size(problems, len(spec.data), CONFIG_BYTES_MAX)
     return (*problems.found, *payload_size_problems(spec))
 
 
-def _size(problems: Problems, size: int, most: int) -> None:
+def _check_data_size(problems: Problems, size: int, most: int) -> None:
     """Validate the size of data. The problem never includes the data."""
     if not 1 <= size <= most:
         problems.add("data", f"must be 1 to {most} bytes", f"{size} bytes")
 
 
-def _file_name(problems: Problems, name: str) -> None:
+def _check_secret_or_config_name(problems: Problems, name: str) -> None:
     path = "annotations.name"
     if len(name) > FILE_NAME_LENGTH_MAX:
         problems.add(path, f"has {len(name)} characters, but the limit is {FILE_NAME_LENGTH_MAX}", name)
@@ -245,7 +250,7 @@ def _file_name(problems: Problems, name: str) -> None:
         problems.add(path, "is not a valid name", name, hint)
 
 
-def _name(problems: Problems, path: str, name: str) -> None:
+def _check_object_name(problems: Problems, path: str, name: str) -> None:
     if not name:
         problems.add(path, "must not be empty")
     elif len(name) > NAME_LENGTH_MAX:
@@ -255,7 +260,7 @@ def _name(problems: Problems, path: str, name: str) -> None:
         problems.add(path, "is not a valid name", name, hint)
 
 
-def relabel_problems(labels: dict[str, str]) -> tuple[Problem, ...]:
+def validate_label_update(labels: dict[str, str]) -> tuple[Problem, ...]:
     """Return the problems of an update that changes only labels."""
     problems = Problems()
     check_labels(problems, "annotations.labels", labels)
@@ -270,24 +275,24 @@ def check_labels(problems: Problems, path: str, labels: dict[str, str]) -> None:
             problems.add(path, "a label needs a key", key, "use key=value")
 
 
-def _mode(problems: Problems, path: str, mode: ServiceMode) -> None:
+def _check_service_mode(problems: Problems, path: str, mode: ServiceMode) -> None:
     match mode:
         case Replicated():
-            _count(problems, f"{path}.replicas", mode.replicas)
+            _check_replica_count(problems, f"{path}.replicas", mode.replicas)
         case ReplicatedJob():
-            _count(problems, f"{path}.max_concurrent", mode.max_concurrent)
+            _check_replica_count(problems, f"{path}.max_concurrent", mode.max_concurrent)
             if mode.max_concurrent == 0 and mode.total_completions > 0:
                 # Reject max_concurrent=0 even though SwarmKit accepts it, because the job would never run a task.
                 problems.add(f"{path}.max_concurrent", "must be at least 1", 0, "no task would ever run")
-            _count(problems, f"{path}.total_completions", mode.total_completions)
-            _schedule(problems, f"{path}.schedule", mode.schedule)
+            _check_replica_count(problems, f"{path}.total_completions", mode.total_completions)
+            _check_cron_schedule(problems, f"{path}.schedule", mode.schedule)
         case GlobalJob():
-            _schedule(problems, f"{path}.schedule", mode.schedule)
+            _check_cron_schedule(problems, f"{path}.schedule", mode.schedule)
         case Global():
             pass
 
 
-def _schedule(problems: Problems, path: str, schedule: CronSchedule | None) -> None:
+def _check_cron_schedule(problems: Problems, path: str, schedule: CronSchedule | None) -> None:
     if schedule is None:
         return
     if len(schedule.cron) > CRON_LENGTH_MAX:
@@ -305,15 +310,17 @@ def _schedule(problems: Problems, path: str, schedule: CronSchedule | None) -> N
     problems.at_least(f"{path}.keep_last", schedule.keep_last, 1)
 
 
-def _dependencies(problems: Problems, path: str, spec: ServiceSpec) -> None:
+def _check_dependencies(problems: Problems, path: str, spec: ServiceSpec) -> None:
     for index, dependency in enumerate(spec.depends_on):
-        _name(problems, f"{path}[{index}].service", dependency.service)
+        _check_object_name(problems, f"{path}[{index}].service", dependency.service)
         if dependency.service.lower() == spec.annotations.name.lower():
             problems.add(f"{path}[{index}].service", "a service cannot wait for itself", dependency.service)
-    _unique(problems, path, "lists a service twice", (dependency.service for dependency in spec.depends_on))
+    _check_no_duplicates(
+        problems, path, "lists a service twice", (dependency.service for dependency in spec.depends_on)
+    )
 
 
-def _count(problems: Problems, path: str, count: int) -> None:
+def _check_replica_count(problems: Problems, path: str, count: int) -> None:
     if not 0 <= count <= REPLICAS_MAX:
         problems.add(path, f"must be between 0 and {REPLICAS_MAX}", count)
 
@@ -321,19 +328,19 @@ def _count(problems: Problems, path: str, count: int) -> None:
 def _task(problems: Problems, path: str, task: TaskSpec) -> None:
     if not _DRIVER.fullmatch(task.driver):
         problems.add(f"{path}.driver", "is not a valid driver name", task.driver, "docker, process, oci or fake")
-    _container(problems, f"{path}.container", task.container)
-    for field in unsupported_fields(task, _with_binds(task.container)):
+    _check_container_spec(problems, f"{path}.container", task.container)
+    for field in find_unsupported_fields(task, _with_cluster_volumes_as_binds(task.container)):
         problems.add(f"{path}.{field}", f"is not supported by the {task.driver} driver", hint=DRIVERS_HINT)
     _check_driver_requirements(problems, path, task)
     secret_variable_problems(problems, path, task)
-    _requirements(problems, f"{path}.resources", task.resources)
-    _restart(problems, f"{path}.restart", task.restart)
-    _placement(problems, f"{path}.placement", task.placement)
-    task_network_problems(problems, path, task)
-    copy_problems(problems, path, task)
+    _check_resource_requirements(problems, f"{path}.resources", task.resources)
+    _check_restart_policy(problems, f"{path}.restart", task.restart)
+    _check_placement(problems, f"{path}.placement", task.placement)
+    check_task_networks(problems, path, task)
+    check_volume_copy_settings(problems, path, task)
 
 
-def _with_binds(container: ContainerSpec) -> ContainerSpec:
+def _with_cluster_volumes_as_binds(container: ContainerSpec) -> ContainerSpec:
     """Return a container spec as its node sees it, with cluster volumes as bind mounts."""
     if not any(mount.type is MountType.CLUSTER for mount in container.mounts):
         return container
@@ -374,14 +381,14 @@ def _check_driver_requirements(problems: Problems, path: str, task: TaskSpec) ->
             problems.add(f"{path}.container.image", "is not an image reference", container.image, "use name:tag")
 
 
-def _container(problems: Problems, path: str, container: ContainerSpec) -> None:
+def _check_container_spec(problems: Problems, path: str, container: ContainerSpec) -> None:
     for index, entry in enumerate(container.env):
         if not _ENV.fullmatch(entry):
             problems.add(f"{path}.env[{index}]", "is not NAME=value", entry)
     problems.at_least(f"{path}.stop_grace_period_s", container.stop_grace_period_s, 0)
     problems.at_least(f"{path}.pids_limit", container.pids_limit, -1)
     problems.at_least(f"{path}.shm_size_bytes", container.shm_size_bytes, 0, "0 means the engine's default")
-    problems.within(f"{path}.oom_score_adj", container.oom_score_adj, -1000, 1000)
+    problems.check_range(f"{path}.oom_score_adj", container.oom_score_adj, -1000, 1000)
     _check_max_count(problems, f"{path}.mounts", container.mounts, MOUNTS_MAX)
     for index, mount in enumerate(container.mounts):
         if not mount.target:
@@ -393,24 +400,24 @@ def _container(problems: Problems, path: str, container: ContainerSpec) -> None:
             hint = "specify a cluster volume, or group:NAME for any volume in a group"
             problems.add(f"{path}.mounts[{index}].source", "must not be empty", mount.source, hint)
         check_pin_label(problems, f"{path}.mounts[{index}]", mount)
-    _unique(
+    _check_no_duplicates(
         problems, f"{path}.mounts", "two mounts have the same target", (m.target for m in container.mounts if m.target)
     )
     # A secret and a config can have the same name, because they are in different directories.
-    files = [_file("/run/secrets/", secret.target.name) for secret in container.secrets]
-    files += [_file("/", each.target.name) for each in container.configs if each.target is not None]
-    _unique(problems, f"{path}.secrets", "two secrets or configs have the same target file", files)
-    _references(problems, path, container)
+    files = [_resolve_target_path("/run/secrets/", secret.target.name) for secret in container.secrets]
+    files += [_resolve_target_path("/", each.target.name) for each in container.configs if each.target is not None]
+    _check_no_duplicates(problems, f"{path}.secrets", "two secrets or configs have the same target file", files)
+    _check_secret_and_config_refs(problems, path, container)
     if container.health_check is not None:
-        _health(problems, f"{path}.health_check", container.health_check)
-    template_problems(problems, path, container)
+        _check_health_check(problems, f"{path}.health_check", container.health_check)
+    check_container_templates(problems, path, container)
 
 
-def _file(directory: str, name: str) -> str:
+def _resolve_target_path(directory: str, name: str) -> str:
     return name if name.startswith("/") else directory + name
 
 
-def _references(problems: Problems, path: str, container: ContainerSpec) -> None:
+def _check_secret_and_config_refs(problems: Problems, path: str, container: ContainerSpec) -> None:
     for index, secret in enumerate(container.secrets):
         if not (secret.secret_id and secret.secret_name and secret.target.name):
             problems.add(f"{path}.secrets[{index}]", "needs an id, a name and a target", secret.secret_name)
@@ -423,7 +430,7 @@ def _references(problems: Problems, path: str, container: ContainerSpec) -> None
             )
 
 
-def _health(problems: Problems, path: str, check: HealthCheck) -> None:
+def _check_health_check(problems: Problems, path: str, check: HealthCheck) -> None:
     for field in ("interval_s", "timeout_s", "start_period_s", "start_interval_s"):
         value: float = getattr(check, field)
         if value != 0 and value < HEALTH_INTERVAL_MIN_S:
@@ -434,9 +441,9 @@ def _health(problems: Problems, path: str, check: HealthCheck) -> None:
         problems.add(f"{path}.test", "has an unknown health check type", check.test[0], hint)
 
 
-def _requirements(problems: Problems, path: str, needs: ResourceRequirements) -> None:
-    _resources(problems, f"{path}.limits", needs.limits)
-    _resources(problems, f"{path}.reservations", needs.reservations)
+def _check_resource_requirements(problems: Problems, path: str, needs: ResourceRequirements) -> None:
+    _check_resource_amounts(problems, f"{path}.limits", needs.limits)
+    _check_resource_amounts(problems, f"{path}.reservations", needs.reservations)
     _check_named_resources(problems, path, needs)
     _check_max_count(problems, f"{path}.reservations.generic", needs.reservations.generic)
     for index, generic in enumerate(needs.reservations.generic):
@@ -455,7 +462,7 @@ def _check_named_resources(problems: Problems, path: str, needs: ResourceRequire
             problems.add(f"{path}.reservations.generic[{index}]", "a reservation must be a count", generic.kind, hint)
 
 
-def _resources(problems: Problems, path: str, amount: Resources) -> None:
+def _check_resource_amounts(problems: Problems, path: str, amount: Resources) -> None:
     if amount.nano_cpus != 0 and amount.nano_cpus < NANO_CPUS_MIN:
         hint = f"the minimum is 0.001 of a core ({NANO_CPUS_MIN})"
         problems.add(f"{path}.nano_cpus", "is too small", amount.nano_cpus, hint)
@@ -463,7 +470,7 @@ def _resources(problems: Problems, path: str, amount: Resources) -> None:
         problems.add(f"{path}.memory_bytes", "is too small", amount.memory_bytes, "the minimum is 4 MiB (4194304)")
 
 
-def _restart(problems: Problems, path: str, policy: RestartPolicy) -> None:
+def _check_restart_policy(problems: Problems, path: str, policy: RestartPolicy) -> None:
     problems.at_least(f"{path}.delay_s", policy.delay_s, 0)
     problems.at_least(f"{path}.window_s", policy.window_s, 0)
     problems.at_least(f"{path}.max_attempts", policy.max_attempts, 0, "0 means unlimited")
@@ -473,14 +480,14 @@ def _restart(problems: Problems, path: str, policy: RestartPolicy) -> None:
         problems.add(f"{path}.jitter", "must be between 0 and 1", policy.jitter)
 
 
-def _placement(problems: Problems, path: str, placement: Placement) -> None:
+def _check_placement(problems: Problems, path: str, placement: Placement) -> None:
     _check_max_count(problems, f"{path}.constraints", placement.constraints)
     _check_max_count(problems, f"{path}.affinity", placement.affinity)
     _check_max_count(problems, f"{path}.anti_affinity", placement.anti_affinity)
     _check_max_count(problems, f"{path}.preferences", placement.preferences, PREFERENCES_MAX)
     for index, text in enumerate(placement.constraints):
-        _constraint(problems, f"{path}.constraints[{index}]", text)
-    _check_unsatisfiable(problems, path, placement)
+        _check_constraint_syntax(problems, f"{path}.constraints[{index}]", text)
+    _check_placement_satisfiable(problems, path, placement)
     problems.at_least(f"{path}.max_replicas", placement.max_replicas, 0, "0 means unlimited")
     for name in sorted(set(placement.affinity) & set(placement.anti_affinity)):
         problems.add(f"{path}.affinity", "lists a service that is also in anti_affinity", name)
@@ -496,14 +503,14 @@ def _check_max_count(problems: Problems, where: str, values: Sequence[object], m
         problems.add(where, f"has more than {most} values", len(values))
 
 
-def _constraint(problems: Problems, where: str, text: str) -> None:
+def _check_constraint_syntax(problems: Problems, where: str, text: str) -> None:
     try:
         parse_constraint(text)
     except ValueError as error:
         problems.add(where, f"is not a constraint: {error}", text, "for example, node.labels.disk==ssd")
 
 
-def _known_key(problems: Problems, where: str, text: str) -> None:
+def _check_constraint_key(problems: Problems, where: str, text: str) -> None:
     with suppress(ValueError):
         key = parse_constraint(text).key
         if not is_known_key(key):
@@ -511,17 +518,17 @@ def _known_key(problems: Problems, where: str, text: str) -> None:
             problems.add(where, f"no node has the key {key!r}", text, f"valid keys are {known}")
 
 
-def _check_unsatisfiable(problems: Problems, path: str, placement: Placement) -> None:
+def _check_placement_satisfiable(problems: Problems, path: str, placement: Placement) -> None:
     """Report placement rules that are well formed but can't apply to any node."""
     for index, text in enumerate(placement.constraints):
-        _known_key(problems, f"{path}.constraints[{index}]", text)
+        _check_constraint_key(problems, f"{path}.constraints[{index}]", text)
     for index, preference in enumerate(placement.preferences):
         if not preference.descriptor.startswith(_LABEL_FAMILIES):
             hint = "spread over node.labels.NAME or engine.labels.NAME"
             problems.add(f"{path}.preferences[{index}].descriptor", "is not a label", preference.descriptor, hint)
 
 
-def _update(problems: Problems, path: str, config: UpdateConfig) -> None:
+def _check_update_config(problems: Problems, path: str, config: UpdateConfig) -> None:
     problems.at_least(f"{path}.parallelism", config.parallelism, 0, "0 means unlimited")
     problems.at_least(f"{path}.delay_s", config.delay_s, 0)
     problems.at_least(f"{path}.monitor_s", config.monitor_s, 0)
@@ -529,7 +536,7 @@ def _update(problems: Problems, path: str, config: UpdateConfig) -> None:
         problems.add(f"{path}.max_failure_ratio", "must be between 0 and 1", config.max_failure_ratio)
 
 
-def _endpoint(problems: Problems, path: str, endpoint: EndpointSpec, labels: Mapping[str, str]) -> None:
+def _check_endpoint_spec(problems: Problems, path: str, endpoint: EndpointSpec, labels: Mapping[str, str]) -> None:
     for index, port in enumerate(endpoint.ports):
         where = f"{path}.ports[{index}]"
         port = effective_port(port, labels)
@@ -542,7 +549,7 @@ def _endpoint(problems: Problems, path: str, endpoint: EndpointSpec, labels: Map
                 port.published_port,
                 "0 lets swarmbus choose",
             )
-        ingress_problems(problems, f"{where}.ingress", port.ingress)
+        check_ingress_config(problems, f"{where}.ingress", port.ingress)
         _check_ingress_nodes(problems, f"{where}.ingress.nodes", port.ingress.nodes)
         if port.ingress.plane is DataPlane.NFT and port.protocol is not Protocol.TCP:
             problems.add(f"{where}.protocol", "the nft plane supports only TCP", port.protocol)
@@ -552,17 +559,17 @@ def _endpoint(problems: Problems, path: str, endpoint: EndpointSpec, labels: Map
             hint = "publish in host mode, or use the vip endpoint mode"
             problems.add(f"{where}.publish_mode", "ingress cannot be combined with dnsrr", port.publish_mode, hint)
     published = (f"{p.published_port}/{p.protocol}" for p in endpoint.ports if p.published_port)
-    _unique(problems, f"{path}.ports", "a port is published twice", published)
+    _check_no_duplicates(problems, f"{path}.ports", "a port is published twice", published)
 
 
 def _check_ingress_nodes(problems: Problems, path: str, constraints: Sequence[str]) -> None:
     _check_max_count(problems, path, constraints)
     for index, text in enumerate(constraints):
-        _constraint(problems, f"{path}[{index}]", text)
-        _known_key(problems, f"{path}[{index}]", text)
+        _check_constraint_syntax(problems, f"{path}[{index}]", text)
+        _check_constraint_key(problems, f"{path}[{index}]", text)
 
 
-def _unique(problems: Problems, path: str, reason: str, values: Iterable[str]) -> None:
+def _check_no_duplicates(problems: Problems, path: str, reason: str, values: Iterable[str]) -> None:
     for value, times in Counter(values).items():
         if times > 1:
             problems.add(path, reason, value)

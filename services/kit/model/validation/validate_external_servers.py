@@ -13,12 +13,12 @@ _PROGRAM = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _MAIL_SERVER = re.compile(r"smtps?://([^\s:/@]+(@[^\s:/@]+)?@)?([^\s:/@\[\]]+|\[[0-9a-fA-F:.]+\])(:[0-9]{1,5})?/?")
 
 
-def external_server_problems(problems: Problems, spec: ClusterSpec) -> None:
-    _acme_problems(problems, "acme", spec.acme)
-    _mail_problems(problems, "mail", spec.mail)
+def check_external_servers(problems: Problems, spec: ClusterSpec) -> None:
+    _check_acme_config(problems, "acme", spec.acme)
+    _check_smtp_config(problems, "mail", spec.mail)
 
 
-def _acme_problems(problems: Problems, path: str, acme: AcmeConfig) -> None:
+def _check_acme_config(problems: Problems, path: str, acme: AcmeConfig) -> None:
     if acme.directory and not HTTPS.fullmatch(acme.directory):
         problems.add(f"{path}.directory", "must be an https URL", acme.directory)
     if acme.contact and not _MAIL.fullmatch(acme.contact):
@@ -34,7 +34,7 @@ def _acme_problems(problems: Problems, path: str, acme: AcmeConfig) -> None:
         problems.add(f"{path}.{missing}", "must also be set", hint=hint)
 
 
-def _mail_problems(problems: Problems, path: str, mail: MailConfig) -> None:
+def _check_smtp_config(problems: Problems, path: str, mail: MailConfig) -> None:
     if mail.server and not _MAIL_SERVER.fullmatch(mail.server):
         hint = (
             "use a URL such as smtps://USER@smtp.example.org, and pass the password as a secret with "

@@ -20,7 +20,7 @@ gateway can't inspect.
 _PATH = re.compile(r"/[!-~]*")
 
 
-def http_problems(problems: Problems, path: str, http: HttpConfig) -> None:
+def check_http_config(problems: Problems, path: str, http: HttpConfig) -> None:
     if not HEAD_BYTES_MIN <= http.head_bytes_max <= HEAD_BYTES_MAX:
         reason = f"must be between {HEAD_BYTES_MIN} and {HEAD_BYTES_MAX}"
         problems.add(f"{path}.head_bytes_max", reason, http.head_bytes_max)
@@ -32,14 +32,14 @@ def http_problems(problems: Problems, path: str, http: HttpConfig) -> None:
     if http.head_timeout_s <= 0:
         problems.add(f"{path}.head_timeout_s", "must be more than 0", http.head_timeout_s)
     for index, name in enumerate(http.hosts):
-        host_problems(problems, f"{path}.hosts[{index}]", name)
+        check_hostname(problems, f"{path}.hosts[{index}]", name)
     for index, text in enumerate(http.paths):
         if not _PATH.fullmatch(text):
             problems.add(f"{path}.paths[{index}]", "is not a path prefix", text, "use a path such as /shop")
-    _upgrades(problems, f"{path}.upgrades", http)
+    _check_upgrade_protocols(problems, f"{path}.upgrades", http)
 
 
-def _upgrades(problems: Problems, path: str, http: HttpConfig) -> None:
+def _check_upgrade_protocols(problems: Problems, path: str, http: HttpConfig) -> None:
     for index, protocol in enumerate(http.upgrades):
         if not _UPGRADE.fullmatch(protocol):
             problems.add(f"{path}[{index}]", "is not a protocol name", protocol, "use a name such as tcp")
@@ -48,13 +48,13 @@ def _upgrades(problems: Problems, path: str, http: HttpConfig) -> None:
             problems.add(f"{path}[{index}]", reason, protocol, "publish the port without the http option")
 
 
-def host_problems(problems: Problems, path: str, name: str) -> None:
+def check_hostname(problems: Problems, path: str, name: str) -> None:
     if name != ANY and not problems.is_full and (len(name) > HOST_LENGTH_MAX or not _HOST.fullmatch(name)):
-        hint = _in_ascii(name) or "shop.example.org or *.example.org"
+        hint = _encode_idna(name) or "shop.example.org or *.example.org"
         problems.add(path, "is not a valid host name", name, f"use a name such as {hint}")
 
 
-def _in_ascii(name: str) -> str:
+def _encode_idna(name: str) -> str:
     """Return the IDNA form of an internationalized host name, or an empty string for any other name."""
     if len(name) > HOST_LENGTH_MAX:
         return ""

@@ -7,18 +7,18 @@ from ipaddress import ip_address, ip_network
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import DataPlane, ProxyVersion
-from swarmbus.kit.model.validation.validate_http import host_problems, http_problems
-from swarmbus.kit.model.validation.validate_tls import tls_problems
+from swarmbus.kit.model.validation.validate_http import check_hostname, check_http_config
+from swarmbus.kit.model.validation.validate_tls import check_tls_options
 
 
-def ingress_problems(problems: Problems, path: str, ingress: IngressConfig) -> None:
+def check_ingress_config(problems: Problems, path: str, ingress: IngressConfig) -> None:
     for field in ("slow_start_s", "drain_s", "idle_timeout_s", "connections_max"):
         problems.at_least(f"{path}.{field}", getattr(ingress, field), 0)
     for index, address in enumerate(ingress.addresses):
-        if not is_address(address):
+        if not is_ip_address(address):
             problems.add(f"{path}.addresses[{index}]", "is not an IP address", address)
     for index, network in enumerate(ingress.proxy_from):
-        if not _is_network(network):
+        if not _is_ip_network(network):
             hint = "use CIDR notation such as 10.0.0.0/8"
             problems.add(f"{path}.proxy_from[{index}]", "is not a network", network, hint)
     _check_routing(problems, path, ingress)
@@ -27,15 +27,15 @@ def ingress_problems(problems: Problems, path: str, ingress: IngressConfig) -> N
 def _check_routing(problems: Problems, path: str, ingress: IngressConfig) -> None:
     """Validate the options for routing by name, and the HTTP and TLS options."""
     for index, name in enumerate(ingress.sni):
-        host_problems(problems, f"{path}.sni[{index}]", name)
+        check_hostname(problems, f"{path}.sni[{index}]", name)
     if ingress.sni and ingress.http is not None:
         hint = "use host instead: HTTP is parsed after tls_secret terminates TLS"
         problems.add(f"{path}.sni", "cannot be combined with http", ingress.sni[0], hint)
     if ingress.plane is DataPlane.NFT:
         _check_nft_plane(problems, path, ingress)
     if ingress.http is not None:
-        http_problems(problems, f"{path}.http", ingress.http)
-    tls_problems(problems, path, ingress)
+        check_http_config(problems, f"{path}.http", ingress.http)
+    check_tls_options(problems, path, ingress)
 
 
 def _check_nft_plane(problems: Problems, path: str, ingress: IngressConfig) -> None:
@@ -48,7 +48,7 @@ def _check_nft_plane(problems: Problems, path: str, ingress: IngressConfig) -> N
         problems.add(f"{path}.proxy_to", "cannot be combined with the nft plane", ingress.proxy_to, hint)
 
 
-def is_address(text: str) -> bool:
+def is_ip_address(text: str) -> bool:
     """Return whether text is a numeric IP address without a zone. A zone is meaningful on only one host."""
     try:
         ip_address(text)
@@ -57,7 +57,7 @@ def is_address(text: str) -> bool:
     return "%" not in text
 
 
-def _is_network(text: str) -> bool:
+def _is_ip_network(text: str) -> bool:
     try:
         ip_network(text)
     except ValueError:

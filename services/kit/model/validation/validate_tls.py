@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from swarmbus.kit.model.networking.ingress import ANY, certified_names, is_tls
+from swarmbus.kit.model.networking.ingress import ANY, get_certificate_hostnames, is_tls
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import IngressConfig
 
@@ -14,7 +14,7 @@ HTTPS = re.compile(r"https://[^/?#\s]+(/\S*)?")
 _SECRET = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_.-]{0,62}[a-zA-Z0-9])?")
 
 
-def tls_problems(problems: Problems, path: str, ingress: IngressConfig) -> None:
+def check_tls_options(problems: Problems, path: str, ingress: IngressConfig) -> None:
     if ingress.http is not None:
         problems.at_least(f"{path}.http.hsts_s", ingress.http.hsts_s, 0)
         if ingress.http.hsts_s > 0 and not is_tls(ingress):
@@ -22,7 +22,7 @@ def tls_problems(problems: Problems, path: str, ingress: IngressConfig) -> None:
             problems.add(f"{path}.http.hsts_s", "is ignored by browsers without TLS", ingress.http.hsts_s, hint)
     if not ingress.tls_auto:
         return
-    names = certified_names(ingress)
+    names = get_certificate_hostnames(ingress)
     where = f"{path}.tls_auto"
     if not names:
         problems.add(where, "requires host names for the certificate", hint="add host=shop.example.org")

@@ -65,21 +65,21 @@ def is_known_key(key: str) -> bool:
     )
 
 
-def satisfies(node: Node, constraints: Iterable[Constraint]) -> bool:
-    return all(meets(node, constraint) for constraint in constraints)
+def satisfies_all_constraints(node: Node, constraints: Iterable[Constraint]) -> bool:
+    return all(satisfies_constraint(node, constraint) for constraint in constraints)
 
 
-def meets(node: Node, constraint: Constraint) -> bool:
+def satisfies_constraint(node: Node, constraint: Constraint) -> bool:
     if constraint.key.lower() == "node.ip":
-        return _meets_address(node.status.addr, constraint)
-    actual = _actual(node, constraint.key)
+        return _satisfies_ip_constraint(node.status.addr, constraint)
+    actual = _get_node_attribute(node, constraint.key)
     if actual is None:
         return False
     same = actual.lower() == constraint.value.lower()
     return same is (constraint.operator is Operator.EQUAL)
 
 
-def _actual(node: Node, key: str) -> str | None:
+def _get_node_attribute(node: Node, key: str) -> str | None:
     """Return a node's value for a key, or None for an unknown key. Label names are case-sensitive."""
     lowered = key.lower()
     if lowered.startswith(NODE_LABELS) and len(key) > len(NODE_LABELS):
@@ -101,18 +101,18 @@ def _actual(node: Node, key: str) -> str | None:
             return None
 
 
-def _meets_address(addr: str, constraint: Constraint) -> bool:
+def _satisfies_ip_constraint(addr: str, constraint: Constraint) -> bool:
     """Match a node's address against an IP address or network. A malformed value matches no node."""
     try:
         network = ip_network(constraint.value, strict=False)
     except ValueError:
         return False
-    known = _address(addr)
+    known = _parse_ip_address(addr)
     inside = known is not None and known.version == network.version and known in network
     return inside is (constraint.operator is Operator.EQUAL)
 
 
-def _address(text: str) -> IPv4Address | IPv6Address | None:
+def _parse_ip_address(text: str) -> IPv4Address | IPv6Address | None:
     try:
         return ip_address(text)
     except ValueError:

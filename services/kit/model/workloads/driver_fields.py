@@ -109,7 +109,7 @@ SUPPORTED_FIELDS: Final[Mapping[str, Honoured]] = {
 }
 
 
-def unsupported_fields(task: TaskSpec, container: ContainerSpec) -> tuple[str, ...]:
+def find_unsupported_fields(task: TaskSpec, container: ContainerSpec) -> tuple[str, ...]:
     """Return the sorted paths of the fields that are set but that the task's driver doesn't support.
 
     The result is empty for an unknown driver. Paths are relative to the task template. ``container`` is the task's
@@ -120,13 +120,15 @@ def unsupported_fields(task: TaskSpec, container: ContainerSpec) -> tuple[str, .
     if known is None:
         return ()
     in_sandbox = SUPPORTED_FIELDS[f"process {SANDBOX}"].container if task.driver == "process" else frozenset()
-    fields = set(_unsupported(task, known.task))
+    fields = set(_unsupported_field_names(task, known.task))
     fields.update(f"driver_options.{name}" for name in task.driver_options.keys() - OPTIONS[task.driver])
-    fields.update(f"resources.{name}" for name in _unsupported(task.resources, known.resources))
-    fields.update(f"container.privileges.{name}" for name in _unsupported(container.privileges, known.privileges))
+    fields.update(f"resources.{name}" for name in _unsupported_field_names(task.resources, known.resources))
+    fields.update(
+        f"container.privileges.{name}" for name in _unsupported_field_names(container.privileges, known.privileges)
+    )
     if container.isolation not in known.isolations:
         fields.add("container.isolation")
-    for name in _unsupported(container, known.container | {"isolation"}):
+    for name in _unsupported_field_names(container, known.container | {"isolation"}):
         fields.add(f"container.{name}" + (f" (without isolation {SANDBOX})" if name in in_sandbox else ""))
     if task.driver == "process" and container.isolation == NONE:
         fields.update(
@@ -157,21 +159,23 @@ _fields = cache(msgspec.structs.fields)
 """A cached version of ``msgspec.structs.fields``, which otherwise reads all of a type's annotations on each call."""
 
 
-def set_fields(value: Value) -> frozenset[str]:
+def get_non_default_fields(value: Value) -> frozenset[str]:
     """Return the names of the fields that differ from their default."""
-    return frozenset(info.encode_name for info in _fields(type(value)) if getattr(value, info.name) != _default(info))
+    return frozenset(
+        info.encode_name for info in _fields(type(value)) if getattr(value, info.name) != _get_field_default(info)
+    )
 
 
-def _unsupported(value: Value, supported: frozenset[str]) -> frozenset[str]:
-    return set_fields(value) - supported
+def _unsupported_field_names(value: Value, supported: frozenset[str]) -> frozenset[str]:
+    return get_non_default_fields(value) - supported
 
 
 def _unsupported_mount_fields(mount: Mount, known: Mapping[MountType, frozenset[str]]) -> frozenset[str]:
     supported = known.get(mount.type)
-    return frozenset({"type"}) if supported is None else _unsupported(mount, supported)
+    return frozenset({"type"}) if supported is None else _unsupported_field_names(mount, supported)
 
 
-def _default(info: msgspec.structs.FieldInfo) -> object:
+def _get_field_default(info: msgspec.structs.FieldInfo) -> object:
     if info.default is not msgspec.NODEFAULT:
         return info.default
     if info.default_factory is not msgspec.NODEFAULT:

@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 
-from swarmbus.kit.model.ids import spec_version_id
+from swarmbus.kit.model.ids import build_spec_version_id
 from swarmbus.kit.model.languages.image_names import split_image, without_digest
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.specs import TaskSpec
@@ -18,7 +18,7 @@ _STATUS_DIGEST = re.compile(rf"started, image ([0-9a-f]{{{SHORT_DIGEST}}})\b")
 """The docker driver's status message for a task whose image reference has no digest."""
 
 
-def different_images(tasks: Iterable[Task], specs: Iterable[SpecVersion]) -> str:
+def describe_running_images(tasks: Iterable[Task], specs: Iterable[SpecVersion]) -> str:
     """Return the images of a service's running tasks with their counts, most common first.
 
     The result is empty if all tasks run the same image. Tasks whose image is unknown are omitted.
@@ -26,7 +26,8 @@ def different_images(tasks: Iterable[Task], specs: Iterable[SpecVersion]) -> str
     templates = {spec.id: spec.task for spec in specs}
     running = (task for task in tasks if task.status.state == task.desired_state == TaskState.RUNNING)
     found = Counter(
-        _image_of(task, templates.get(spec_version_id(task.service_id, task.spec_version))) for task in running
+        _describe_task_image(task, templates.get(build_spec_version_id(task.service_id, task.spec_version)))
+        for task in running
     )
     del found[""]
     return ", ".join(f"{image} × {number}" for image, number in found.most_common()) if len(found) > 1 else ""
@@ -37,7 +38,7 @@ def short_digest(digest: str) -> str:
     return digest.removeprefix("sha256:")[:SHORT_DIGEST]
 
 
-def _image_of(task: Task, template: TaskSpec | None) -> str:
+def _describe_task_image(task: Task, template: TaskSpec | None) -> str:
     if template is None:
         return ""
     image = template.container.image

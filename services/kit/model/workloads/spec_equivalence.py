@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.languages.hostname import hosts_line
+from swarmbus.kit.model.languages.hostname import format_hosts_entry
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.specs import EndpointSpec, HealthCheck, IngressConfig, Placement, ServiceSpec, TaskSpec
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
@@ -20,17 +20,19 @@ _DEFAULT_CHECK = HealthCheck()
 
 def is_same_work(old: SpecVersion | ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether tasks of a stored template or an earlier spec are equivalent to those of a new spec."""
-    return endpoint_of_tasks(old.endpoint) == endpoint_of_tasks(new.endpoint) and same_work(old.task, new.task)
+    return endpoint_of_tasks(old.endpoint) == endpoint_of_tasks(new.endpoint) and are_task_specs_equivalent(
+        old.task, new.task
+    )
 
 
-def is_current(task: Task, service: Service, template: SpecVersion | None) -> bool:
+def is_task_up_to_date(task: Task, service: Service, template: SpecVersion | None) -> bool:
     """Return whether a task is up to date. ``template`` is the template that it was created from, if known."""
     return task.spec_version == service.spec_version or (template is not None and is_same_work(template, service.spec))
 
 
-def same_work(old: TaskSpec, new: TaskSpec) -> bool:
+def are_task_specs_equivalent(old: TaskSpec, new: TaskSpec) -> bool:
     """Return whether two templates produce equivalent tasks, ignoring ports."""
-    return _work(old) == _work(new)
+    return _normalize_task_spec(old) == _normalize_task_spec(new)
 
 
 def endpoint_of_tasks(endpoint: EndpointSpec) -> EndpointSpec:
@@ -40,11 +42,11 @@ def endpoint_of_tasks(endpoint: EndpointSpec) -> EndpointSpec:
     return replace(endpoint, ports=tuple(replace(port, ingress=_DEFAULT_INGRESS) for port in endpoint.ports))
 
 
-def _work(task: TaskSpec) -> TaskSpec:
+def _normalize_task_spec(task: TaskSpec) -> TaskSpec:
     check = task.container.health_check
     normalized_check = None if check is None else with_default_timings(check)
     mounts = without_pin_labels(task.container.mounts)
-    hosts = tuple(map(hosts_line, task.container.hosts))
+    hosts = tuple(map(format_hosts_entry, task.container.hosts))
     container = replace(task.container, registry_auth="", health_check=normalized_check, mounts=mounts, hosts=hosts)
     return replace(task, placement=Placement(), container=container)
 

@@ -13,11 +13,11 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
-from swarmbus.kit.model.languages.wildcards import find_slot
+from swarmbus.kit.model.languages.wildcards import extract_slot_number
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.storage.local_volumes import NAME_MAX, VolumeKey, key_names
+from swarmbus.kit.model.storage.local_volumes import NAME_MAX, VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.value import Value
 
 EXPIRY_LABEL: Final = "swarmbus.ends"
@@ -60,14 +60,14 @@ class StackEnd(Value, frozen=True, kw_only=True):
         volumes = {VOLUMES: " ".join(self.volumes)} if self.volumes else {}
         return {STACK_LABEL: self.stack, EXPIRY_LABEL: self.time, **volumes}
 
-    def takes(self, key: VolumeKey) -> bool:
+    def includes_volume(self, key: VolumeKey) -> bool:
         """Return whether a local volume expires with the stack.
 
         Another stack's volume never does, even if it's listed.
         """
-        name = key_names(key)[1]
+        name = get_volume_reference_names(key)[1]
         return has_stack_prefix(key.name, self.stack) and any(
-            each == name or find_slot(each, ANY_SLOT, name) is not None for each in self.volumes
+            each == name or extract_slot_number(each, ANY_SLOT, name) is not None for each in self.volumes
         )
 
 
@@ -125,7 +125,7 @@ def check_volumes_label(problems: Problems, path: str, labels: Mapping[str, str]
         problems.add(f"{path}.{VOLUMES}", f"must have entries of at most {_ENTRY_LENGTH_MAX} characters", longest)
 
 
-def stack_expiry(stack: str, configs: Iterable[Config]) -> StackEnd | None:
+def find_stack_expiry(stack: str, configs: Iterable[Config]) -> StackEnd | None:
     """Return a stack's expiry record, or None if the stack doesn't expire."""
     return next(
         (end for each in configs if (end := parse_expiry_record(each)) is not None and end.stack == stack), None

@@ -1,6 +1,6 @@
 """Identifies the internal services that swarmbus creates for backups, restores, volume moves, and images.
 
-Always use ``system_task`` to identify such a service before trusting, updating, or removing it. Don't rely on its name
+Always use ``classify_system_task`` to identify such a service before trusting, updating, or removing it. Don't rely on its name
 or labels, because any operator can set those.
 
 Invariant: a service's kind is derived only from a task template that uses the ``process`` driver, which only an admin
@@ -76,14 +76,14 @@ class ImageStore(Value, frozen=True, kw_only=True):
 SystemTask = Backup | Restore | MoveSend | MoveReceive | BackupStore | ImageStore
 
 
-def system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
+def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
     """Return the kind of an internal service or task template, or None if it belongs to a user."""
     task = spec.task if isinstance(spec, ServiceSpec) else spec
     if task.driver != "process":
         return None
     command = (*task.container.command, *task.container.args)
     if task.copies is not None:
-        return _volume_task(task.copies, command, task.container.env)
+        return _classify_volume_task(task.copies, command, task.container.env)
     if command[: len(STORE)] == STORE:
         nodes = (each.removeprefix(_ON_NODE) for each in task.placement.constraints if each.startswith(_ON_NODE))
         return BackupStore(node_id=NodeId(next(nodes, "")), path=command[-1])
@@ -92,7 +92,7 @@ def system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
     return None
 
 
-def _volume_task(copy: VolumeCopy, command: Sequence[str], env: Sequence[str]) -> SystemTask:
+def _classify_volume_task(copy: VolumeCopy, command: Sequence[str], env: Sequence[str]) -> SystemTask:
     volume = VolumeKey(engine=copy.engine, name=copy.name)
     if copy.moves_to:
         return MoveSend(volume=volume, target=NodeId(copy.moves_to), is_final=copy.stop)

@@ -14,7 +14,7 @@ import signal
 from pathlib import Path
 
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound
-from swarmbus.kit.runtime.host.ownership import check_safe_path, ownership_problem
+from swarmbus.kit.runtime.host.ownership import check_safe_path, find_ownership_problem
 
 STEP_S = 15.0
 RESPONSE_BYTES_MAX = 1 << 20
@@ -28,7 +28,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _INHERITED_VARIABLES = ("PATH", "HOME", "LANG", "TZ")
 
 
-def find_program(directory: Path, name: str, kind: str) -> Path:
+def find_driver_executable(directory: Path, name: str, kind: str) -> Path:
     """Return a driver's executable. Raises NotFound, or FailedPrecondition if another user could have replaced it."""
     program = directory / name
     if not _NAME.fullmatch(name) or not os.access(program, os.X_OK) or not program.is_file():
@@ -37,17 +37,17 @@ def find_program(directory: Path, name: str, kind: str) -> Path:
     return program
 
 
-def program_names(directory: Path) -> tuple[str, ...]:
-    """Return the names of the drivers in a directory, except those that ``find_program`` rejects."""
+def list_driver_names(directory: Path) -> tuple[str, ...]:
+    """Return the names of the drivers in a directory, except those that ``find_driver_executable`` rejects."""
     try:
         entries = sorted(entry.name for entry in os.scandir(directory) if entry.is_file())
     except OSError:
         return ()
     usable = (name for name in entries if _NAME.fullmatch(name) and os.access(directory / name, os.X_OK))
-    return tuple(name for name in usable if not ownership_problem(directory / name))
+    return tuple(name for name in usable if not find_ownership_problem(directory / name))
 
 
-async def run_program(program: Path, step: str, request: bytes, step_s: float = STEP_S) -> bytes:
+async def run_driver_step(program: Path, step: str, request: bytes, step_s: float = STEP_S) -> bytes:
     """Run one step and return the driver's response.
 
     Raises FailedPrecondition with the driver's last error line, DeadlineExceeded, or NotFound.

@@ -15,7 +15,12 @@ import msgspec
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.storage.volumes import AccessMode, CapacityRange, Topology, TopologyRequirement
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.drivers.driver_program import STEP_S, find_program, program_names, run_program
+from swarmbus.kit.runtime.drivers.driver_program import (
+    STEP_S,
+    find_driver_executable,
+    list_driver_names,
+    run_driver_step,
+)
 
 PROTOCOL = 1
 RETRY_FIRST_S = 0.1
@@ -37,7 +42,7 @@ class DriverInfo(Value, frozen=True, kw_only=True):
     topology: Topology = Topology()
 
 
-class StepRequest(Value, frozen=True, kw_only=True):
+class VolumeDriverRequest(Value, frozen=True, kw_only=True):
     """A request to a driver. Each step sets the fields that it needs, and omits the others."""
 
     protocol: int = PROTOCOL
@@ -57,7 +62,7 @@ class StepRequest(Value, frozen=True, kw_only=True):
     read_only: bool = False
 
 
-class StepResponse(Value, frozen=True, kw_only=True):
+class VolumeDriverResponse(Value, frozen=True, kw_only=True):
     """A driver's response. Empty output is a response with all defaults."""
 
     volume_id: str = ""
@@ -68,7 +73,7 @@ class StepResponse(Value, frozen=True, kw_only=True):
     """For ``publish``, the volume's path if it isn't ``target_path``."""
 
 
-ResponseT = TypeVar("ResponseT", DriverInfo, StepResponse)
+ResponseT = TypeVar("ResponseT", DriverInfo, VolumeDriverResponse)
 
 
 class VolumeDriver:
@@ -78,9 +83,9 @@ class VolumeDriver:
 
     async def info(self) -> DriverInfo:
         """Query the driver's capabilities. Raises the same errors as ``step``."""
-        return self._decoded(await self._run("info", b"{}"), DriverInfo)
+        return self._decode_response(await self._run_executable("info", b"{}"), DriverInfo)
 
-    async def step(self, name: str, request: StepRequest) -> StepResponse:
+    async def run_operation(self, name: str, request: VolumeDriverRequest) -> VolumeDriverResponse:
         """Run one step. Raises FailedPrecondition with the driver's last error line, DeadlineExceeded, or NotFound."""
         always = {
             "protocol": request.protocol,
@@ -88,27 +93,27 @@ class VolumeDriver:
             "access_mode": msgspec.structs.asdict(request.access_mode),
         }
         payload = msgspec.json.encode(msgspec.to_builtins(request) | always)
-        return self._decoded(await self._run(name, payload), StepResponse)
+        return self._decode_response(await self._run_executable(name, payload), VolumeDriverResponse)
 
-    async def _run(self, step: str, payload: bytes) -> bytes:
-        return await run_program(self._program, step, payload, self._step_s)
+    async def _run_executable(self, step: str, payload: bytes) -> bytes:
+        return await run_driver_step(self._program, step, payload, self._step_s)
 
-    def _decoded(self, output: bytes, kind: type[ResponseT]) -> ResponseT:
+    def _decode_response(self, output: bytes, kind: type[ResponseT]) -> ResponseT:
         try:
             return msgspec.json.decode(output.strip() or b"{}", type=kind)
         except msgspec.MsgspecError as error:
             raise FailedPrecondition(f"{self._program.name} returned an invalid response: {error}") from error
 
 
-class VolumeDrivers:
+class VolumeDriverRegistry:
     """The volume drivers on this host, which are the executables in a directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def find(self, name: str) -> VolumeDriver:
-        """Return a driver by name. Raises the same errors as ``find_program``."""
-        return VolumeDriver(find_program(self._directory, name, "volume"))
+        """Return a driver by name. Raises the same errors as ``find_driver_executable``."""
+        return VolumeDriver(find_driver_executable(self._directory, name, "volume"))
 
     def names(self) -> tuple[str, ...]:
-        return program_names(self._directory)
+        return list_driver_names(self._directory)

@@ -16,7 +16,7 @@ _SEGMENTS_MAX: Final = 64
 _NAME_BYTES_MAX: Final = 4096
 
 
-class Compiled(NamedTuple):
+class BinaryPlatformInfo(NamedTuple):
     """A compiled program or library."""
 
     architecture: str
@@ -26,21 +26,21 @@ class Compiled(NamedTuple):
     system: str = "Linux"
 
 
-def read_compiled(path: Path) -> Compiled | None:
+def read_binary_platform(path: Path) -> BinaryPlatformInfo | None:
     """Return the platform that a file is compiled for, or None if it isn't a binary, such as a script."""
     with path.open("rb") as file:
         head = file.read(64)
         if foreign := next((system for start, system in _NON_LINUX_MAGIC.items() if head.startswith(start)), ""):
-            return Compiled("", system=foreign)
+            return BinaryPlatformInfo("", system=foreign)
         if not head.startswith(b"\x7fELF") or len(head) < 20:
             return None
         order = "<" if head[5] == 1 else ">"
         architecture = _MACHINES.get(struct.unpack_from(f"{order}H", head, 18)[0], "")
         is_64_bit = head[4] == 2 and len(head) == 64
-        return Compiled(architecture, _loader(file, head, order) if is_64_bit else "")
+        return BinaryPlatformInfo(architecture, _read_elf_interpreter(file, head, order) if is_64_bit else "")
 
 
-def _loader(file: IO[bytes], head: bytes, order: str) -> str:
+def _read_elf_interpreter(file: IO[bytes], head: bytes, order: str) -> str:
     start = struct.unpack_from(f"{order}Q", head, 32)[0]
     size, count = struct.unpack_from(f"{order}HH", head, 54)
     try:

@@ -25,7 +25,7 @@ def own_address(advertised: str) -> str:
     local = [address for family, address in known if _is_local(family, address)]
     # Avoid loopback: a host's own name often resolves to it, but other hosts can't reach it.
     return min(
-        local or filter(None, (_source_address_for(*each) for each in known)), key=_is_loopback, default=LOOPBACK
+        local or filter(None, (_find_source_address(*each) for each in known)), key=_is_loopback, default=LOOPBACK
     )
 
 
@@ -36,7 +36,7 @@ def _is_local(family: int, address: str) -> bool:
     return False
 
 
-def _source_address_for(family: int, address: str) -> str:
+def _find_source_address(family: int, address: str) -> str:
     """Return the source address for packets to an address. Connecting a datagram socket doesn't send any packets."""
     with socket.socket(family, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
         probe.connect((address, _ANY_PORT))

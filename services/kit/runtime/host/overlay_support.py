@@ -7,8 +7,8 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-from swarmbus.kit.runtime.host.process_capabilities import NETWORKS, missing_capabilities_of
-from swarmbus.kit.runtime.host.system_commands import path_of
+from swarmbus.kit.runtime.host.process_capabilities import NETWORKS, find_missing_capabilities
+from swarmbus.kit.runtime.host.system_commands import find_command_path
 
 _PACKAGES = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
 _MODULES_LOCKED = Path("/proc/sys/kernel/modules_disabled")
@@ -25,14 +25,14 @@ def missing_overlay_requirement() -> str:
     """
     if os.geteuid() != 0:
         return "overlay networks need a node that runs as root"
-    if missing_capabilities := missing_capabilities_of(NETWORKS):
+    if missing_capabilities := find_missing_capabilities(NETWORKS):
         flags = " ".join(f"--cap-add {name}" for name in missing_capabilities)
         return f"overlay networks need more capabilities: in a container, add {flags}"
-    missing = [program for program in _PACKAGES if path_of(program) is None]
+    missing = [program for program in _PACKAGES if find_command_path(program) is None]
     if missing:
         packages = ", ".join(_PACKAGES[program] for program in missing)
         return f"overlay networks need the commands {', '.join(missing)}: install {packages}"
-    if not _has_wireguard() and not (path_of("wireguard-go") and Path("/dev/net/tun").exists()):
+    if not _has_wireguard() and not (find_command_path("wireguard-go") and Path("/dev/net/tun").exists()):
         return "overlay networks need WireGuard: use a kernel that supports it, or the package wireguard-go and /dev/net/tun"
     return ""
 
@@ -42,7 +42,7 @@ def _has_wireguard() -> bool:
     """Return whether WireGuard is built into the kernel or available as a loadable module."""
     if Path("/sys/module/wireguard").exists():
         return True
-    modprobe = path_of("modprobe")
+    modprobe = find_command_path("modprobe")
     if modprobe is None or (_MODULES_LOCKED.exists() and _MODULES_LOCKED.read_text().strip() == "1"):
         return False
     return subprocess.run([modprobe, "-n", "-q", "wireguard"], check=False, capture_output=True).returncode == 0

@@ -28,12 +28,12 @@ def check_safe_path(path: Path, description: str) -> None:
 
     If the path doesn't exist, only its parents are checked.
     """
-    why = ownership_problem(path)
+    why = find_ownership_problem(path)
     if why:
         raise FailedPrecondition(f"{description} {path} is not safe: {why}")
 
 
-def ownership_problem(path: Path, *, is_shared: bool = False, below: Path = Path("/")) -> str:
+def find_ownership_problem(path: Path, *, is_shared: bool = False, below: Path = Path("/")) -> str:
     """Describe how another user controls a path and how to fix it, or return an empty string if the path is safe.
 
     With ``is_shared``, the path itself can be a sticky directory like ``/tmp``. Directories above ``below`` aren't
@@ -49,17 +49,17 @@ def ownership_problem(path: Path, *, is_shared: bool = False, below: Path = Path
         ):
             continue
         found = component.lstat()
-        if not _is_trusted(found.st_uid):
-            current_user = _name(os.geteuid())
+        if not _is_trusted_uid(found.st_uid):
+            current_user = _get_user_name(os.geteuid())
             return (
-                f"{component} belongs to {_name(found.st_uid)}: run `chown {current_user} {component}` if you trust its contents, or "
+                f"{component} belongs to {_get_user_name(found.st_uid)}: run `chown {current_user} {component}` if you trust its contents, or "
                 "use another path"
             )
         if stat.S_ISLNK(found.st_mode) or (found.st_mode & stat.S_ISVTX and (component != end or is_shared)):
             continue
-        if _allows(found, stat.S_IWOTH, stat.S_IWGRP):
+        if _grants_access_to_others(found, stat.S_IWOTH, stat.S_IWGRP):
             return f"other users can write to {component}: run `chmod go-w {component}`, or use another path"
-        if stat.S_ISDIR(found.st_mode) and not _allows(found, stat.S_IXOTH, stat.S_IXGRP):
+        if stat.S_ISDIR(found.st_mode) and not _grants_access_to_others(found, stat.S_IXOTH, stat.S_IXGRP):
             # Skip everything below this directory, because other users can't reach it, regardless of who owns it.
             closed.append(component)
     return ""
@@ -84,36 +84,36 @@ def _path_components(path: Path) -> Iterator[Path]:
         left += reversed(target.parts[1:] if target.is_absolute() else target.parts)
 
 
-def _is_trusted(user: int) -> bool:
-    return user in {0, os.geteuid(), _overflow_uid()}
+def _is_trusted_uid(user: int) -> bool:
+    return user in {0, os.geteuid(), _read_overflow_uid()}
 
 
 @cache
-def _overflow_uid() -> int:
+def _read_overflow_uid() -> int:
     """Return the UID that owners outside this user namespace are mapped to, or -1 if all UIDs are mapped."""
     if Path("/proc/self/uid_map").read_text().split() == _FULL_UID_MAP:
         return -1
     return int(Path("/proc/sys/kernel/overflowuid").read_text())
 
 
-def _allows(found: os.stat_result, everybody: int, group: int) -> bool:
+def _grants_access_to_others(found: os.stat_result, everybody: int, group: int) -> bool:
     """Return whether another user has one of these permissions."""
-    return bool(found.st_mode & everybody or (found.st_mode & group and not _is_private(found.st_gid)))
+    return bool(found.st_mode & everybody or (found.st_mode & group and not _is_private_group(found.st_gid)))
 
 
-def _is_private(group: int) -> bool:
+def _is_private_group(group: int) -> bool:
     """Return whether a group contains only the current user and root, like the per-user groups of many systems."""
-    if group in {0, _overflow_uid()}:
+    if group in {0, _read_overflow_uid()}:
         return True
     try:
         members = set(grp.getgrgid(group).gr_mem)
     except KeyError:
         members = set()
     members |= {user.pw_name for user in pwd.getpwall() if user.pw_gid == group}
-    return members <= {"root", _name(os.geteuid())}
+    return members <= {"root", _get_user_name(os.geteuid())}
 
 
-def _name(user: int) -> str:
+def _get_user_name(user: int) -> str:
     try:
         return pwd.getpwuid(user).pw_name
     except KeyError:

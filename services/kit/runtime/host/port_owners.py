@@ -12,17 +12,17 @@ _TABLES = {"tcp": ("0A", "tcp", "tcp6"), "udp": ("07", "udp", "udp6")}
 _NAME_CHARACTERS_MAX = 64
 
 
-def listener_on(port: int, protocol: str = "tcp") -> str:
+def describe_port_owner(port: int, protocol: str = "tcp") -> str:
     """Return the name and PID of the process that listens on a port, or an empty string if this user can't see one."""
     inodes = {socket for taken, socket in listeners(protocol) if taken == port}
     if not inodes:
         return ""
     for pid in holders(inodes):
-        return f"{_name(Path('/proc', str(pid)))}, process {pid}"
+        return f"{_get_process_name(Path('/proc', str(pid)))}, process {pid}"
     return ""
 
 
-def _name(process: Path) -> str:
+def _get_process_name(process: Path) -> str:
     """Return a process's name. For ``python -m``, which the nodes of other clusters use, return the module name."""
     name, arguments = _text(process / "comm").strip(), _text(process / "cmdline").split("\0")
     name = arguments[arguments.index("-m") + 1] if name.startswith("python") and "-m" in arguments[:-1] else name

@@ -30,7 +30,7 @@ RAISE_LIMITS: Final = ("SYS_RESOURCE",)
 """Required to give a child process higher resource limits than this process has."""
 
 
-def missing_capabilities_of(wanted: Iterable[str], status: Path = _STATUS) -> tuple[str, ...]:
+def find_missing_capabilities(wanted: Iterable[str], status: Path = _STATUS) -> tuple[str, ...]:
     """Return the capabilities in ``wanted`` that this process doesn't have."""
     lines = status.read_text(errors="replace").splitlines()
     held = next((int(line.split()[1], 16) for line in lines if line.startswith("CapEff:")), 0)
@@ -42,4 +42,4 @@ def can_switch_users() -> bool:
 
     If not, they run as its own user, as on a rootless node.
     """
-    return os.geteuid() == 0 and not missing_capabilities_of(OTHER_USERS)
+    return os.geteuid() == 0 and not find_missing_capabilities(OTHER_USERS)

@@ -28,19 +28,19 @@ def watch_exit(pid: int, exited: Callable[[], None]) -> Callable[[], None]:
     descriptor = os.pidfd_open(pid)
     open_now = True
 
-    def release() -> None:
+    def stop_watching() -> None:
         nonlocal open_now
         if open_now:
             open_now = False
             loop.remove_reader(descriptor)
             os.close(descriptor)
 
-    def end() -> None:
-        release()
+    def on_process_exit() -> None:
+        stop_watching()
         exited()
 
-    loop.add_reader(descriptor, end)
-    return release
+    loop.add_reader(descriptor, on_process_exit)
+    return stop_watching
 
 
 def hide_from_oom_killer() -> None:
@@ -87,7 +87,9 @@ def holders(opened: AbstractSet[str]) -> Iterator[int]:
     """Yield the PIDs, among those visible to this user, that have one of these paths or ``socket:[INODE]`` names open."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError), os.scandir(process / "fd") as entries:
-            if any((target := _link(entry)) in opened and _is_same_file(entry, target) for entry in entries):
+            if any(
+                (target := _read_link_or_empty(entry)) in opened and _is_same_file(entry, target) for entry in entries
+            ):
                 yield int(process.name)
 
 
@@ -115,13 +117,13 @@ def has_our_privileges(process: Path) -> bool:
     return is_same_user and all((process / name).samefile(Path("/proc/self", name)) for name in ("ns/pid", "ns/user"))
 
 
-def opened_by(process: Path) -> Iterator[str]:
+def list_open_files(process: Path) -> Iterator[str]:
     """Yield the open files of the process with this /proc directory, or nothing if access is denied."""
     with suppress(OSError), os.scandir(process / "fd") as entries:
-        yield from map(_link, entries)
+        yield from map(_read_link_or_empty, entries)
 
 
-def _link(entry: os.DirEntry[str]) -> str:
+def _read_link_or_empty(entry: os.DirEntry[str]) -> str:
     try:
         return os.readlink(entry)
     except OSError:

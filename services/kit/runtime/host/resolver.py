@@ -13,7 +13,7 @@ NO_DOMAIN: Final = "."
 """As a search domain, this means no search domain."""
 
 
-def search_domains(path: Path = RESOLV_CONF) -> tuple[str, ...]:
+def read_search_domains(path: Path = RESOLV_CONF) -> tuple[str, ...]:
     """Return the host's DNS search domains. The last ``search`` or ``domain`` line wins."""
     try:
         lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
@@ -22,7 +22,7 @@ def search_domains(path: Path = RESOLV_CONF) -> tuple[str, ...]:
     return next((tuple(fields[1:]) for fields in reversed(lines) if fields[:1] in (["search"], ["domain"])), ())
 
 
-def resolver(servers: Iterable[str], search: Iterable[str], options: Iterable[str] = ()) -> str:
+def render_resolv_conf(servers: Iterable[str], search: Iterable[str], options: Iterable[str] = ()) -> str:
     """Return the contents of a ``resolv.conf`` file.
 
     Unless the options set ``ndots``, this adds ``ndots:0``, so that the cluster's single-label names are queried before

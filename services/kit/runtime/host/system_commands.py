@@ -10,11 +10,11 @@ TIMEOUT_S = 10.0
 _SBIN_PATH = "/usr/sbin:/sbin:/usr/local/sbin"
 
 
-class ProgramFailed(Exception):
+class SystemCommandFailed(Exception):
     """A command is missing or failed."""
 
 
-def path_of(program: str) -> str | None:
+def find_command_path(program: str) -> str | None:
     """Return the path of a command, or None if it isn't installed."""
     return shutil.which(program, path=os.environ.get("PATH", "") + ":" + _SBIN_PATH)
 
@@ -24,28 +24,28 @@ async def run(program: str, *arguments: str, input_text: str = "", namespace: st
 
     ``namespace`` is the path of a network namespace to run it in. Raises ProgramFailed.
     """
-    path = path_of(program)
+    path = find_command_path(program)
     if path is None:
-        raise ProgramFailed(f"the {program} program is not installed")
+        raise SystemCommandFailed(f"the {program} program is not installed")
     command = [path, *arguments]
     if namespace:
-        command = [path_of("nsenter") or "nsenter", f"--net={namespace}", *command]
+        command = [find_command_path("nsenter") or "nsenter", f"--net={namespace}", *command]
     try:
         process = await asyncio.create_subprocess_exec(
             *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
         )
     except OSError as error:
-        raise ProgramFailed(f"cannot run {program}: {error.strerror}") from None
+        raise SystemCommandFailed(f"cannot run {program}: {error.strerror}") from None
     try:
         async with asyncio.timeout(TIMEOUT_S):
             stdout, stderr = await process.communicate(input_text.encode())
     except TimeoutError:
-        raise ProgramFailed(f"{program} timed out") from None
+        raise SystemCommandFailed(f"{program} timed out") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode != 0:
         why = stderr.decode(errors="replace").strip().splitlines()
-        raise ProgramFailed(f"{program}: {why[0]}" if why else f"{program} failed")
+        raise SystemCommandFailed(f"{program}: {why[0]}" if why else f"{program} failed")
     return stdout.decode()

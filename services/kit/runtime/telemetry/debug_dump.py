@@ -21,7 +21,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from swarmbus.kit.runtime.telemetry.metrics import families
+from swarmbus.kit.runtime.telemetry.metrics import collect_metric_families
 
 TYPES_LISTED_MAX = 30
 FRAMES_MAX = 60
@@ -30,7 +30,7 @@ REQUEST_TIMEOUT_S = 5.0
 _CODE_ROOT = str(Path(__file__).parents[4]) + os.sep
 
 
-def socket_of(run_dir: Path, process: str) -> Path:
+def get_debug_socket_path(run_dir: Path, process: str) -> Path:
     return run_dir / f"{process}.dbg"
 
 
@@ -41,40 +41,40 @@ def serve_debug_dumps(path: Path, loop: asyncio.AbstractEventLoop) -> None:
     listener.bind(str(path))
     path.chmod(0o600)
     listener.listen(4)
-    threading.Thread(target=_serve, args=(listener, loop), name="diagnosis", daemon=True).start()
+    threading.Thread(target=_serve_dump_requests, args=(listener, loop), name="diagnosis", daemon=True).start()
 
 
-def diagnose(dump_name: str, loop: asyncio.AbstractEventLoop) -> str:
+def render_debug_dump(dump_name: str, loop: asyncio.AbstractEventLoop) -> str:
     """Return one of the dumps in ``DUMPS`` as human-readable text."""
     return "\n".join(DUMPS[dump_name](loop)) + "\n"
 
 
-def _serve(listener: socket.socket, loop: asyncio.AbstractEventLoop) -> None:
+def _serve_dump_requests(listener: socket.socket, loop: asyncio.AbstractEventLoop) -> None:
     while True:
         connection, _ = listener.accept()
         with connection, suppress(OSError):
             connection.settimeout(REQUEST_TIMEOUT_S)
             dump_name = connection.recv(REQUEST_BYTES_MAX).decode(errors="replace").strip()
             if dump_name in DUMPS:
-                connection.sendall(diagnose(dump_name, loop).encode())
+                connection.sendall(render_debug_dump(dump_name, loop).encode())
 
 
-def _stacks(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
+def _dump_stacks(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
     current = asyncio.current_task(loop)
     tasks = sorted(asyncio.all_tasks(loop), key=lambda task: task.get_name())
     yield f"{len(tasks)} tasks"
     for task in tasks:
         yield f"task {task.get_name()}{' (running)' if task is current else ''}"
-        yield from _frames(_waiting(task.get_coro()))
+        yield from _format_frames(_walk_await_chain(task.get_coro()))
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     threads = sorted(sys._current_frames().items())
     yield f"{len(threads)} threads"
     for number, top in threads:
         yield f"thread {names.get(number, number)}"
-        yield from _frames(reversed(list(_callers(top))))
+        yield from _format_frames(reversed(list(_walk_call_stack(top))))
 
 
-def _waiting(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
+def _walk_await_chain(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
     """Yield the frames of a coroutine and of the coroutines that it awaits, outermost first."""
     while coroutine is not None:
         frame = next(
@@ -89,13 +89,13 @@ def _waiting(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
         )
 
 
-def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
+def _walk_call_stack(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
     while frame is not None:
         yield frame, frame.f_lineno
         frame = frame.f_back
 
 
-def _frames(frames: Iterator[tuple[FrameType, int]]) -> Iterator[str]:
+def _format_frames(frames: Iterator[tuple[FrameType, int]]) -> Iterator[str]:
     for number, (frame, line) in enumerate(frames):
         if number == FRAMES_MAX:
             yield "    …"
@@ -103,7 +103,7 @@ def _frames(frames: Iterator[tuple[FrameType, int]]) -> Iterator[str]:
         yield f"    {frame.f_code.co_filename.removeprefix(_CODE_ROOT)}:{line} {frame.f_code.co_qualname}"
 
 
-def _heap(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
+def _dump_heap(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
     del loop
     with open("/proc/self/status", encoding="ascii") as status:
         yield from (
@@ -118,9 +118,9 @@ def _heap(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
     yield from (f"{number:>10} {kind}" for kind, number in kinds.most_common(TYPES_LISTED_MAX))
 
 
-def _counters(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
+def _dump_counters(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
     del loop
-    for family in families():
+    for family in collect_metric_families():
         for sample in family.samples:
             labels = " ".join(f"{name}={value}" for name, value in zip(family.labels, sample.labels, strict=True))
             bound = f"le={sample.bound}" if sample.bound else ""
@@ -128,7 +128,7 @@ def _counters(loop: asyncio.AbstractEventLoop) -> Iterator[str]:
 
 
 DUMPS: dict[str, Callable[[asyncio.AbstractEventLoop], Iterator[str]]] = {
-    "stacks": _stacks,
-    "heap": _heap,
-    "counters": _counters,
+    "stacks": _dump_stacks,
+    "heap": _dump_heap,
+    "counters": _dump_counters,
 }

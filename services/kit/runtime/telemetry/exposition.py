@@ -9,22 +9,22 @@ from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
-def exposition(families: Iterable[MetricFamily]) -> str:
-    return "".join(f"{line}\n" for family in families for line in _lines(family))
+def format_prometheus_metrics(families: Iterable[MetricFamily]) -> str:
+    return "".join(f"{line}\n" for family in families for line in _format_metric_family(family))
 
 
-def _lines(family: MetricFamily) -> Iterator[str]:
+def _format_metric_family(family: MetricFamily) -> Iterator[str]:
     yield f"# HELP {family.name} {family.text}."
     yield f"# TYPE {family.name} {family.kind}"
     for sample in family.samples:
-        yield f"{family.name}{sample.suffix}{_labels(family, sample)} {_number(sample.value)}"
+        yield f"{family.name}{sample.suffix}{_format_labels(family, sample)} {_number(sample.value)}"
 
 
-def _labels(family: MetricFamily, sample: MetricSample) -> str:
+def _format_labels(family: MetricFamily, sample: MetricSample) -> str:
     pairs = [*zip(family.labels, sample.labels, strict=True)]
     if sample.bound:
         pairs.append(("le", sample.bound))
-    inside = ",".join(f'{name}="{_escaped(value)}"' for name, value in pairs)
+    inside = ",".join(f'{name}="{_escape_label_value(value)}"' for name, value in pairs)
     return f"{{{inside}}}" if inside else ""
 
 
@@ -33,5 +33,5 @@ def _number(value: float) -> str:
     return str(int(value)) if value == int(value) else repr(float(value))
 
 
-def _escaped(value: str) -> str:
+def _escape_label_value(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

@@ -31,15 +31,17 @@ READERS_MAX = 64
 PLAIN_TEXT = "text/plain; charset=utf-8"
 
 
-class Page(NamedTuple):
+class PageResponse(NamedTuple):
     text: str
     kind: str = PLAIN_TEXT
     is_found: bool = True
 
 
 class HttpListener:
-    def __init__(self, purpose: str, show: Callable[[str], Awaitable[Page]], *, keep_alive: bool = False) -> None:
-        """``purpose`` names the listener in logs, ``show`` returns the page for a path, and ``keep_alive`` allows
+    def __init__(
+        self, purpose: str, show: Callable[[str], Awaitable[PageResponse]], *, keep_alive: bool = False
+    ) -> None:
+        """``purpose`` names the listener in logs, ``show`` returns the page for a path, and ``enable_keepalive`` allows
         several requests per connection.
         """
         self._purpose = purpose
@@ -54,7 +56,7 @@ class HttpListener:
         """Start listening. Raises FailedPrecondition if the address can't be bound."""
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         try:
-            self._server = await asyncio.start_server(self._serve, host, port, limit=READ_BYTES)
+            self._server = await asyncio.start_server(self._serve_connection, host, port, limit=READ_BYTES)
         except OSError as error:
             reason = error.strerror or error
             raise FailedPrecondition(f"cannot listen on {address} for {self._purpose}: {reason}") from None
@@ -75,7 +77,7 @@ class HttpListener:
             await self._server.wait_closed()
             self._server = None
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         import h11  # noqa: PLC0415 - few nodes enable this listener
 
         if len(self._readers) >= READERS_MAX:
@@ -101,14 +103,14 @@ class HttpListener:
         """Handle one request. Return False if the connection should close."""
         import h11  # noqa: PLC0415
 
-        request = await next_event(http, reader)
+        request = await read_next_http_event(http, reader)
         if not isinstance(request, h11.Request):
             return False
-        while isinstance(await next_event(http, reader), h11.Data):
+        while isinstance(await read_next_http_event(http, reader), h11.Data):
             pass  # Discard the request body.
         method = request.method.decode("latin-1")
         request_headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in request.headers]
-        page, status = Page(""), HTTPStatus.METHOD_NOT_ALLOWED
+        page, status = PageResponse(""), HTTPStatus.METHOD_NOT_ALLOWED
         if is_cross_origin(method, request_headers, on_loopback=self._is_on_loopback):
             status = HTTPStatus.FORBIDDEN
         elif method in {"GET", "HEAD"}:
@@ -131,7 +133,7 @@ class HttpListener:
         return True
 
 
-async def next_event(http: h11.Connection, reader: asyncio.StreamReader) -> object:
+async def read_next_http_event(http: h11.Connection, reader: asyncio.StreamReader) -> object:
     """Return the next event from the peer of an HTTP connection, which can be a client or a server."""
     import h11  # noqa: PLC0415
 

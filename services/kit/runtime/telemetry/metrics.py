@@ -37,43 +37,43 @@ class _Metric(ABC):
         self.text = text
         self.labels = labels
 
-    def family(self) -> MetricFamily:
-        samples = tuple(self._samples())
+    def to_metric_family(self) -> MetricFamily:
+        samples = tuple(self._collect_samples())
         return MetricFamily(name=self.name, text=self.text, kind=self.kind, labels=self.labels, samples=samples)
 
     @abstractmethod
-    def _samples(self) -> Iterator[MetricSample]:
+    def _collect_samples(self) -> Iterator[MetricSample]:
         """Yield the metric's current samples."""
 
-    def _bounded(self, values: Labels, known: Mapping[Labels, object]) -> Labels:
+    def _limit_label_cardinality(self, values: Labels, known: Mapping[Labels, object]) -> Labels:
         assert len(values) == len(self.labels), f"{self.name} has the labels {self.labels}"
         return values if values in known or len(known) < SERIES_MAX else (_OTHER,) * len(values)
 
 
-class _Numbers(_Metric):
+class _ScalarMetric(_Metric):
     """A metric with one number for each combination of label values."""
 
     def __init__(self, name: str, text: str, *labels: str) -> None:
         super().__init__(name, text, *labels)
         self._values: dict[Labels, float] = {}
 
-    def _samples(self) -> Iterator[MetricSample]:
+    def _collect_samples(self) -> Iterator[MetricSample]:
         # Iterate over a copy, because a debug dump reads the values from another thread.
         for labels, value in tuple(self._values.items()):
             yield MetricSample(labels=labels, value=value)
 
 
-class Counter(_Numbers):
+class Counter(_ScalarMetric):
     kind = "counter"
 
     def add(self, *labels: str, by: float = 1.0) -> None:
-        key = self._bounded(labels, self._values)
+        key = self._limit_label_cardinality(labels, self._values)
         self._values[key] = self._values.get(key, 0.0) + by
 
 
-class Gauge(_Numbers):
+class Gauge(_ScalarMetric):
     def set(self, value: float, *labels: str) -> None:
-        self._values[self._bounded(labels, self._values)] = value
+        self._values[self._limit_label_cardinality(labels, self._values)] = value
 
     def replace(self, values: Mapping[Labels, float]) -> None:
         """Replace all series. Series that aren't in ``values`` are removed."""
@@ -92,14 +92,14 @@ class Histogram(_Metric):
 
     def observe(self, seconds: float, *labels: str, times: int = 1) -> None:
         """Record a duration, ``times`` times."""
-        key = self._bounded(labels, self._counts)
+        key = self._limit_label_cardinality(labels, self._counts)
         counts = self._counts.get(key)
         if counts is None:
             counts = self._counts[key] = [0] * (len(BUCKETS_S) + 1)
         counts[bisect_left(BUCKETS_S, seconds)] += times
         self._sums[key] = self._sums.get(key, 0.0) + seconds * times
 
-    def _samples(self) -> Iterator[MetricSample]:
+    def _collect_samples(self) -> Iterator[MetricSample]:
         for labels, counts in tuple(self._counts.items()):
             below = 0
             for bound, count in zip((*map(str, BUCKETS_S), "+Inf"), counts, strict=True):
@@ -109,15 +109,15 @@ class Histogram(_Metric):
             yield MetricSample(suffix="_count", labels=labels, value=below)
 
 
-class _OwnProcess(_Metric):
+class _ProcessStatMetric(_Metric):
     """A process statistic that is read on demand."""
 
     def __init__(self, name: str, text: str, kind: str) -> None:
         super().__init__(name, text)
         self.kind = kind
 
-    def _samples(self) -> Iterator[MetricSample]:
-        yield MetricSample(value=_own_figures()[self.name])
+    def _collect_samples(self) -> Iterator[MetricSample]:
+        yield MetricSample(value=_read_process_stats()[self.name])
 
 
 NODE_INFO = Gauge("swarm_node_info", "Cluster ID and node ID of this node", "swarm_id", "node_id")
@@ -149,17 +149,17 @@ CERTIFICATE_END = Gauge(
 
 ALL: tuple[_Metric, ...] = (
     *(declared for declared in [*globals().values()] if isinstance(declared, _Metric)),
-    _OwnProcess("process_cpu_seconds_total", "CPU time used", "counter"),
-    _OwnProcess("process_resident_memory_bytes", "Resident memory", "gauge"),
-    _OwnProcess("process_open_fds", "Open file descriptors", "gauge"),
+    _ProcessStatMetric("process_cpu_seconds_total", "CPU time used", "counter"),
+    _ProcessStatMetric("process_resident_memory_bytes", "Resident memory", "gauge"),
+    _ProcessStatMetric("process_open_fds", "Open file descriptors", "gauge"),
 )
 
 
-def families() -> tuple[MetricFamily, ...]:
-    return tuple(family for metric in ALL if (family := metric.family()).samples)
+def collect_metric_families() -> tuple[MetricFamily, ...]:
+    return tuple(family for metric in ALL if (family := metric.to_metric_family()).samples)
 
 
-def _own_figures() -> dict[str, float]:
+def _read_process_stats() -> dict[str, float]:
     usage = resource.getrusage(resource.RUSAGE_SELF)
     with open("/proc/self/statm", encoding="ascii") as file:
         pages = int(file.read().split()[1])

@@ -73,18 +73,18 @@ class Tracer:
         self._provider.shutdown()
 
 
-def tracer() -> Tracer | None:
+def get_process_tracer() -> Tracer | None:
     """Return this process's tracer, or None if tracing is disabled."""
     return _tracer
 
 
-def set_up(process: str, endpoint: str) -> None:
+def configure_tracing(process: str, endpoint: str) -> None:
     """Enable tracing if a collector endpoint is set."""
     global _tracer  # noqa: PLW0603 - each process has one global tracer
     _tracer = Tracer(process, endpoint) if endpoint else None
 
 
-def shut_down() -> None:
+def shut_down_tracing() -> None:
     global _tracer  # noqa: PLW0603
     if _tracer is not None:
         _tracer.close()

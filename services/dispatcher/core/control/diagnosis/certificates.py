@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.diagnosis import Finding
-from swarmbus.kit.model.networking.ingress import WILDCARD, ordered_certificates
+from swarmbus.kit.model.networking.ingress import WILDCARD, get_acme_hosts_by_secret
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, order_bytes
+from swarmbus.kit.model.security.certificates import ORDERS_BYTES_MAX, max_acme_order_bytes
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.state.view import View
+from swarmbus.kit.state.view import StoreView
 
 SET_ACME_SERVER_COMMAND = "swarmctl cluster update --acme-directory URL --acme-contact ADDRESS"
 
@@ -19,14 +19,14 @@ SET_ACME_SERVER_COMMAND = "swarmctl cluster update --acme-directory URL --acme-c
 SET_DNS_DRIVER_COMMAND = "swarmctl cluster update --acme-dns-driver DRIVER"
 
 
-def has_acme_server(view: View) -> bool:
+def has_acme_server(view: StoreView) -> bool:
     return view.cluster is not None and bool(view.cluster.spec.acme.directory and view.cluster.spec.acme.contact)
 
 
-def acme_setup_problems(view: View, spec: ServiceSpec, already_requested: Container[str]) -> Iterator[Problem]:
+def acme_setup_problems(view: StoreView, spec: ServiceSpec, already_requested: Container[str]) -> Iterator[Problem]:
     """Yield a problem for each newly requested certificate that can't be ordered with the current ACME settings."""
     secrets = {each.name.lower() for each in view.secrets.values()}
-    for secret, hosts in sorted(ordered_certificates(spec).items()):
+    for secret, hosts in sorted(get_acme_hosts_by_secret(spec).items()):
         if secret in secrets or secret in already_requested:
             continue
         if not has_acme_server(view):
@@ -34,13 +34,13 @@ def acme_setup_problems(view: View, spec: ServiceSpec, already_requested: Contai
             yield Problem(
                 path="endpoint.ports", reason=reason, value="tls=auto", hint=f"configure one: {SET_ACME_SERVER_COMMAND}"
             )
-        elif not _can_validate(view, hosts):
+        elif not _has_acme_challenge_for_hosts(view, hosts):
             reason = "requires a DNS driver to validate the wildcard, but none is configured"
             hint = f"configure one (see docs/reference/driver-protocols.md): {SET_DNS_DRIVER_COMMAND}; or list each hostname"
             yield Problem(path="endpoint.ports", reason=reason, value=min(hosts), hint=hint)
 
 
-def too_many_orders(view: View, spec: ServiceSpec, already_requested: Container[str]) -> Iterator[Problem]:
+def too_many_orders(view: StoreView, spec: ServiceSpec, already_requested: Container[str]) -> Iterator[Problem]:
     """Yield a problem if a service requests new certificates while too many ACME orders are pending.
 
     The limit keeps pending orders from filling the store when the ACME server is unresponsive or rejects them.
@@ -48,18 +48,18 @@ def too_many_orders(view: View, spec: ServiceSpec, already_requested: Container[
     secrets = {each.name.lower() for each in view.secrets.values()}
     new = {
         name: hosts
-        for name, hosts in ordered_certificates(spec).items()
+        for name, hosts in get_acme_hosts_by_secret(spec).items()
         if name not in secrets and name not in already_requested
     }
     if not new:
         return
     waiting: dict[str, frozenset[str]] = {}
     for service in view.services.values():
-        for secret, hosts in ordered_certificates(service.spec).items():
+        for secret, hosts in get_acme_hosts_by_secret(service.spec).items():
             if secret not in secrets:
                 waiting[secret] = waiting.get(secret, frozenset()) | hosts
     every = {**waiting, **{name: waiting.get(name, frozenset()) | hosts for name, hosts in new.items()}}
-    if sum(map(order_bytes, every.values())) > ORDERS_BYTES_MAX // 2:
+    if sum(map(max_acme_order_bytes, every.values())) > ORDERS_BYTES_MAX // 2:
         reason = (
             f"would leave certificate orders pending for {sum(map(len, every.values())):,} names, which exceeds the "
             "limit"
@@ -71,19 +71,19 @@ def too_many_orders(view: View, spec: ServiceSpec, already_requested: Container[
         yield Problem(path="endpoint.ports", reason=reason, value=min(min(hosts) for hosts in new.values()), hint=hint)
 
 
-def _can_validate(view: View, hosts: Iterable[str]) -> bool:
+def _has_acme_challenge_for_hosts(view: StoreView, hosts: Iterable[str]) -> bool:
     """Return whether an ACME challenge type is available for each of these hostnames."""
     has_driver = view.cluster is not None and bool(view.cluster.spec.acme.dns_driver)
     return has_driver or not any(host.startswith(WILDCARD) for host in hosts)
 
 
-def why_certificates(view: View, service: Service, now: float) -> Iterator[Finding]:
+def diagnose_certificates(view: StoreView, service: Service, now: float) -> Iterator[Finding]:
     """Yield findings for a service's certificates that are pending or cannot be renewed."""
-    for _, finding in awaited_certificates(view, service, now):
+    for _, finding in find_pending_certificates(view, service, now):
         yield finding
 
 
-def awaited_certificates(view: View, service: Service, now: float) -> Iterator[tuple[str, Finding]]:
+def find_pending_certificates(view: StoreView, service: Service, now: float) -> Iterator[tuple[str, Finding]]:
     """Yield the secret name and a finding for each certificate that a service is waiting for.
 
     If the ACME order is in progress and hasn't failed, the finding has no remedy.
@@ -91,7 +91,7 @@ def awaited_certificates(view: View, service: Service, now: float) -> Iterator[t
     orders = {} if view.cluster is None else {order.secret: order for order in view.cluster.certificate_orders}
     secrets = {each.name.lower() for each in view.secrets.values()}
     about = f"service {service.name}"
-    for secret, hosts in sorted(ordered_certificates(service.spec).items()):
+    for secret, hosts in sorted(get_acme_hosts_by_secret(service.spec).items()):
         order = orders.get(secret)
         state = "has an old certificate" if secret in secrets else "has no certificate"
         subject = f"the certificate for {', '.join(sorted(hosts))}"
@@ -105,7 +105,7 @@ def awaited_certificates(view: View, service: Service, now: float) -> Iterator[t
                     about=about, state=state, waits_for=waits_for, mend=f"configure one: {SET_ACME_SERVER_COMMAND}"
                 ),
             )
-        elif not _can_validate(view, hosts):
+        elif not _has_acme_challenge_for_hosts(view, hosts):
             waits_for = f"{subject}: no DNS driver is configured"
             yield (
                 secret,
@@ -119,11 +119,13 @@ def awaited_certificates(view: View, service: Service, now: float) -> Iterator[t
             waits_for = f"{subject}; the last attempt failed: {order.problem}"
             yield (
                 secret,
-                Finding(about=about, state=state, waits_for=waits_for, mend=f"{_validation_remedy(hosts)}; {again}"),
+                Finding(
+                    about=about, state=state, waits_for=waits_for, mend=f"{_suggest_acme_challenge_fix(hosts)}; {again}"
+                ),
             )
 
 
-def _validation_remedy(hosts: Iterable[str]) -> str:
+def _suggest_acme_challenge_fix(hosts: Iterable[str]) -> str:
     if any(host.startswith(WILDCARD) for host in hosts):
         return "check the DNS driver"
     return "make sure that port 80 or 443 of these hostnames routes to the cluster"

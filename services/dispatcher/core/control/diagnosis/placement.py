@@ -18,17 +18,29 @@ from msgspec import Struct
 from swarmbus.dispatcher.core.planning.loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import filters
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
-from swarmbus.dispatcher.core.scheduler.node_index.filters import rows_satisfying
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import CPU, GENERIC, MEMORY, Group, GroupKey, Requirement
-from swarmbus.dispatcher.core.scheduler.node_index.why import REASONS, Reason, count_rejections, describe_capability
+from swarmbus.dispatcher.core.scheduler.node_index.filters import nodes_matching_constraint
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
+    CPU,
+    GENERIC,
+    MEMORY,
+    GroupKey,
+    ResourceRequirement,
+    SchedulingGroup,
+)
+from swarmbus.dispatcher.core.scheduler.node_index.why import (
+    REASONS,
+    NodeRejectionReason,
+    count_rejections,
+    describe_capability,
+)
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.kit.messages.diagnosis import NearestMiss, PlacementFailure
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.status.node_status_messages import format_node_state
-from swarmbus.kit.state.view import node_name
+from swarmbus.kit.state.view import get_node_name
 
 GIB = 1 << 30
 
@@ -56,19 +68,19 @@ class PlacementAnalyzer:
 
     def of(self, task: Task) -> PlacementResult | None:
         """Return the placement result for a pending task, or None if its template is missing."""
-        return self._of((task.service_id, task.spec_version), task.node_id)
+        return self._evaluate_cached((task.service_id, task.spec_version), task.node_id)
 
-    def of_next(self, service: Service) -> PlacementResult | None:
+    def analyze_next_task(self, service: Service) -> PlacementResult | None:
         """Return the placement result for a new task of the service's current version."""
-        return self._of((service.id, service.spec_version), None)
+        return self._evaluate_cached((service.id, service.spec_version), None)
 
-    def _of(self, group: GroupKey, node_id: NodeId | None) -> PlacementResult | None:
+    def _evaluate_cached(self, group: GroupKey, node_id: NodeId | None) -> PlacementResult | None:
         key = (group, node_id)
         if key not in self._cache:
-            self._cache[key] = self._evaluate(group, node_id)
+            self._cache[key] = self._run_scheduler_filters(group, node_id)
         return self._cache[key]
 
-    def _evaluate(self, key: GroupKey, node_id: NodeId | None) -> PlacementResult | None:
+    def _run_scheduler_filters(self, key: GroupKey, node_id: NodeId | None) -> PlacementResult | None:
         scheduler = self._scheduler = self._scheduler or build_scheduler_state(self._view)
         group = scheduler.group(self._view, key)
         if group is None:
@@ -82,17 +94,17 @@ class PlacementAnalyzer:
         ranked = sorted(counts, key=lambda reason: (-counts[reason], REASONS.index(reason)))
         rejections = tuple(
             PlacementFailure(
-                reason=reason.text(counts[reason], group),
+                reason=reason.format_message(counts[reason], group),
                 nodes=counts[reason],
-                mend=_remedy(reason, group, has_choice=node_id is None),
+                mend=_suggest_placement_fix(reason, group, has_choice=node_id is None),
             )
             for reason in ranked
         )
         eligible_count = rows.bit_count() - sum(counts.values())
-        nearest = None if eligible_count else self._nearest(fleet, group, rows)
+        nearest = None if eligible_count else self._find_closest_matching_node(fleet, group, rows)
         return PlacementResult(rejections=rejections, nearest=nearest, eligible_count=eligible_count)
 
-    def _nearest(self, fleet: Fleet, group: Group, rows: int) -> NearestMiss | None:
+    def _find_closest_matching_node(self, fleet: NodeIndex, group: SchedulingGroup, rows: int) -> NearestMiss | None:
         """Return the node that fails the fewest filters.
 
         Ties go to the node whose first failed filter comes last in the filter order, and then to the lowest node ID.
@@ -113,47 +125,49 @@ class PlacementAnalyzer:
             reason_text
             for reason, bits in passing
             if not bits >> row & 1
-            for reason_text in _unmet_requirements(fleet, group, row, reason)
+            for reason_text in _describe_unmet_requirements(fleet, group, row, reason)
         ]
         node_id = NodeId(best[0][2])
-        return NearestMiss(node_id=node_id, node_name=node_name(self._view, node_id), lacks=tuple(lacks))
+        return NearestMiss(node_id=node_id, node_name=get_node_name(self._view, node_id), lacks=tuple(lacks))
 
 
-def _unmet_requirements(fleet: Fleet, group: Group, row: int, reason: Reason) -> list[str]:
+def _describe_unmet_requirements(
+    fleet: NodeIndex, group: SchedulingGroup, row: int, reason: NodeRejectionReason
+) -> list[str]:
     """Describe why one node fails a filter."""
-    if reason.passes is filters.has_capacity:
+    if reason.passes is filters.filter_by_capacity:
         missing: list[str] = []
         for need in group.needs:
-            free = fleet.dimension(need.resource).free[row]
+            free = fleet.get_free_resource_index(need.resource).free[row]
             if free < need.amount:
                 missing.append(
-                    f"{_format_amount(need, need.amount)} requested, {_format_amount(need, max(0, int(free)))} free"
+                    f"{_format_resource_amount(need, need.amount)} requested, {_format_resource_amount(need, max(0, int(free)))} free"
                 )
         return missing
-    if reason.passes is filters.meets_constraints:
+    if reason.passes is filters.filter_by_constraints:
         return [
             f"does not satisfy constraint {each.key}{each.operator.value}{each.value}"
             for each in group.constraints
-            if not rows_satisfying(fleet, each) >> row & 1
+            if not nodes_matching_constraint(fleet, each) >> row & 1
         ]
-    if reason.passes is filters.has_volumes:
+    if reason.passes is filters.filter_by_cluster_volumes:
         storage = fleet.storage
         found = [storage.describe_problem(need) for need in group.volumes if not storage.rows((need,)) >> row & 1]
         return found or ["the task's volumes are not all available on the node"]
-    if reason.passes is filters.is_ready:
+    if reason.passes is filters.filter_ready_nodes:
         node = fleet.nodes[row]
         return (
             [f"the node is {format_node_state(node).lower()} and {node.spec.availability.value}"]
             if node
             else ["the node was removed"]
         )
-    return [reason.text(1, group).removesuffix(" on 1 node")]
+    return [reason.format_message(1, group).removesuffix(" on 1 node")]
 
 
 LABEL = ".labels."
 
 
-def _format_amount(need: Requirement, amount: int) -> str:
+def _format_resource_amount(need: ResourceRequirement, amount: int) -> str:
     if need.resource == CPU:
         return f"{amount / 10**9:g} CPU"
     if need.resource == MEMORY:
@@ -161,26 +175,26 @@ def _format_amount(need: Requirement, amount: int) -> str:
     return f"{amount} {need.resource.removeprefix(GENERIC)}"
 
 
-def _constraint_remedy(group: Group) -> str:
+def _suggest_constraint_fix(group: SchedulingGroup) -> str:
     """Return the start of the remedy for unmet constraints. Only label constraints can be fixed by labeling a node."""
     is_labeled = all(LABEL in each.key for each in group.constraints)
     return "label a node to satisfy" if is_labeled else "add a node that satisfies"
 
 
-def _remedy(reason: Reason, group: Group, *, has_choice: bool) -> str:
+def _suggest_placement_fix(reason: NodeRejectionReason, group: SchedulingGroup, *, has_choice: bool) -> str:
     """Return the remedy for a failed filter. ``has_choice`` is false if the task is bound to one node."""
     constraints = ", ".join(f"{each.key}{each.operator.value}{each.value}" for each in group.constraints)
-    remedies: dict[Callable[[Fleet, Group], Bits], str] = {
-        filters.is_ready: "restart the nodes that are down, or set their availability to active",
-        filters.has_capacity: "reduce the reservations, remove other tasks, or add nodes"
+    remedies: dict[Callable[[NodeIndex, SchedulingGroup], Bits], str] = {
+        filters.filter_ready_nodes: "restart the nodes that are down, or set their availability to active",
+        filters.filter_by_capacity: "reduce the reservations, remove other tasks, or add nodes"
         if has_choice
         else "reduce the reservations, or free resources on that node",
-        filters.can_run: f"install what the task needs ({', '.join(map(describe_capability, group.drivers))})",
-        filters.meets_constraints: f"{_constraint_remedy(group)} {constraints}, or change the constraints",
-        filters.has_platform: "add a node with a matching platform, or change the image",
+        filters.filter_by_driver_and_plugins: f"install what the task needs ({', '.join(map(describe_capability, group.drivers))})",
+        filters.filter_by_constraints: f"{_suggest_constraint_fix(group)} {constraints}, or change the constraints",
+        filters.filter_by_platform: "add a node with a matching platform, or change the image",
         filters.has_ports_free: "publish the port in ingress mode, or use another port",
         filters.is_below_max: f"add nodes, or allow more than {group.max_replicas} tasks of the service per node",
-        filters.has_volumes: "create the volumes, allow more tasks to share them, or wait for other tasks to release them",
-        filters.meets_affinity: "change affinity or anti-affinity, or add nodes",
+        filters.filter_by_cluster_volumes: "create the volumes, allow more tasks to share them, or wait for other tasks to release them",
+        filters.filter_by_affinity: "change affinity or anti-affinity, or add nodes",
     }
     return remedies.get(reason.passes, "")

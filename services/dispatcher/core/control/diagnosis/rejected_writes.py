@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from swarmbus.dispatcher.core.control.refs import task_name
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, slot_of
+from swarmbus.dispatcher.core.control.refs import format_full_task_name
+from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, get_slot_key
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.model.ids import TaskId
@@ -30,7 +30,11 @@ def why_write_rejected(
 
     For a service, this includes writes to its tasks.
     """
-    about = f"task {task_name(view, obj)}" if isinstance(obj, Task) else f"{_object_type(obj)} {obj.name or obj.id}"
+    about = (
+        f"task {format_full_task_name(view, obj)}"
+        if isinstance(obj, Task)
+        else f"{_get_object_type_name(obj)} {obj.name or obj.id}"
+    )
     reported: set[str] = set()
     for key, rejection in rejections.items():
         if rejection.message not in reported and (_key_refers_to(view, key, obj) or rejection.id == obj.id):
@@ -44,13 +48,13 @@ def why_write_rejected(
             )
 
 
-def _object_type(obj: Service | Node) -> str:
+def _get_object_type_name(obj: Service | Node) -> str:
     return "service" if isinstance(obj, Service) else "node"
 
 
 def _key_refers_to(view: PlannerView, key: Key, obj: Service | Task | Node) -> bool:
     """Return whether a key in a control loop's work queue refers to the object."""
     if isinstance(key, tuple):
-        return obj.id == key[0] or (isinstance(obj, Task) and key == (obj.service_id, slot_of(obj)))
+        return obj.id == key[0] or (isinstance(obj, Task) and key == (obj.service_id, get_slot_key(obj)))
     task = view.tasks.get(TaskId(key)) if isinstance(obj, Service) else None
     return obj.id == key or (task is not None and task.service_id == obj.id)

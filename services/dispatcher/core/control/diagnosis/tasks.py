@@ -6,24 +6,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.backup_stores import store_outage
+from swarmbus.dispatcher.core.control.backup_stores import find_backup_store_outage
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.control.diagnosis.volumes import why_data
-from swarmbus.dispatcher.core.control.refs import task_name
-from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, unmet_dependencies
+from swarmbus.dispatcher.core.control.diagnosis.volumes import diagnose_volume_wait
+from swarmbus.dispatcher.core.control.refs import format_full_task_name
+from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
 from swarmbus.dispatcher.core.orchestrator.restart import job_reschedule_time
-from swarmbus.dispatcher.core.planning.loop import PlannerView, slot_of
+from swarmbus.dispatcher.core.planning.loop import PlannerView, get_slot_key
 from swarmbus.dispatcher.core.tasks import (
-    is_allocated,
+    get_restart_policy,
+    get_virtual_ip_networks,
+    is_endpoint_allocated,
     is_standalone_container_task,
-    is_wanted,
+    is_task_active,
     may_restart,
     restart_delay,
-    restart_policy,
-    virtual_networks,
 )
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.diagnosis import Finding
@@ -52,135 +52,139 @@ _AGENT_STEPS = {
 }
 
 
-def why_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, now: float) -> Finding | None:
+def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, now: float) -> Finding | None:
     service = view.services.get(task.service_id)
     state = task.status.state
     if service is None:
-        return _task_finding(
+        return _build_task_finding(
             view,
             task,
             "cleanup: the service was removed, so the task is removed after it stops",
             since=task.status.timestamp,
         )
     if state.terminal:
-        return _why_terminated(view, service, task, now)
-    if not is_wanted(task):
-        return _why_stopping(view, task)
-    held = why_data(view, service, task, placements)
+        return _diagnose_terminated_task(view, service, task, now)
+    if not is_task_active(task):
+        return _diagnose_stopping_task(view, task)
+    held = diagnose_volume_wait(view, service, task, placements)
     if held is not None and (state < TaskState.ASSIGNED or is_waiting_for_pinned_node(view, task)):
-        found = _task_finding(view, task, held.waits_for, since=held.since or task.meta.created_at, remedy=held.remedy)
+        found = _build_task_finding(
+            view, task, held.waits_for, since=held.since or task.meta.created_at, remedy=held.remedy
+        )
         return replace(found, volume=held.volume, is_idle=True, needs_user=held.needs_user)
     if state is TaskState.NEW:
-        return _why_new(view, service, task)
-    if state is TaskState.PENDING and (outage := store_outage(view, service)) is not None:
-        found = _task_finding(
+        return _diagnose_new_task(view, service, task)
+    if state is TaskState.PENDING and (outage := find_backup_store_outage(view, service)) is not None:
+        found = _build_task_finding(
             view, task, f"the node that stores its backups: {outage.cause}", since=outage.since, remedy=outage.remedy
         )
         return replace(found, is_idle=True, needs_user=outage.is_permanent)
     if state is TaskState.PENDING:
-        return _why_pending(view, task, placements)
-    return _why_assigned(view, task, now)
+        return _diagnose_pending_task(view, task, placements)
+    return _diagnose_assigned_task(view, task, now)
 
 
-def _why_new(view: PlannerView, service: Service, task: Task) -> Finding:
+def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Finding:
     since = task.meta.created_at
-    if not is_allocated(service):
+    if not is_endpoint_allocated(service):
         wanted = "a free published port in the range 30000–32767"
         remedy = "specify a port, or remove services that publish ports"
-        if virtual_networks(service.spec):
-            wanted += f", or a free address in {_networks(view, service)}"
+        if get_virtual_ip_networks(service.spec):
+            wanted += f", or a free address in {_format_network_names(view, service)}"
             remedy += "; create a larger network"
-        return _task_finding(view, task, wanted, since=since, remedy=remedy)
-    reasons = unmet_dependencies(view, service)
+        return _build_task_finding(view, task, wanted, since=since, remedy=remedy)
+    reasons = describe_unmet_dependencies(view, service)
     if reasons:
-        return _task_finding(
+        return _build_task_finding(
             view, task, "; ".join(reasons), since=since, remedy="run `swarmctl why` on its dependencies"
         )
     if task.status.message.startswith(WAITING):
         remedy = "use a network with a larger subnet" if "address" in task.status.message else ""
-        return _task_finding(view, task, task.status.message.removeprefix(WAITING), since=since, remedy=remedy)
-    return _task_finding(view, task, "the allocator to process the task", since=since)
+        return _build_task_finding(view, task, task.status.message.removeprefix(WAITING), since=since, remedy=remedy)
+    return _build_task_finding(view, task, "the allocator to process the task", since=since)
 
 
-def _networks(view: PlannerView, service: Service) -> str:
-    found = (view.networks.get(target) for target in virtual_networks(service.spec))
+def _format_network_names(view: PlannerView, service: Service) -> str:
+    found = (view.networks.get(target) for target in get_virtual_ip_networks(service.spec))
     return ", ".join(network.name for network in found if network is not None)
 
 
-def _why_pending(view: PlannerView, task: Task, placements: PlacementAnalyzer) -> Finding:
+def _diagnose_pending_task(view: PlannerView, task: Task, placements: PlacementAnalyzer) -> Finding:
     since = task.meta.created_at
     placement = placements.of(task)
     if placement is None:
-        return _task_finding(view, task, "its template, which is missing", since=since)
+        return _build_task_finding(view, task, "its template, which is missing", since=since)
     if placement.eligible_count:
         message = f"the scheduler to process the task: {placement.eligible_count} nodes are eligible"
-        return _task_finding(view, task, message, since=since)
+        return _build_task_finding(view, task, message, since=since)
     if not placement.rejections:
         where = "the cluster has no nodes" if task.node_id is None else f"{task.node_id} was removed"
-        return _task_finding(view, task, f"a node: {where}", since=since, remedy="add nodes to the cluster")
-    found = _task_finding(view, task, "a suitable node", since=since, remedy=placement.rejections[0].mend)
+        return _build_task_finding(view, task, f"a node: {where}", since=since, remedy="add nodes to the cluster")
+    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=placement.rejections[0].mend)
     return replace(found, refusals=placement.rejections, nearest=placement.nearest, is_idle=True)
 
 
 _RESTART_NODE_REMEDY: Final = "restart the node; remove it only if the node and its data are permanently lost"
 
 
-def _why_assigned(view: PlannerView, task: Task, now: float) -> Finding | None:
+def _diagnose_assigned_task(view: PlannerView, task: Task, now: float) -> Finding | None:
     state, since = task.status.state, task.status.applied_at or task.status.timestamp
     node = None if task.node_id is None else view.nodes.get(task.node_id)
     if node is None or node.status.state is not NodeState.READY:
         message = _describe_node_wait(node, task)
         if (until := job_reschedule_time(view, task, now)) > now:
             message += f"; a replacement starts from scratch in {until - now:.0f} s"
-        return _task_finding(view, task, message, since=since, remedy=_RESTART_NODE_REMEDY)
+        return _build_task_finding(view, task, message, since=since, remedy=_RESTART_NODE_REMEDY)
     if task.desired_state is TaskState.READY and state <= TaskState.READY:
         return _why_start_delayed(view, task, now)
     if state is TaskState.RUNNING:
         if task.attempt < CRASH_LOOP_ATTEMPTS_MIN or now - since > EARLY_EXIT_S:
             return None
-        ended = [each for each in view.slot(task.service_id, slot_of(task)) if each.status.state.terminal]
+        ended = [
+            each for each in view.get_slot_tasks(task.service_id, get_slot_key(task)) if each.status.state.terminal
+        ]
         how = (describe_exit(ended[-1]) or EXITED_WITH_ZERO) if ended else ""
         message = f"the task to stay up: {task.attempt} previous tasks exited early" + (
             f", most recently: {how}" if how else ""
         )
-        return _task_finding(view, task, message, since=since, failed=ended[-1] if ended else None)
+        return _build_task_finding(view, task, message, since=since, failed=ended[-1] if ended else None)
     if state is TaskState.STARTING and is_standalone_container_task(view, task):
         return None  # There is nothing to report, because the user hasn't started the container yet.
     error = f" ({task.status.error})" if task.status.error else ""
-    return _task_finding(
+    return _build_task_finding(
         view, task, _AGENT_STEPS[state] + error, since=since, failed=last_failed_predecessor(view, task)
     )
 
 
 def last_failed_predecessor(view: PlannerView, task: Task) -> Task | None:
     """Return the last failed task in the same slot. Its logs explain the failure even after it has been replaced."""
-    slot = view.slot(task.service_id, slot_of(task)) if task.attempt else ()
+    slot = view.get_slot_tasks(task.service_id, get_slot_key(task)) if task.attempt else ()
     return next((each for each in reversed(slot) if each.status.state is TaskState.FAILED), None)
 
 
 def _why_start_delayed(view: PlannerView, task: Task, now: float) -> Finding:
     """Explain why a replacement task can't start yet."""
-    before = [other for other in view.slot(task.service_id, slot_of(task)) if other.id != task.id]
+    before = [other for other in view.get_slot_tasks(task.service_id, get_slot_key(task)) if other.id != task.id]
     stopping = [other for other in before if TaskState.ASSIGNED <= other.status.state <= TaskState.RUNNING]
     since = task.meta.created_at
     if stopping:
-        return _task_finding(view, task, f"task {stopping[-1].id} in the same slot to stop", since=since)
-    delay_s = restart_delay(restart_policy(view, before[-1]), before[-1]) if before else 0.0
+        return _build_task_finding(view, task, f"task {stopping[-1].id} in the same slot to stop", since=since)
+    delay_s = restart_delay(get_restart_policy(view, before[-1]), before[-1]) if before else 0.0
     left = f"the next attempt in {max(0.0, since + delay_s - now):.1f} s"
     if before and before[-1].status.state in {TaskState.FAILED, TaskState.REJECTED}:
         last, times = before[-1], "" if task.attempt < 2 else f" {task.attempt} times in a row"
         if (node := _node_down_at_exit(view, last)) is not None:
-            return _task_finding(
+            return _build_task_finding(
                 view, task, f"{left}: the previous task exited while node {node.name} was down", since=since
             )
         remedy = f"fix the cause of the failure; check `swarmctl logs {last.id}`{_common_cause_hint(last)}"
         message = ", ".join(filter(None, (f"{left}: the task failed{times}", describe_exit(last))))
-        return _task_finding(view, task, message, since=since, remedy=remedy, failed=last)
+        return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=last)
     if before and before[-1].status.state is TaskState.COMPLETE:
-        return _task_finding(
+        return _build_task_finding(
             view, task, f"{left}: the process {EXITED_WITH_ZERO}", since=since, remedy=FOREGROUND_REMEDY
         )
-    return _task_finding(view, task, left, since=since, remedy="use a shorter restart delay")
+    return _build_task_finding(view, task, left, since=since, remedy="use a shorter restart delay")
 
 
 def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
@@ -201,17 +205,19 @@ def _common_cause_hint(task: Task) -> str:
     return ""
 
 
-def _why_stopping(view: PlannerView, task: Task) -> Finding | None:
+def _diagnose_stopping_task(view: PlannerView, task: Task) -> Finding | None:
     node = None if task.node_id is None else view.nodes.get(task.node_id)
     since = task.meta.updated_at
     reason = f" ({task.reason})" if task.reason else ""
     if task.status.state < TaskState.ASSIGNED:
-        return _task_finding(view, task, "the task reaper to remove the task, which is no longer needed", since=since)
+        return _build_task_finding(
+            view, task, "the task reaper to remove the task, which is no longer needed", since=since
+        )
     if node is None or node.status.state is not NodeState.READY:
         hours = ORPHAN_AFTER_S / 3600
         message = f"{_describe_node_wait(node, task)}, or for a timeout of {hours:g} hours; until then, the task may still be running"
-        return _task_finding(view, task, message, since=since, remedy="remove the node if it is permanently lost")
-    return _task_finding(
+        return _build_task_finding(view, task, message, since=since, remedy="remove the node if it is permanently lost")
+    return _build_task_finding(
         view,
         task,
         f"the task to stop{reason}: connections are drained first, then the stop grace period applies",
@@ -219,34 +225,40 @@ def _why_stopping(view: PlannerView, task: Task) -> Finding | None:
     )
 
 
-def _why_terminated(view: PlannerView, service: Service, task: Task, now: float) -> Finding | None:
-    siblings = view.slot(task.service_id, slot_of(task))
-    successors = [other for other in siblings if other.id != task.id and is_wanted(other)]
+def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, now: float) -> Finding | None:
+    siblings = view.get_slot_tasks(task.service_id, get_slot_key(task))
+    successors = [other for other in siblings if other.id != task.id and is_task_active(other)]
     if task.status.state is TaskState.COMPLETE and task.desired_state is TaskState.COMPLETE:
         return None
     since = task.status.applied_at or task.status.timestamp
     ended = ", ".join(filter(None, ("nothing: the task stopped", describe_exit(task))))
     if task.reason:
-        return _task_finding(view, task, f"nothing: the task was evicted from its node ({task.reason})", since=since)
+        return _build_task_finding(
+            view, task, f"nothing: the task was evicted from its node ({task.reason})", since=since
+        )
     if successors:
-        return _task_finding(view, task, f"{ended}; task {successors[-1].id} replaced it", since=since)
+        return _build_task_finding(view, task, f"{ended}; task {successors[-1].id} replaced it", since=since)
     if siblings and siblings[-1].id != task.id:
-        return _task_finding(view, task, f"{ended}; newer tasks replaced it", since=since)
+        return _build_task_finding(view, task, f"{ended}; newer tasks replaced it", since=since)
     if task.desired_state >= TaskState.REMOVE:
-        return _task_finding(view, task, "the task reaper to remove the task", since=since)
-    if not is_slot_eligible(view, service, slot_of(task)):
-        return _task_finding(view, task, f"{ended}; its node is down, drained, or no longer suitable", since=since)
+        return _build_task_finding(view, task, "the task reaper to remove the task", since=since)
+    if not is_slot_eligible(view, service, get_slot_key(task)):
+        return _build_task_finding(
+            view, task, f"{ended}; its node is down, drained, or no longer suitable", since=since
+        )
     if may_restart(view, task, siblings, now):
-        return _task_finding(view, task, f"{ended}; it is about to be replaced", since=since)
-    message, remedy = f"{ended}; {_no_restart_reason(view, service, task)}", _restart_remedy(view, task)
+        return _build_task_finding(view, task, f"{ended}; it is about to be replaced", since=since)
+    message, remedy = f"{ended}; {_explain_no_restart(view, service, task)}", _suggest_restart_fix(view, task)
     if (node := _node_down_at_exit(view, task)) is not None:
-        message = f"nothing: the task exited while node {node.name} was down; {_no_restart_reason(view, service, task)}"
+        message = (
+            f"nothing: the task exited while node {node.name} was down; {_explain_no_restart(view, service, task)}"
+        )
         remedy = f"run `swarmctl service update --force {service.name}` to restart it"
-    return _task_finding(view, task, message, since=since, remedy=remedy, failed=task)
+    return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=task)
 
 
-def _no_restart_reason(view: PlannerView, service: Service, task: Task) -> str:
-    policy = restart_policy(view, task)
+def _explain_no_restart(view: PlannerView, service: Service, task: Task) -> str:
+    policy = get_restart_policy(view, task)
     if policy.condition is RestartCondition.NONE:
         return "its restart policy is none"
     if task.status.state is TaskState.COMPLETE:
@@ -254,7 +266,7 @@ def _no_restart_reason(view: PlannerView, service: Service, task: Task) -> str:
     return f"all {policy.max_attempts} restart attempts have been used"
 
 
-def _restart_remedy(view: PlannerView, task: Task) -> str:
+def _suggest_restart_fix(view: PlannerView, task: Task) -> str:
     if task.status.state is TaskState.COMPLETE:
         return ""
     return "fix the cause, then update the service (a forced update is enough)"
@@ -266,13 +278,13 @@ def _describe_node_wait(node: Node | None, task: Task) -> str:
     return f"node {node.name or node.id}, which is {format_node_state(node).lower()}, to reconnect"
 
 
-def _task_finding(
+def _build_task_finding(
     view: PlannerView, task: Task, waits_for: str, *, since: float = 0.0, remedy: str = "", failed: Task | None = None
 ) -> Finding:
     """Build a finding for a task. ``failed`` is the task whose logs may explain the failure."""
     state = f"{task.status.state.name.lower()}, desired {task.desired_state.name.lower()}"
     return Finding(
-        about=f"task {task_name(view, task)}",
+        about=f"task {format_full_task_name(view, task)}",
         state=state,
         waits_for=waits_for,
         since=since,

@@ -13,22 +13,32 @@ from datetime import datetime
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.backup_status import backup_problem
-from swarmbus.dispatcher.core.control.backup_stores import node_outage, stores, volumes_in
-from swarmbus.dispatcher.core.control.diagnosis.certificates import why_certificates
+from swarmbus.dispatcher.core.control.backup_status import find_worst_backup_problem
+from swarmbus.dispatcher.core.control.backup_stores import (
+    find_store_node_outage,
+    iter_backup_stores,
+    list_volumes_in_store,
+)
+from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.control.diagnosis.tasks import why_task
+from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.diagnosis.volumes import tasks_waiting_for_node
-from swarmbus.dispatcher.core.control.refs import find_node, find_service, find_task, listed, task_name
+from swarmbus.dispatcher.core.control.refs import (
+    find_node,
+    find_service,
+    find_task,
+    format_full_task_name,
+    format_name_list,
+)
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
-from swarmbus.dispatcher.core.orchestrator.jobs import is_running, schedule_of
+from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
 from swarmbus.dispatcher.core.orchestrator.update import WAITING
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, is_usable
+from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks import is_job, is_standalone_container_task, is_wanted, iteration_of
+from swarmbus.dispatcher.core.tasks import get_job_iteration, is_job, is_standalone_container_task, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.messages.routes import PortProblem
@@ -40,9 +50,9 @@ from swarmbus.kit.model.specs import Global, GlobalJob
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.model.workloads.images_in_use import different_images
-from swarmbus.kit.model.workloads.system_tasks import Backup, system_task
-from swarmbus.kit.state.view import View
+from swarmbus.kit.model.workloads.images_in_use import describe_running_images
+from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_task
+from swarmbus.kit.state.view import StoreView
 
 _FAILED_TASK_PATTERN = re.compile(r"termination of task (\w+)")
 """Matches the task ID in the status message of a failed update (``orchestrator/update.py``)."""
@@ -51,10 +61,10 @@ FINDINGS_MAX = 20
 """The maximum number of findings in a reply."""
 
 
-def find_any(view: View, ref: str) -> Service | Task | Node:
+def find_service_task_or_node(view: StoreView, ref: str) -> Service | Task | Node:
     """Return the service, task, or node that ``ref`` names. Raises NotFound, or FailedPrecondition if ambiguous."""
     ambiguous: SwarmError | None = None
-    finders: tuple[Callable[[View, str], Service | Task | Node], ...] = (find_service, find_task, find_node)
+    finders: tuple[Callable[[StoreView, str], Service | Task | Node], ...] = (find_service, find_task, find_node)
     for find in finders:
         try:
             return find(view, ref)
@@ -78,41 +88,43 @@ def why(
     ``scheduler`` is the state of the leader's scheduler, if available. ``gateways`` has the port problems that each
     node's gateway reported. ``rejections`` has the writes that the store rejected.
     """
-    obj = find_any(view, ref)
+    obj = find_service_task_or_node(view, ref)
     placements = PlacementAnalyzer(view, scheduler)
     match obj:
         case Service():
             found = [
                 *why_write_rejected(view, obj, rejections),
-                *why_service(view, obj, placements, now),
-                *why_certificates(view, obj, now),
-                *why_ports(view, obj, gateways),
+                *diagnose_service(view, obj, placements, now),
+                *diagnose_certificates(view, obj, now),
+                *diagnose_published_ports(view, obj, gateways),
             ]
             return WhyReply(noun="service", name=obj.name, findings=tuple(found[:FINDINGS_MAX]))
         case Node():
             found = [
                 *why_write_rejected(view, obj, rejections),
-                *why_node(view, obj, placements, now),
-                *_why_gateway(view, obj, gateways.get(obj.id, ())),
+                *diagnose_node(view, obj, placements, now),
+                *_diagnose_node_gateway(view, obj, gateways.get(obj.id, ())),
             ]
             return WhyReply(noun="node", name=obj.name or obj.id, findings=tuple(found[:FINDINGS_MAX]))
         case Task():
-            finding = why_task(view, obj, placements, now)
+            finding = diagnose_task(view, obj, placements, now)
             found = [*why_write_rejected(view, obj, rejections), *(() if finding is None else (finding,))]
-            return WhyReply(noun="task", name=task_name(view, obj), findings=tuple(found))
+            return WhyReply(noun="task", name=format_full_task_name(view, obj), findings=tuple(found))
 
 
-def why_service(view: PlannerView, service: Service, placements: PlacementAnalyzer, now: float) -> Iterator[Finding]:
+def diagnose_service(
+    view: PlannerView, service: Service, placements: PlacementAnalyzer, now: float
+) -> Iterator[Finding]:
     name = f"service {service.name}"
-    yield from why_update(service, name, placements)
-    yield from _why_backup(view, service, name)
-    yield from _why_schedule(view, service, name, now)
+    yield from diagnose_update(service, name, placements)
+    yield from _diagnose_backup_job(view, service, name)
+    yield from _diagnose_cron_schedule(view, service, name, now)
     yield from why_no_eligible_node(view, service, name, placements)
     yield from _why_mixed_images(view, service, name)
     yield from _grouped_task_findings(view, service, placements, now)
 
 
-def why_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, now: float) -> Iterator[Finding]:
+def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, now: float) -> Iterator[Finding]:
     name = f"node {node.name or node.id}"
     state = f"{format_node_state(node).lower()}, {node.spec.availability.value}"
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
@@ -136,27 +148,27 @@ def why_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, now: 
             waits_for=f"user action: the node accepts no tasks because it is {_availability_label(node.spec.availability)}",
             mend="set its availability to active",
         )
-    for task in () if is_usable(node) else tasks_waiting_for_node(view, node.id):
-        finding = why_task(view, task, placements, now)
+    for task in () if can_node_keep_tasks(node) else tasks_waiting_for_node(view, node.id):
+        finding = diagnose_task(view, task, placements, now)
         if finding is not None and finding.volume:
             yield finding
-    for service, store in stores(view):
-        volumes = volumes_in(view, service, store) if store.node_id == node.id else ()
-        if volumes and (outage := node_outage(view, service, store, volumes[0])):
+    for service, store in iter_backup_stores(view):
+        volumes = list_volumes_in_store(view, service, store) if store.node_id == node.id else ()
+        if volumes and (outage := find_store_node_outage(view, service, store, volumes[0])):
             yield Finding(
-                about=f"the backups of {listed(volumes)}",
+                about=f"the backups of {format_name_list(volumes)}",
                 state=BACKUP_UNREACHABLE,
                 waits_for=f"the node that stores them: {outage.cause}",
                 since=outage.since,
                 mend=outage.remedy,
-                backups_of=listed(volumes),
+                backups_of=format_name_list(volumes),
             )
     if node.role is not node.spec.desired_role:
         waits_for = f"its role to become {node.spec.desired_role.value}: it needs a new certificate first"
         yield Finding(about=name, state=f"role {node.role.value}", waits_for=waits_for)
 
 
-def why_update(service: Service, name: str, placements: PlacementAnalyzer) -> Iterator[Finding]:
+def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) -> Iterator[Finding]:
     status = service.update_status
     if status is None or status.state is UpdateState.COMPLETED:
         return
@@ -173,7 +185,7 @@ def why_update(service: Service, name: str, placements: PlacementAnalyzer) -> It
             )
         return
     if WAITING in status.message:
-        placement = placements.of_next(service) or PlacementResult()
+        placement = placements.analyze_next_task(service) or PlacementResult()
         remedies = (*(rejection.mend for rejection in placement.rejections[:1]), "roll back")
         yield Finding(
             about=name,
@@ -201,12 +213,14 @@ def why_no_eligible_node(
     view: PlannerView, service: Service, name: str, placements: PlacementAnalyzer
 ) -> Iterator[Finding]:
     """Yield a finding if a global service has no tasks because no node is eligible."""
-    if not isinstance(service.spec.mode, Global | GlobalJob) or any(map(is_wanted, _tasks(view, service))):
+    if not isinstance(service.spec.mode, Global | GlobalJob) or any(
+        map(is_task_active, _get_service_tasks(view, service))
+    ):
         return
     constraints = parse_constraints(service.spec.task.placement.constraints)
     if any(is_node_eligible(node, constraints) for node in view.nodes.values()):
         return
-    placement = placements.of_next(service) or PlacementResult()
+    placement = placements.analyze_next_task(service) or PlacementResult()
     yield Finding(
         about=name,
         state="0 tasks",
@@ -218,9 +232,9 @@ def why_no_eligible_node(
     )
 
 
-def _why_backup(view: PlannerView, service: Service, name: str) -> Iterator[Finding]:
-    backup = system_task(service.spec)
-    if isinstance(backup, Backup) and (problem := backup_problem(view, service, backup)) is not None:
+def _diagnose_backup_job(view: PlannerView, service: Service, name: str) -> Iterator[Finding]:
+    backup = classify_system_task(service.spec)
+    if isinstance(backup, Backup) and (problem := find_worst_backup_problem(view, service, backup)) is not None:
         waits_for = f"user action: {problem.what}"
         yield Finding(
             about=name, state=problem.backup_state, waits_for=waits_for, since=problem.since, mend=problem.mend
@@ -231,7 +245,7 @@ def _why_mixed_images(view: PlannerView, service: Service, name: str) -> Iterato
     """Yield a finding if tasks run different images while no update is in progress."""
     if service.update_status is not None and service.update_status.state in _UPDATE_IN_PROGRESS:
         return
-    images = different_images(_tasks(view, service), view.specs_of(service.id).values())
+    images = describe_running_images(_get_service_tasks(view, service), view.get_spec_versions(service.id).values())
     if images:
         yield Finding(
             about=name,
@@ -242,11 +256,11 @@ def _why_mixed_images(view: PlannerView, service: Service, name: str) -> Iterato
         )
 
 
-def _tasks(view: PlannerView, service: Service) -> Iterable[Task]:
+def _get_service_tasks(view: PlannerView, service: Service) -> Iterable[Task]:
     return view.tasks_of_service(service.id).values()
 
 
-def why_ports(
+def diagnose_published_ports(
     view: PlannerView, service: Service, gateways: Mapping[NodeId, Sequence[PortProblem]]
 ) -> Iterator[Finding]:
     """Yield the gateways' problems with a service's ports. The same problem on several nodes is one finding."""
@@ -258,35 +272,35 @@ def why_ports(
                 nodes.setdefault((problem.port, problem.cause), []).append(node.name or node_id)
     for (port, cause), names in nodes.items():
         where = names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more nodes"
-        yield _port_finding(f"service {service.name}", port, where, cause)
+        yield _build_port_finding(f"service {service.name}", port, where, cause)
 
 
-def _why_gateway(view: PlannerView, node: Node, problems: Sequence[PortProblem]) -> Iterator[Finding]:
+def _diagnose_node_gateway(view: PlannerView, node: Node, problems: Sequence[PortProblem]) -> Iterator[Finding]:
     name = node.name or node.id
     for problem in problems:
         service = view.services.get(ServiceId(problem.service_id))
         about = f"node {name}" if service is None else f"service {service.name}"
-        yield _port_finding(about, problem.port, name, problem.cause)
+        yield _build_port_finding(about, problem.port, name, problem.cause)
 
 
-def _port_finding(about: str, port: str, where: str, cause: str) -> Finding:
+def _build_port_finding(about: str, port: str, where: str, cause: str) -> Finding:
     ports = f"port {port}" if port else "its published ports"
     return Finding(about=about, state="not responding", waits_for=f"{ports} to respond on {where}: {cause}", port=port)
 
 
-def _why_schedule(view: PlannerView, service: Service, name: str, now: float) -> Iterator[Finding]:
-    schedule = schedule_of(service)
-    if schedule is None or run_to_completion(is_running(view, service, now)):
+def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now: float) -> Iterator[Finding]:
+    schedule = get_cron_schedule(service)
+    if schedule is None or run_to_completion(is_job_run_active(view, service, now)):
         return
     if schedule.suspended:
         yield Finding(about=name, state="suspended", waits_for="user action", mend="resume the schedule")
         return
     zone = parse_zone(schedule.time_zone)
-    due = parse_cron(schedule.cron).next_after(now, zone)
+    due = parse_cron(schedule.cron).next_due_time(now, zone)
     precision = "minutes" if due is None or due % 60 == 0 else "seconds"
     at = "" if due is None else datetime.fromtimestamp(due, zone).replace(tzinfo=None).isoformat(" ", precision)
     message = f"its next run, at {at} {schedule.time_zone}" if at else "nothing: the schedule has no future runs"
-    yield Finding(about=name, state=f"run {iteration_of(service)} finished", waits_for=message)
+    yield Finding(about=name, state=f"run {get_job_iteration(service)} finished", waits_for=message)
 
 
 class _FindingGroup(Struct):
@@ -300,7 +314,7 @@ def _grouped_task_findings(
     """Yield findings for a service's tasks. Tasks that wait for the same reason share one finding."""
     groups: dict[tuple[object, ...], _FindingGroup] = {}
     for task in _tasks_to_diagnose(view, service):
-        finding = why_task(view, task, placements, now)
+        finding = diagnose_task(view, task, placements, now)
         if finding is None:
             continue
         key = (finding.state, finding.waits_for, finding.refusals, finding.nearest)
@@ -315,13 +329,13 @@ def _grouped_task_findings(
 
 def _tasks_to_diagnose(view: PlannerView, service: Service) -> Iterable[Task]:
     """Return the newest task in each of the service's slots, and all tasks that should have stopped."""
-    current = iteration_of(service)
-    for key, slot in view.slots_of(service.id).items():
+    current = get_job_iteration(service)
+    for key, slot in view.get_tasks_by_slot(service.id).items():
         is_open = is_slot_eligible(view, service, key)
         tasks = [task for task in slot.values() if task.job_iteration == current or not is_job(service.spec)]
         for task in tasks:
-            lingers = not is_wanted(task) and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
-            if (task is tasks[-1] and is_open) or lingers or (is_wanted(task) and not task.status.state.terminal):
+            lingers = not is_task_active(task) and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
+            if (task is tasks[-1] and is_open) or lingers or (is_task_active(task) and not task.status.state.terminal):
                 yield task
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from swarmbus.dispatcher.core.control.diagnosis.certificates import awaited_certificates
+from swarmbus.dispatcher.core.control.diagnosis.certificates import find_pending_certificates
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
 from swarmbus.dispatcher.core.control.issues.nodes import describe_expiry
 from swarmbus.kit.messages.issues import Need
-from swarmbus.kit.model.networking.ingress import certified_names, effective_port
-from swarmbus.kit.model.objects import Secret, Service, stack_of
-from swarmbus.kit.model.security.certificates import validity_period
+from swarmbus.kit.model.networking.ingress import effective_port, get_certificate_hostnames
+from swarmbus.kit.model.objects import Secret, Service, get_stack_name
+from swarmbus.kit.model.security.certificates import parse_validity_period
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 
 EXPIRY_WARNING_S = 14 * 86400.0
@@ -21,7 +21,7 @@ ACME certificates are renewed with a third of their lifetime left, so reaching t
 """
 
 
-def certificate_issues(context: IssueContext, service: Service, secrets: Mapping[str, Secret]) -> Iterator[Need]:
+def find_certificate_issues(context: IssueContext, service: Service, secrets: Mapping[str, Secret]) -> Iterator[Need]:
     """Yield a service's certificate issues. The same expiry thresholds apply to ACME and user-provided certificates.
 
     ``secrets`` maps lowercase names to the current version of each secret.
@@ -30,31 +30,37 @@ def certificate_issues(context: IssueContext, service: Service, secrets: Mapping
     for port in service.spec.endpoint.ports:
         ingress = effective_port(port, service.spec.annotations.labels).ingress
         if ingress.tls_secret:
-            names.setdefault(ingress.tls_secret.lower(), certified_names(ingress))
-    wrong = {name for name in names if name not in secrets or _imminent_expiry(secrets[name], context.now)}
-    findings = dict(awaited_certificates(context.view, service, context.now)) if wrong else {}
+            names.setdefault(ingress.tls_secret.lower(), get_certificate_hostnames(ingress))
+    wrong = {name for name in names if name not in secrets or _expiry_time_if_imminent(secrets[name], context.now)}
+    findings = dict(find_pending_certificates(context.view, service, context.now)) if wrong else {}
     for secret in sorted(wrong):
         hosts, finding, existing = names[secret], findings.get(secret), secrets.get(secret)
         subject = f"the certificate for {', '.join(hosts) or 'its port'} (service {service.name})"
         if existing is None:
             if finding is not None and finding.mend:
-                yield _issue(service, secret, BAD, format_finding(finding), finding.mend)
+                yield _build_certificate_issue(service, secret, BAD, format_finding(finding), finding.mend)
         else:
-            expires_at = _imminent_expiry(existing, context.now)
+            expires_at = _expiry_time_if_imminent(existing, context.now)
             remedy = f"run `swarmctl secret rotate {existing.name} FILE` with a new certificate"
             why = "" if finding is None else f", and waits for {finding.waits_for}"
             text = f"{subject} {describe_expiry(expires_at, context.now)}{why}"
             severity = WARN if expires_at > context.now else BAD
-            yield _issue(service, secret, severity, text, remedy if finding is None else finding.mend)
+            yield _build_certificate_issue(service, secret, severity, text, remedy if finding is None else finding.mend)
 
 
-def _imminent_expiry(secret: Secret, now: float) -> float:
+def _expiry_time_if_imminent(secret: Secret, now: float) -> float:
     """Return a certificate's expiry time if it expires soon, otherwise 0."""
-    not_before, at = validity_period(secret.spec.data)
+    not_before, at = parse_validity_period(secret.spec.data)
     return at if at and at - now < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (at - not_before)) else 0.0
 
 
-def _issue(service: Service, secret: str, severity: str, text: str, remedy: str) -> Need:
+def _build_certificate_issue(service: Service, secret: str, severity: str, text: str, remedy: str) -> Need:
     return Need(
-        kind="certificate", id=secret, name=secret, stack=stack_of(service), severity=severity, text=text, mend=remedy
+        kind="certificate",
+        id=secret,
+        name=secret,
+        stack=get_stack_name(service),
+        severity=severity,
+        text=text,
+        mend=remedy,
     )

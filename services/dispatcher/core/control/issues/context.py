@@ -13,11 +13,11 @@ from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.messages.session import DiskUsage
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.state.state import State
+from swarmbus.kit.state.state import StoreState
 
 
 class IssueContext(Struct, frozen=True, kw_only=True):
-    state: State
+    state: StoreState
     """The stored state, which determines whether an object has an issue."""
     view: PlannerView
     """The state as the leader's control loops see it, which is used to find the cause of an issue."""

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from swarmbus.dispatcher.core.control.diagnosis.volumes import volume_problems
-from swarmbus.dispatcher.core.control.issues.certificates import certificate_issues
+from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
+from swarmbus.dispatcher.core.control.issues.certificates import find_certificate_issues
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
-from swarmbus.dispatcher.core.control.issues.nodes import disk_issues, node_issues
-from swarmbus.dispatcher.core.control.issues.services import service_issues
-from swarmbus.dispatcher.core.control.issues.volumes import backup_issues, volume_issues
+from swarmbus.dispatcher.core.control.issues.nodes import find_disk_space_issues, find_node_issues
+from swarmbus.dispatcher.core.control.issues.services import find_service_issues
+from swarmbus.dispatcher.core.control.issues.volumes import find_backup_issues, find_volume_issues
 from swarmbus.kit.messages.issues import Need, NeedsReply
 from swarmbus.kit.model.status.health_summary import RANKS
 
@@ -28,24 +28,24 @@ def list_issues(context: IssueContext) -> Iterator[NeedsReply]:
     yield NeedsReply()
     found: dict[tuple[str, str], Need] = {}
 
-    def add(issues: Iterable[Need]) -> None:
+    def add_unique_issues(issues: Iterable[Need]) -> None:
         for issue in issues:
             found.setdefault((issue.kind, issue.id), issue)
 
-    problems = volume_problems(context.view)
+    problems = find_volume_problems(context.view)
     without_data = {problem.service: problem for problem in reversed(problems) if problem.tasks}
     secrets = {each.name.lower(): each for each in context.state.secrets.values() if not each.superseded_by}
     for service in tuple(context.state.services.values()):
-        add(service_issues(context, service, without_data.get(service.name)))
-        add(certificate_issues(context, service, secrets))
+        add_unique_issues(find_service_issues(context, service, without_data.get(service.name)))
+        add_unique_issues(find_certificate_issues(context, service, secrets))
         yield NeedsReply()
     for node in tuple(context.state.nodes.values()):
-        add(node_issues(context, node))
-        add(disk_issues(context, node))
-    add(backup_issues(context))
-    add(volume_issues(context, problems))
-    yield NeedsReply(needs=tuple(sorted(found.values(), key=_rank)))
+        add_unique_issues(find_node_issues(context, node))
+        add_unique_issues(find_disk_space_issues(context, node))
+    add_unique_issues(find_backup_issues(context))
+    add_unique_issues(find_volume_issues(context, problems))
+    yield NeedsReply(needs=tuple(sorted(found.values(), key=_issue_sort_key)))
 
 
-def _rank(issue: Need) -> tuple[object, ...]:
+def _issue_sort_key(issue: Need) -> tuple[object, ...]:
     return RANKS[issue.severity], not issue.since, issue.since, issue.name, issue.kind, issue.id

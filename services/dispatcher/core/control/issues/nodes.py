@@ -13,8 +13,8 @@ from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.status.health_summary import BAD, WARN, is_overdue
-from swarmbus.kit.model.status.health_summary import node_health as standing_of
+from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
+from swarmbus.kit.model.status.health_summary import compute_node_health as standing_of
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, has_duplicate_identity
 
 GIB = 1 << 30
@@ -23,27 +23,36 @@ LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
 FULL_FRACTION, FULL_BYTES = 0.02, 2 * GIB
 
 
-def node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
+def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
     if has_duplicate_identity(node):
-        yield _issue(
-            "node", node, BAD, node.status.since, f"node {_name(node)}: {node.status.message}", DUPLICATE_NODE_HINT
+        yield _build_node_issue(
+            "node",
+            node,
+            BAD,
+            node.status.since,
+            f"node {_node_display_name(node)}: {node.status.message}",
+            DUPLICATE_NODE_HINT,
         )
     elif standing_of(node) == BAD:
         message = f" ({node.status.message})" if node.status.message else ""
-        remedy = f"restart the node, or run `swarmctl node rm {_name(node)}` if it is permanently lost"
+        remedy = f"restart the node, or run `swarmctl node rm {_node_display_name(node)}` if it is permanently lost"
         state = node.status.state.name.lower()
-        yield _issue("node", node, BAD, node.status.since, f"node {_name(node)} is {state}{message}", remedy)
-    elif is_overdue(node, context.now) and not node.status.archived:
+        yield _build_node_issue(
+            "node", node, BAD, node.status.since, f"node {_node_display_name(node)} is {state}{message}", remedy
+        )
+    elif is_cert_renewal_overdue(node, context.now) and not node.status.archived:
         expires_at = node.certificate.not_after
-        text = f"the certificate of node {_name(node)} {describe_expiry(expires_at, context.now)}, and the node has not renewed it"
+        text = f"the certificate of node {_node_display_name(node)} {describe_expiry(expires_at, context.now)}, and the node has not renewed it"
         severity = WARN if expires_at > context.now else BAD
-        yield _issue("certificate", node, severity, 0.0, text, "run `supervisor doctor` on that host to find the cause")
+        yield _build_node_issue(
+            "certificate", node, severity, 0.0, text, "run `supervisor doctor` on that host to find the cause"
+        )
     for finding in why_write_rejected(context.view, node, context.rejections):
         if finding.needs_user:
-            yield _issue("node", node, BAD, finding.since, format_finding(finding), finding.mend)
+            yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), finding.mend)
 
 
-def disk_issues(context: IssueContext, node: Node) -> Iterator[Need]:
+def find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Need]:
     for disk in context.disks.get(node.id, ()):
         if disk.free_bytes >= min(LOW_SPACE_FRACTION * disk.size_bytes, LOW_SPACE_BYTES):
             continue
@@ -53,7 +62,9 @@ def disk_issues(context: IssueContext, node: Node) -> Iterator[Need]:
             "free up disk space on the node: `swarmctl volume ls` shows volume sizes, and `docker system df` "
             "shows the engine's usage"
         )
-        issue = _issue("disk", node, severity, 0.0, f"node {_name(node)} is low on disk space: {free_space}", remedy)
+        issue = _build_node_issue(
+            "disk", node, severity, 0.0, f"node {_node_display_name(node)} is low on disk space: {free_space}", remedy
+        )
         yield replace(issue, id=f"{node.id}:{disk.path}")
 
 
@@ -61,9 +72,11 @@ def describe_expiry(at: float, now: float) -> str:
     return f"{'expires' if at > now else 'expired'} on {datetime.fromtimestamp(at, UTC):%Y-%m-%d at %H:%M UTC}"
 
 
-def _name(node: Node) -> str:
+def _node_display_name(node: Node) -> str:
     return node.name or node.id
 
 
-def _issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: str) -> Need:
-    return Need(kind=kind, id=node.id, name=_name(node), severity=severity, since=since, text=text, mend=remedy)
+def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: str) -> Need:
+    return Need(
+        kind=kind, id=node.id, name=_node_display_name(node), severity=severity, since=since, text=text, mend=remedy
+    )

@@ -7,57 +7,59 @@ doesn't balance a service's tasks across nodes.
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bits_of, rows_of
-from swarmbus.dispatcher.core.scheduler.node_index.draft_plan import Draft
-from swarmbus.dispatcher.core.scheduler.node_index.free_resources import Dimension
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group, Requirement
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bitset_to_indexes, indexes_to_bitset
+from swarmbus.dispatcher.core.scheduler.node_index.draft_plan import PlacementDraft
+from swarmbus.dispatcher.core.scheduler.node_index.free_resources import FreeResourceIndex
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import ResourceRequirement, SchedulingGroup
 
 
-def pack(draft: Draft, wanted: int, rows: Bits) -> int:
+def binpack_tasks(draft: PlacementDraft, wanted: int, rows: Bits) -> int:
     """Place up to ``wanted`` tasks on the nodes in ``rows``, fullest first, and return the number of unplaced tasks."""
-    need = dominant_resource(draft.fleet, draft.group, rows)
-    failing = bits_of(draft.penalties) & rows
-    left = _fullest_first(draft, wanted, rows ^ failing, need)
+    need = find_dominant_resource(draft.fleet, draft.group, rows)
+    failing = indexes_to_bitset(draft.penalties) & rows
+    left = _place_on_fullest_nodes(draft, wanted, rows ^ failing, need)
     for failures in sorted(set(draft.penalties.values())):
-        alike = bits_of(row for row, count in draft.penalties.items() if count == failures) & failing
-        left = _fullest_first(draft, left, alike, need)
+        alike = indexes_to_bitset(row for row, count in draft.penalties.items() if count == failures) & failing
+        left = _place_on_fullest_nodes(draft, left, alike, need)
     return left
 
 
-def dominant_resource(fleet: Fleet, group: Group, rows: Bits) -> Requirement:
+def find_dominant_resource(fleet: NodeIndex, group: SchedulingGroup, rows: Bits) -> ResourceRequirement:
     """Return the group's resource requirement that takes the largest share of a node's capacity.
 
     The node with the highest row number in ``rows`` is used as the sample.
     """
     row = rows.bit_length() - 1
-    return max(group.needs, key=lambda need: need.amount / (fleet.dimension(need.resource).capacity[row] or 1))
+    return max(
+        group.needs, key=lambda need: need.amount / (fleet.get_free_resource_index(need.resource).capacity[row] or 1)
+    )
 
 
-def _fullest_first(draft: Draft, left: int, rows: Bits, need: Requirement) -> int:
-    dimension = draft.fleet.dimension(need.resource)
+def _place_on_fullest_nodes(draft: PlacementDraft, left: int, rows: Bits, need: ResourceRequirement) -> int:
+    dimension = draft.fleet.get_free_resource_index(need.resource)
     free = dimension.free
     size = need.size
     while left and rows:
-        size = _next_size(dimension, rows, size)
-        band = rows & ~dimension.from_class(size + 1)
+        size = _lowest_free_size_class(dimension, rows, size)
+        band = rows & ~dimension.nodes_with_min_size_class(size + 1)
         rows ^= band
-        for row in sorted(rows_of(band), key=lambda row: (free[row], -row)):
-            count = draft.capacity_for(row, left)
+        for row in sorted(bitset_to_indexes(band), key=lambda row: (free[row], -row)):
+            count = draft.count_tasks_that_fit(row, left)
             if count:
-                draft.place(row, count)
+                draft.place_on_node(row, count)
                 left -= count
                 if not left:
                     break
     return left
 
 
-def _next_size(dimension: Dimension, rows: Bits, size: int) -> int:
+def _lowest_free_size_class(dimension: FreeResourceIndex, rows: Bits, size: int) -> int:
     """Return the lowest size class of free capacity among ``rows``, which must all be in class ``size`` or higher."""
     low, high = size, len(dimension.at_least) - 1
     while low < high:
         middle = (low + high) >> 1
-        if rows & ~dimension.from_class(middle + 1):
+        if rows & ~dimension.nodes_with_min_size_class(middle + 1):
             high = middle
         else:
             low = middle + 1

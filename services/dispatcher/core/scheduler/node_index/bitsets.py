@@ -29,7 +29,7 @@ _ONE = ord("1")
 _OFFSETS = tuple(tuple(bit for bit in range(8) if byte >> bit & 1) for byte in range(256))
 
 
-def rows_of(bits: Bits) -> list[int]:
+def bitset_to_indexes(bits: Bits) -> list[int]:
     """Return the rows of a set, ascending."""
     length = bits.bit_length()
     if bits.bit_count() > max(_FEW, length // _SPARSE):
@@ -44,7 +44,7 @@ def rows_of(bits: Bits) -> list[int]:
     return rows
 
 
-def bits_of(rows: Iterable[int]) -> Bits:
+def indexes_to_bitset(rows: Iterable[int]) -> Bits:
     rows = list(rows)
     if len(rows) > 2 * _FEW:
         length = max(rows) + 1
@@ -64,7 +64,7 @@ def bits_of(rows: Iterable[int]) -> Bits:
     return bits
 
 
-def rows_by(column: Sequence[ValueT]) -> Slices[dict[ValueT, dict[int, Bits]]]:
+def group_indexes_by_value(column: Sequence[ValueT]) -> Slices[dict[ValueT, dict[int, Bits]]]:
     """Group rows by their value in ``column``, which has one value per row.
 
     Returns, for each value, the bitset of its rows in each block of ``BLOCK`` rows, keyed by block number.
@@ -84,7 +84,7 @@ def rows_by(column: Sequence[ValueT]) -> Slices[dict[ValueT, dict[int, Bits]]]:
     return found
 
 
-def join_blocks(blocks: Mapping[int, Bits]) -> Bits:
+def join_block_bitsets(blocks: Mapping[int, Bits]) -> Bits:
     """Combine per-block sets into one set."""
     if len(blocks) == 1:
         ((number, bits),) = blocks.items()
@@ -96,7 +96,7 @@ def join_blocks(blocks: Mapping[int, Bits]) -> Bits:
     return int.from_bytes(octets, "little")
 
 
-def highest(bits: Bits, count: int) -> Bits:
+def keep_highest_bits(bits: Bits, count: int) -> Bits:
     """Return the ``count`` highest rows of a set. The set must contain at least ``count`` rows."""
     shift, window = 0, bits
     width = count
@@ -106,10 +106,10 @@ def highest(bits: Bits, count: int) -> Bits:
             shift, window = at, upper
             break
         width += (width >> 1) + 64
-    return _without_lowest(window, window.bit_count() - count) << shift
+    return _clear_lowest_bits(window, window.bit_count() - count) << shift
 
 
-def _without_lowest(bits: Bits, surplus: int) -> Bits:
+def _clear_lowest_bits(bits: Bits, surplus: int) -> Bits:
     """Return the set without its ``surplus`` lowest rows."""
     while surplus > 16:
         half = bits.bit_length() >> 1

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bits_of, rows_of
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bitset_to_indexes, indexes_to_bitset
 
 
-class Levels:
+class NodeLoadBuckets:
     """The level, such as the task count, of each node in a set of member nodes."""
 
     __slots__ = ("_lowest", "at", "members", "up_to")
@@ -30,16 +30,16 @@ class Levels:
     def grow(self, size: int) -> None:
         self.at.extend([0] * (size - len(self.at)))
 
-    def join(self, row: int, level: int = 0) -> None:
+    def add_node(self, row: int, level: int = 0) -> None:
         bit = 1 << row
-        self._extend_to(level)
+        self._add_buckets_up_to(level)
         self.members |= bit
         self.at[row] = level
         for each in range(level, len(self.up_to)):
             self.up_to[each] |= bit
         self._lowest = min(self._lowest, level)
 
-    def join_all(self, rows: Bits) -> None:
+    def initialize_nodes(self, rows: Bits) -> None:
         """Initialize the members to these rows, all at level 0."""
         self.members = rows
         self.up_to = [self.members]
@@ -59,7 +59,7 @@ class Levels:
         if level == before:
             return
         bit = 1 << row
-        self._extend_to(level)
+        self._add_buckets_up_to(level)
         self.at[row] = level
         low, high = (before, level) if before < level else (level, before)
         for each in range(low, high):
@@ -67,15 +67,15 @@ class Levels:
         if level < self._lowest:
             self._lowest = level
 
-    def raise_all(self, rows: list[int], bits: Bits, level: int) -> None:
+    def increment_node_levels(self, rows: list[int], bits: Bits, level: int) -> None:
         """Raise members that are all at ``level`` by one. ``bits`` is the set of ``rows``."""
-        self._extend_to(level + 1)
+        self._add_buckets_up_to(level + 1)
         self.up_to[level] ^= bits
         above = level + 1
         for row in rows:
             self.at[row] = above
 
-    def move_many(self, rows: Sequence[int], levels: Sequence[int]) -> None:
+    def set_node_levels(self, rows: Sequence[int], levels: Sequence[int]) -> None:
         """Move many members to new levels. Rebuild all sets if that is cheaper."""
         if 4 * len(rows) < self.members.bit_count():
             for row, level in zip(rows, levels, strict=True):
@@ -84,17 +84,17 @@ class Levels:
         for row, level in zip(rows, levels, strict=True):
             self.at[row] = level
         by_level: dict[int, list[int]] = {}
-        for row in rows_of(self.members):
+        for row in bitset_to_indexes(self.members):
             by_level.setdefault(self.at[row], []).append(row)
         bits = 0
         self.up_to = []
         for level in range(max(by_level) + 1):
             if level in by_level:
-                bits |= bits_of(by_level[level])
+                bits |= indexes_to_bitset(by_level[level])
             self.up_to.append(bits)
         self._lowest = min(by_level)
 
-    def lowest(self, candidates: Bits) -> tuple[int, Bits]:
+    def find_least_loaded(self, candidates: Bits) -> tuple[int, Bits]:
         """Return the lowest level that has a candidate, and the candidates at that level.
 
         ``candidates`` must contain at least one member.
@@ -117,14 +117,14 @@ class Levels:
                 low = middle + 1
         return low, up_to[low] & candidates
 
-    def _extend_to(self, level: int) -> None:
+    def _add_buckets_up_to(self, level: int) -> None:
         while len(self.up_to) <= level:
             self.up_to.append(self.members)
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert that the sets are consistent with the levels."""
         for level, bits in enumerate(self.up_to):
             wanted = [row for row, at in enumerate(self.at) if self.members >> row & 1 and at <= level]
-            assert bits == bits_of(wanted), f"level {level} is inconsistent"
+            assert bits == indexes_to_bitset(wanted), f"level {level} is inconsistent"
         assert self.up_to[-1] == self.members, "a member is above all levels"
         assert not any(self.up_to[: self._lowest]), "a member is below the lowest level"

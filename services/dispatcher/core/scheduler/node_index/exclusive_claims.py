@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Generic, TypeVar
 
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bits_of
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
 
 KeyT = TypeVar("KeyT", bound=Hashable)
 
 
-class _Claim:
+class _ClaimHolders:
     __slots__ = ("bits", "holders")
 
     def __init__(self) -> None:
@@ -18,7 +18,7 @@ class _Claim:
         self.holders: dict[int, int] = {}
 
 
-class Claims(Generic[KeyT]):
+class ExclusiveClaimIndex(Generic[KeyT]):
     """The nodes on which each claim is held.
 
     If several tasks on a node hold a claim, it remains until all release it.
@@ -27,7 +27,7 @@ class Claims(Generic[KeyT]):
     __slots__ = ("_claims",)
 
     def __init__(self) -> None:
-        self._claims: dict[KeyT, _Claim] = {}
+        self._claims: dict[KeyT, _ClaimHolders] = {}
 
     def rows(self, key: KeyT) -> Bits:
         claim = self._claims.get(key)
@@ -45,7 +45,7 @@ class Claims(Generic[KeyT]):
         """Add holders of a claim to a row, or remove them if ``holders`` is negative."""
         claim = self._claims.get(key)
         if claim is None:
-            claim = self._claims[key] = _Claim()
+            claim = self._claims[key] = _ClaimHolders()
         count = claim.holders.get(row, 0) + holders
         if count:
             claim.holders[row] = count
@@ -60,9 +60,9 @@ class Claims(Generic[KeyT]):
         """Return the holders of all claims, for consistency checks."""
         return {key: claim.holders for key, claim in self._claims.items()}
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert that the sets are consistent with the counts."""
         for key, claim in self._claims.items():
             assert claim.holders, f"claim {key} has no holders"
             assert all(count > 0 for count in claim.holders.values()), f"claim {key} has a count below 1"
-            assert claim.bits == bits_of(claim.holders), f"claim {key} is inconsistent"
+            assert claim.bits == indexes_to_bitset(claim.holders), f"claim {key} is inconsistent"

@@ -14,7 +14,7 @@ _RECORDED_MAX = 64
 """The maximum number of failures recorded per group and node. More would have no effect."""
 
 
-class Failures:
+class RecentTaskFailures:
     """The times of recent task failures, by group and by the node's row in the index."""
 
     __slots__ = ("_times",)
@@ -35,11 +35,11 @@ class Failures:
         recent = {row: sum(at > now - WINDOW_S for at in times) for row, times in rows.items()}
         return {row: count for row, count in recent.items() if count >= FAILURES_MAX}
 
-    def remove_group(self, group: GroupKey) -> None:
+    def remove_task_group(self, group: GroupKey) -> None:
         """Remove the failures of a deleted group."""
         self._times.pop(group, None)
 
-    def remove_row(self, row: int) -> None:
+    def remove_node(self, row: int) -> None:
         """Remove the failures on a row whose node was removed."""
         for key in [key for key, rows in self._times.items() if row in rows]:
             del self._times[key][row]

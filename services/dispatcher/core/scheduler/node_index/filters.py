@@ -12,68 +12,68 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import (
     CAPABILITY_PREFIX,
     PLATFORM,
-    any_plugin,
-    kind_of,
-    runs_on,
+    is_platform_compatible,
+    parse_plugin_kind,
+    wildcard_plugin_capability,
 )
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS, Constraint, Operator, is_known_key
 
-Filter = Callable[[Fleet, Group], Bits]
+Filter = Callable[[NodeIndex, SchedulingGroup], Bits]
 
 
-def is_ready(fleet: Fleet, group: Group) -> Bits:
+def filter_ready_nodes(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that are READY and active."""
     return fleet.ready
 
 
-def has_capacity(fleet: Fleet, group: Group) -> Bits:
+def filter_by_capacity(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes on which every reservation fits, using exact amounts."""
     bits = ALL
     for need in group.needs:
-        bits &= fleet.dimension(need.resource).rows_with_at_least(need.amount)
+        bits &= fleet.get_free_resource_index(need.resource).nodes_with_free_amount(need.amount)
     return bits
 
 
-def can_run(fleet: Fleet, group: Group) -> Bits:
+def filter_by_driver_and_plugins(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that have the required task driver and plugins."""
     bits = ALL
     for capability in group.drivers:
-        capable = fleet.postings.equal(CAPABILITY_PREFIX + capability, "")
-        kind = kind_of(capability)
+        capable = fleet.postings.find_nodes_with_value(CAPABILITY_PREFIX + capability, "")
+        kind = parse_plugin_kind(capability)
         if kind is not None:
-            capable |= fleet.postings.equal(CAPABILITY_PREFIX + any_plugin(kind), "")
+            capable |= fleet.postings.find_nodes_with_value(CAPABILITY_PREFIX + wildcard_plugin_capability(kind), "")
         bits &= capable
     return bits
 
 
-def meets_constraints(fleet: Fleet, group: Group) -> Bits:
+def filter_by_constraints(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that meet all placement constraints."""
     bits = ALL
     for constraint in group.constraints:
-        bits &= rows_satisfying(fleet, constraint)
+        bits &= nodes_matching_constraint(fleet, constraint)
     return bits
 
 
-def rows_satisfying(fleet: Fleet, constraint: Constraint) -> Bits:
+def nodes_matching_constraint(fleet: NodeIndex, constraint: Constraint) -> Bits:
     """Return the rows whose node meets one constraint, following the rules in ``kit.model.constraints``."""
     if constraint.key.lower() == "node.ip":
-        inside = fleet.addresses.rows_in(constraint.value)
+        inside = fleet.addresses.find_nodes_in_network(constraint.value)
         if inside is None:
             return 0
         same = inside
     elif is_known_key(constraint.key):
-        same = fleet.postings.equal(lookup_key(constraint.key), constraint.value)
+        same = fleet.postings.find_nodes_with_value(normalize_attribute_key(constraint.key), constraint.value)
     else:
         return 0
     return same if constraint.operator is Operator.EQUAL else fleet.known & ~same
 
 
-def lookup_key(key: str) -> str:
+def normalize_attribute_key(key: str) -> str:
     """Normalize a key for the attribute index. Label names keep their case, and everything else is lowercased."""
     lowered = key.lower()
     for family in (NODE_LABELS, ENGINE_LABELS):
@@ -82,18 +82,18 @@ def lookup_key(key: str) -> str:
     return lowered
 
 
-def has_platform(fleet: Fleet, group: Group) -> Bits:
+def filter_by_platform(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes whose platform is one of the group's platforms."""
     if not group.platforms:
         return ALL
     bits = 0
     for have, posting in fleet.postings.values(PLATFORM).items():
-        if any(runs_on(wanted, have) for wanted in group.platforms):
+        if any(is_platform_compatible(wanted, have) for wanted in group.platforms):
             bits |= posting.bits
     return bits
 
 
-def has_ports_free(fleet: Fleet, group: Group) -> Bits:
+def has_ports_free(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes on which the group's host ports are free."""
     bits = ALL
     for port in group.host_ports:
@@ -101,7 +101,7 @@ def has_ports_free(fleet: Fleet, group: Group) -> Bits:
     return bits
 
 
-def is_below_max(fleet: Fleet, group: Group) -> Bits:
+def is_below_max(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that are below the service's limit on tasks per node."""
     if not group.max_replicas:
         return ALL
@@ -109,35 +109,35 @@ def is_below_max(fleet: Fleet, group: Group) -> Bits:
     return ALL if account is None else ~account.at_least(group.max_replicas)
 
 
-def has_volumes(fleet: Fleet, group: Group) -> Bits:
+def filter_by_cluster_volumes(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes on which all cluster volumes that the task mounts are available."""
     return fleet.storage.rows(group.volumes) if group.volumes else ALL
 
 
-def meets_affinity(fleet: Fleet, group: Group) -> Bits:
+def filter_by_affinity(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that satisfy the group's affinity and anti-affinity rules.
 
     Also excludes nodes with a task whose own anti-affinity rule names this service.
     """
     bits = ALL
     for name in group.affinity:
-        bits &= fleet.occupied_by(name)
+        bits &= fleet.nodes_running_service(name)
     for name in group.anti_affinity:
-        bits &= ~fleet.occupied_by(name)
+        bits &= ~fleet.nodes_running_service(name)
     if group.name in fleet.anti_affinity_claims:
         bits &= ~fleet.anti_affinity_claims.rows(group.name)
     return bits
 
 
 NON_RESOURCE_FILTERS = (
-    is_ready,
-    can_run,
-    meets_constraints,
-    has_platform,
+    filter_ready_nodes,
+    filter_by_driver_and_plugins,
+    filter_by_constraints,
+    filter_by_platform,
     has_ports_free,
     is_below_max,
-    has_volumes,
-    meets_affinity,
+    filter_by_cluster_volumes,
+    filter_by_affinity,
 )
 """All filters except the resource filter."""
 
@@ -146,7 +146,7 @@ PREEMPTIBLE_FILTERS = frozenset({has_ports_free})
 """The filters that a node may pass after lower-priority tasks are preempted."""
 
 
-def eligible_rows(fleet: Fleet, group: Group, skip: Container[Filter] = ()) -> Bits:
+def find_eligible_nodes(fleet: NodeIndex, group: SchedulingGroup, skip: Container[Filter] = ()) -> Bits:
     """Return the rows that pass all filters except the resource filter and those in ``skip``."""
     bits = ALL
     for passes in NON_RESOURCE_FILTERS:
@@ -160,22 +160,22 @@ def eligible_rows(fleet: Fleet, group: Group, skip: Container[Filter] = ()) -> B
     return bits
 
 
-def candidate_rows(fleet: Fleet, group: Group) -> Bits:
+def find_candidate_nodes(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes that pass all filters, with resources checked approximately, by size class.
 
     The result includes every node that fits the task, and possibly some that don't.
     """
-    bits = eligible_rows(fleet, group)
+    bits = find_eligible_nodes(fleet, group)
     for need in group.needs:
-        bits &= fleet.dimension(need.resource).from_class(need.size)
+        bits &= fleet.get_free_resource_index(need.resource).nodes_with_min_size_class(need.size)
     return bits
 
 
-def fits(fleet: Fleet, group: Group, row: int) -> bool:
+def can_node_accept_task(fleet: NodeIndex, group: SchedulingGroup, row: int) -> bool:
     """Return whether a candidate row can still accept a task of the group after other tasks were placed on it."""
-    if any(fleet.dimension(need.resource).free[row] < need.amount for need in group.needs):
+    if any(fleet.get_free_resource_index(need.resource).free[row] < need.amount for need in group.needs):
         return False
-    changing = has_ports_free(fleet, group) & is_below_max(fleet, group) & meets_affinity(fleet, group)
+    changing = has_ports_free(fleet, group) & is_below_max(fleet, group) & filter_by_affinity(fleet, group)
     if group.volumes:
-        changing &= has_volumes(fleet, group)
+        changing &= filter_by_cluster_volumes(fleet, group)
     return bool(changing >> row & 1)

@@ -15,7 +15,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import BLOCK, Bits, bits_of, join_blocks, rows_by, rows_of
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import (
+    BLOCK,
+    Bits,
+    bitset_to_indexes,
+    group_indexes_by_value,
+    indexes_to_bitset,
+    join_block_bitsets,
+)
 
 _EXACT = 8
 """Each amount below this has its own class."""
@@ -29,7 +36,7 @@ def size_class(amount: int) -> int:
     return (shift << 2) + (amount >> shift)
 
 
-def class_minimum(cls: int) -> int:
+def size_class_minimum(cls: int) -> int:
     """Return the smallest amount of a class."""
     if cls < _EXACT:
         return cls
@@ -37,7 +44,7 @@ def class_minimum(cls: int) -> int:
     return (cls - (shift << 2)) << shift
 
 
-class Dimension:
+class FreeResourceIndex:
     """The free amount of one resource, such as memory, on each node. Nodes are identified by row number."""
 
     __slots__ = ("_floor", "at_least", "capacity", "free", "total_free")
@@ -56,12 +63,12 @@ class Dimension:
         for column in (self.free, self.capacity, self._floor):
             column.extend([0] * (size - len(column)))
 
-    def offer(self, row: int, capacity: int) -> None:
+    def set_node_capacity(self, row: int, capacity: int) -> None:
         """Set a row's total capacity. Existing reservations are preserved."""
-        self.set(row, self.free[row] + capacity - self.capacity[row])
+        self.set_free_amount(row, self.free[row] + capacity - self.capacity[row])
         self.capacity[row] = capacity
 
-    def offer_all(self, capacities: list[int]) -> Slices[None]:
+    def set_all_capacities(self, capacities: list[int]) -> Slices[None]:
         """Set the total capacity of every node. Call this only before anything is reserved."""
         classes: list[int] = []
         self.free, self.capacity, self._floor = [], [], []
@@ -70,21 +77,21 @@ class Dimension:
             block = capacities[first : first + BLOCK]
             self.total_free += sum(block)
             class_of = {capacity: size_class(capacity) for capacity in set(block)}
-            floor_of = {capacity: class_minimum(cls) for capacity, cls in class_of.items()}
+            floor_of = {capacity: size_class_minimum(cls) for capacity, cls in class_of.items()}
             classes += [class_of[capacity] for capacity in block]
             self._floor += [floor_of[capacity] for capacity in block]
             self.free += block
             self.capacity += block
-        by_class = yield from rows_by(classes)
+        by_class = yield from group_indexes_by_value(classes)
         yield
         bits = 0
         self.at_least = [0] * (max(by_class, default=0) + 1)
         for cls in range(len(self.at_least) - 1, 0, -1):
             if cls in by_class:
-                bits |= join_blocks(by_class[cls])
+                bits |= join_block_bitsets(by_class[cls])
             self.at_least[cls] = bits
 
-    def set(self, row: int, amount: int) -> None:
+    def set_free_amount(self, row: int, amount: int) -> None:
         before = self.free[row]
         self.free[row] = amount
         self.total_free += amount - before
@@ -93,13 +100,13 @@ class Dimension:
             return
         old, new = size_class(floor), size_class(amount)
         if old != new:
-            self._shift(1 << row, old, new)
-            self._floor[row] = class_minimum(new)
+            self._move_between_size_classes(1 << row, old, new)
+            self._floor[row] = size_class_minimum(new)
 
-    def acquire_from_all(self, rows: Sequence[int], amount: int) -> None:
-        self.acquire_many(rows, [amount] * len(rows))
+    def reserve_same_amount(self, rows: Sequence[int], amount: int) -> None:
+        self.reserve_amounts(rows, [amount] * len(rows))
 
-    def acquire_many(self, rows: Sequence[int], amounts: Sequence[int]) -> None:
+    def reserve_amounts(self, rows: Sequence[int], amounts: Sequence[int]) -> None:
         """Reserve an amount on each of many rows. Rows that change class are moved in bulk."""
         self.total_free -= sum(amounts)
         free, floors = self.free, self._floor
@@ -110,24 +117,24 @@ class Dimension:
             if left < floors[row]:
                 crossing.setdefault((floors[row], size_class(left)), []).append(row)
         for (floor, new), moved in crossing.items():
-            self._shift(bits_of(moved), size_class(floor), new)
-            least = class_minimum(new)
+            self._move_between_size_classes(indexes_to_bitset(moved), size_class(floor), new)
+            least = size_class_minimum(new)
             for row in moved:
                 floors[row] = least
 
-    def from_class(self, cls: int) -> Bits:
+    def nodes_with_min_size_class(self, cls: int) -> Bits:
         """Return the rows whose free amount is of this class or larger."""
         return self.at_least[cls] if cls < len(self.at_least) else 0
 
-    def rows_with_at_least(self, amount: int) -> Bits:
+    def nodes_with_free_amount(self, amount: int) -> Bits:
         """Return the rows on which at least this amount is free."""
         cls = size_class(amount)
-        certain = self.from_class(cls + 1)
-        between = self.from_class(cls) ^ certain
+        certain = self.nodes_with_min_size_class(cls + 1)
+        between = self.nodes_with_min_size_class(cls) ^ certain
         free = self.free
-        return certain | bits_of(row for row in rows_of(between) if free[row] >= amount)
+        return certain | indexes_to_bitset(row for row in bitset_to_indexes(between) if free[row] >= amount)
 
-    def _shift(self, bits: Bits, old: int, new: int) -> None:
+    def _move_between_size_classes(self, bits: Bits, old: int, new: int) -> None:
         at_least = self.at_least
         while len(at_least) <= new:
             at_least.append(0)
@@ -135,11 +142,13 @@ class Dimension:
         for cls in range(low + 1, high + 1):
             at_least[cls] ^= bits
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert that the sets are consistent with the amounts."""
         assert self.total_free == sum(self.free), "the total free amount is inconsistent"
         classes = [size_class(amount) for amount in self.free]
-        assert self._floor == [class_minimum(cls) for cls in classes], "a row's class is inconsistent"
+        assert self._floor == [size_class_minimum(cls) for cls in classes], "a row's class is inconsistent"
         for cls, bits in enumerate(self.at_least[1:], start=1):
-            assert bits == bits_of(row for row, at in enumerate(classes) if at >= cls), f"class {cls} is inconsistent"
+            assert bits == indexes_to_bitset(row for row, at in enumerate(classes) if at >= cls), (
+                f"class {cls} is inconsistent"
+            )
         assert max(classes, default=0) < len(self.at_least), "a row is above all classes"

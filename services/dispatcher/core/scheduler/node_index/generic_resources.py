@@ -1,8 +1,8 @@
 """Tracks named generic resources, such as GPUs: which ones each node has, which are assigned, and which a new task
 gets.
 
-``Dimension`` only counts the free units of a resource, whereas this module tracks the individual units. Each assignment
-is stored in its task. When tasks are loaded, ``claim`` restores exactly those assignments, so a leader change never
+``FreeResourceIndex`` only counts the free units of a resource, whereas this module tracks the individual units. Each assignment
+is stored in its task. When tasks are loaded, ``restore_or_release`` restores exactly those assignments, so a leader change never
 reassigns a device.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 from swarmbus.kit.model.specs import GenericResource
 
 
-class Stock:
+class GenericResourcePool:
     """One kind of generic resource on one node. Assignments are preserved when the node's resources change."""
 
     __slots__ = ("count", "count_held", "names", "names_held")
@@ -26,7 +26,7 @@ class Stock:
         """
         self.count_held = 0
 
-    def offer(self, resource: GenericResource | None) -> None:
+    def set_capacity(self, resource: GenericResource | None) -> None:
         self.names = () if resource is None else resource.names
         self.count = 0 if resource is None else resource.count
 
@@ -37,7 +37,7 @@ class Stock:
         return self.count - self.count_held
 
     @property
-    def idle(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the node has no resources of this kind, and none are assigned."""
         return not (self.names or self.count or self.names_held or self.count_held)
 
@@ -50,7 +50,7 @@ class Stock:
         self.names_held.update(dict.fromkeys(names, 1))
         return GenericResource(kind=kind, count=amount, names=names)
 
-    def claim(self, assigned: GenericResource, sign: int = 1) -> None:
+    def restore_or_release(self, assigned: GenericResource, sign: int = 1) -> None:
         """Restore a task's stored assignment, or release it if ``sign`` is -1."""
         if not assigned.names:
             self.count_held += sign * assigned.count

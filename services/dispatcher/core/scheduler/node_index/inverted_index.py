@@ -14,13 +14,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from types import MappingProxyType
 
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import BLOCK, Bits, bits_of, join_blocks, rows_of
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import (
+    BLOCK,
+    Bits,
+    bitset_to_indexes,
+    indexes_to_bitset,
+    join_block_bitsets,
+)
 
 _SPARSE_MAX = 8
 """Sets with at most this many rows are stored as lists, so that a million hostnames don't need a million bitsets."""
 
 
-class Posting:
+class PostingList:
     """The set of nodes that have one attribute value: a posting list of the inverted index."""
 
     __slots__ = ("_bits", "_rows")
@@ -31,14 +37,14 @@ class Posting:
 
     @property
     def bits(self) -> Bits:
-        return self._bits if self._rows is None else bits_of(self._rows)
+        return self._bits if self._rows is None else indexes_to_bitset(self._rows)
 
-    def fill(self, blocks: Mapping[int, Bits]) -> None:
+    def set_from_blocks(self, blocks: Mapping[int, Bits]) -> None:
         """Set the posting list to these nodes, given as one bitset per block of ``BLOCK`` rows."""
         if len(blocks) > _SPARSE_MAX or sum(bits.bit_count() for bits in blocks.values()) > _SPARSE_MAX:
-            self._bits, self._rows = join_blocks(blocks), None
+            self._bits, self._rows = join_block_bitsets(blocks), None
         else:
-            self._rows = [number * BLOCK + row for number, bits in blocks.items() for row in rows_of(bits)]
+            self._rows = [number * BLOCK + row for number, bits in blocks.items() for row in bitset_to_indexes(bits)]
 
     def add(self, row: int) -> None:
         if self._rows is None:
@@ -46,7 +52,7 @@ class Posting:
         else:
             self._rows.append(row)
             if len(self._rows) > _SPARSE_MAX:
-                self._bits, self._rows = bits_of(self._rows), None
+                self._bits, self._rows = indexes_to_bitset(self._rows), None
 
     def discard(self, row: int) -> None:
         if self._rows is None:
@@ -58,34 +64,34 @@ class Posting:
         return bool(self._bits or self._rows)
 
 
-_NO_POSTINGS: Mapping[str, Posting] = MappingProxyType({})
+_NO_POSTINGS: Mapping[str, PostingList] = MappingProxyType({})
 
 
-class Postings:
+class NodeAttributeIndex:
     """Maps each attribute key and value to the set of nodes that have it."""
 
     __slots__ = ("_by_value", "_spellings", "names")
 
-    def __init__(self, names: Mapping[str, Names]) -> None:
+    def __init__(self, names: Mapping[str, NodeNameIndex]) -> None:
         self.names = names
         """Indexes for keys whose values are nearly unique per node."""
-        self._by_value: dict[str, dict[str, Posting]] = {}
+        self._by_value: dict[str, dict[str, PostingList]] = {}
         self._spellings: dict[tuple[str, str], tuple[str, ...]] = {}
         """The original spellings of each lowercased value."""
 
     def add(self, key: str, value: str, row: int) -> None:
         """Add a row's value. The row must not already have a value for the key."""
-        self._posting(key, value).add(row)
+        self._get_or_create_posting_list(key, value).add(row)
 
-    def add_all(self, key: str, value: str, blocks: Mapping[int, Bits]) -> None:
+    def set_nodes_for_value(self, key: str, value: str, blocks: Mapping[int, Bits]) -> None:
         """Set all the nodes that have a value, given as one bitset per block of ``BLOCK`` rows."""
-        self._posting(key, value).fill(blocks)
+        self._get_or_create_posting_list(key, value).set_from_blocks(blocks)
 
-    def _posting(self, key: str, value: str) -> Posting:
+    def _get_or_create_posting_list(self, key: str, value: str) -> PostingList:
         values = self._by_value.setdefault(key, {})
         posting = values.get(value)
         if posting is None:
-            posting = values[value] = Posting()
+            posting = values[value] = PostingList()
             folded = (key, value.lower())
             self._spellings[folded] = (*self._spellings.get(folded, ()), value)
         return posting
@@ -106,16 +112,16 @@ class Postings:
         else:
             del self._spellings[folded]
 
-    def equal(self, key: str, value: str) -> Bits:
+    def find_nodes_with_value(self, key: str, value: str) -> Bits:
         """Return the rows that have this value, ignoring case."""
         if key in self.names:
-            return self.names[key].equal(value)
+            return self.names[key].find_nodes_by_name(value)
         bits = 0
         for spelling in self._spellings.get((key, value.lower()), ()):
             bits |= self._by_value[key][spelling].bits
         return bits
 
-    def values(self, key: str) -> Mapping[str, Posting]:
+    def values(self, key: str) -> Mapping[str, PostingList]:
         """Return all values under a key, each with its rows."""
         return self._by_value.get(key, _NO_POSTINGS)
 
@@ -126,7 +132,7 @@ class Postings:
                 yield key, value, posting.bits
 
 
-class UnindexedRows:
+class UnindexedNodes:
     """The nodes whose name or address isn't indexed yet. The values are read from the nodes on the first query."""
 
     __slots__ = ("_read", "rows")
@@ -135,7 +141,7 @@ class UnindexedRows:
         self.rows: Bits = 0
         self._read = read
 
-    def drop(self, row: int) -> bool:
+    def remove_if_unindexed(self, row: int) -> bool:
         """Remove a row. Return False if it has already been indexed."""
         if not self.rows >> row & 1:
             return False
@@ -145,10 +151,10 @@ class UnindexedRows:
     def pop_all(self) -> Iterator[tuple[int, str]]:
         """Yield each row with its value, and clear the set."""
         rows, self.rows = self.rows, 0
-        return ((row, self._read(row)) for row in rows_of(rows))
+        return ((row, self._read(row)) for row in bitset_to_indexes(rows))
 
 
-class Names:
+class NodeNameIndex:
     """Maps a nearly unique value, such as a hostname, to nodes.
 
     Values are indexed when a constraint first queries one.
@@ -159,26 +165,26 @@ class Names:
     def __init__(self, read: Callable[[int], str]) -> None:
         """``read`` returns the name of a row's node."""
         self._rows: dict[str, list[int]] = {}
-        self.unindexed = UnindexedRows(read)
+        self.unindexed = UnindexedNodes(read)
 
     def add(self, row: int) -> None:
         self.unindexed.rows |= 1 << row
 
     def discard(self, row: int, name: str) -> None:
-        if not self.unindexed.drop(row):
+        if not self.unindexed.remove_if_unindexed(row):
             rows = self._rows[name.lower()]
             rows.remove(row)
             if not rows:
                 del self._rows[name.lower()]
 
-    def equal(self, name: str) -> Bits:
+    def find_nodes_by_name(self, name: str) -> Bits:
         """Return the rows with this name, ignoring case."""
         for row, unindexed in self.unindexed.pop_all():
             self._rows.setdefault(unindexed.lower(), []).append(row)
-        return bits_of(self._rows.get(name.lower(), ()))
+        return indexes_to_bitset(self._rows.get(name.lower(), ()))
 
 
-class Addresses:
+class NodeAddressIndex:
     """Maps IP addresses to nodes. Addresses are indexed when a constraint first queries one."""
 
     __slots__ = ("_cache", "_sorted", "unindexed")
@@ -187,7 +193,7 @@ class Addresses:
         """``read`` returns the address of a row's node."""
         self._sorted: list[tuple[int, int, int]] = []
         """Sorted tuples of IP version, numeric address, and the node's row."""
-        self.unindexed = UnindexedRows(read)
+        self.unindexed = UnindexedNodes(read)
         self._cache: dict[str, Bits] = {}
         """Query results, cached until an address changes."""
 
@@ -198,25 +204,25 @@ class Addresses:
 
     def discard(self, address: str, row: int) -> None:
         self._cache.clear()
-        if self.unindexed.drop(row):
+        if self.unindexed.remove_if_unindexed(row):
             return
         entry = _entry(address, row)
         if entry is not None:
             del self._sorted[bisect_left(self._sorted, entry)]
 
-    def rows_in(self, text: str) -> Bits | None:
+    def find_nodes_in_network(self, text: str) -> Bits | None:
         """Return the rows whose address equals this address or is in this network, or None if ``text`` is neither."""
         known = self._cache.get(text)
         if known is not None:
             return known
-        network = _network(text)
+        network = _try_parse_network(text)
         if network is None:
             return None
         self._read()
         first = (network.version, int(network.network_address), -1)
         last = (network.version, int(network.broadcast_address) + 1, -1)
         found = self._sorted[bisect_left(self._sorted, first) : bisect_left(self._sorted, last)]
-        self._cache[text] = bits = bits_of(row for _, _, row in found)
+        self._cache[text] = bits = indexes_to_bitset(row for _, _, row in found)
         return bits
 
     def _read(self) -> None:
@@ -235,7 +241,7 @@ def _entry(address: str, row: int) -> tuple[int, int, int] | None:
     return parsed.version, int(parsed), row
 
 
-def _network(text: str) -> IPv4Network | IPv6Network | None:
+def _try_parse_network(text: str) -> IPv4Network | IPv6Network | None:
     try:
         return ip_network(text, strict=False)
     except ValueError:

@@ -9,7 +9,7 @@ from operator import attrgetter
 
 import msgspec
 
-from swarmbus.kit.model.networking.engine_names import engine_architecture
+from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import EngineDescription, Node
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS
@@ -40,7 +40,7 @@ _attribute_fields = attrgetter(
 Attribute = tuple[str, str]
 
 
-def attributes_of(node: Node) -> Iterator[Attribute]:
+def iter_node_attributes(node: Node) -> Iterator[Attribute]:
     """Yield a node's attributes, except its names and address. Each key appears once."""
     description = node.description
     yield "node.role", node.role.value
@@ -51,8 +51,8 @@ def attributes_of(node: Node) -> Iterator[Attribute]:
     for name, value in description.engine.labels.items():
         yield ENGINE_LABELS + name, value
     if description.platform != _NO_PLATFORM:
-        yield PLATFORM, platform_value(description.platform)
-    for capability in set(_capabilities(node)):
+        yield PLATFORM, format_platform(description.platform)
+    for capability in set(_iter_node_capabilities(node)):
         yield CAPABILITY_PREFIX + capability, ""
     for driver in description.volume_drivers:
         yield VOLUMES + driver.name, str(driver.volumes_max)
@@ -62,7 +62,7 @@ def attributes_of(node: Node) -> Iterator[Attribute]:
             yield f"{TOPOLOGY_PREFIX}{driver.name}/{segment}", location
 
 
-def name_of(node: Node, key: str) -> str:
+def get_node_identifier(node: Node, key: str) -> str:
     """Return a node's ``node.id``, ``node.hostname``, or ``node.ip``."""
     if key == "node.ip":
         return node.status.addr
@@ -74,52 +74,52 @@ def attribute_fingerprint(node: Node) -> bytes:
     return _encode(_attribute_fields(node))
 
 
-def _capabilities(node: Node) -> Iterator[str]:
+def _iter_node_capabilities(node: Node) -> Iterator[str]:
     """Yield a node's drivers and plugins. An engine that reports no plugins is assumed to have the required ones."""
     for driver in node.description.drivers:
-        yield driver_capability(driver)
+        yield driver_capability_name(driver)
     engine = node.description.engine
     kinds = {plugin.partition("/")[0] for plugin in engine.plugins}
     if engine == _NO_ENGINE:
-        yield from (any_plugin(kind) for kind in ("Volume", "Network", "Log"))
+        yield from (wildcard_plugin_capability(kind) for kind in ("Volume", "Network", "Log"))
     else:
-        yield from (any_plugin(kind) for kind in ("Network", "Log") if kind not in kinds)
+        yield from (wildcard_plugin_capability(kind) for kind in ("Network", "Log") if kind not in kinds)
     for plugin in engine.plugins:
-        yield plugin_capability(*_split_plugin(plugin))
+        yield plugin_capability_name(*_split_plugin_reference(plugin))
 
 
-def _split_plugin(plugin: str) -> tuple[str, str]:
+def _split_plugin_reference(plugin: str) -> tuple[str, str]:
     kind, _, name = plugin.partition("/")
     return kind, name.removesuffix(":latest")
 
 
-def driver_capability(driver: str) -> str:
+def driver_capability_name(driver: str) -> str:
     """Return the capability name for a task driver."""
     return f"/driver/{driver}"
 
 
-def plugin_capability(kind: str, name: str) -> str:
+def plugin_capability_name(kind: str, name: str) -> str:
     """Return the capability name for a plugin."""
     return f"/plugin/{kind}/{name.removesuffix(':latest')}"
 
 
-def any_plugin(kind: str) -> str:
+def wildcard_plugin_capability(kind: str) -> str:
     """Return the capability name that matches any plugin of this kind."""
     return f"/any/{kind}"
 
 
-def kind_of(capability: str) -> str | None:
+def parse_plugin_kind(capability: str) -> str | None:
     """Return the plugin kind in a capability name, or None for a driver capability."""
     _, family, rest = capability.split("/", 2)
     return rest.partition("/")[0] if family == "plugin" else None
 
 
-def platform_value(platform: Platform) -> str:
-    return f"{engine_architecture(platform.architecture)}/{platform.os.lower()}"
+def format_platform(platform: Platform) -> str:
+    return f"{to_engine_architecture(platform.architecture)}/{platform.os.lower()}"
 
 
-def runs_on(wanted: Platform, have: str) -> bool:
+def is_platform_compatible(wanted: Platform, have: str) -> bool:
     """Return whether a task built for ``wanted`` runs on a platform, given as text. Empty fields match anything."""
     arch, _, system = have.partition("/")
-    same_arch = not wanted.architecture or engine_architecture(wanted.architecture) == arch
+    same_arch = not wanted.architecture or to_engine_architecture(wanted.architecture) == arch
     return same_arch and (not wanted.os or wanted.os.lower() == system)

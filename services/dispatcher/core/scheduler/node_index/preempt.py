@@ -18,29 +18,29 @@ from heapq import nsmallest
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits, rows_of
-from swarmbus.dispatcher.core.scheduler.node_index.filters import PREEMPTIBLE_FILTERS, eligible_rows
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.priority_usage import PriorityUsage
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group, ResourceKey
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits, bitset_to_indexes
+from swarmbus.dispatcher.core.scheduler.node_index.filters import PREEMPTIBLE_FILTERS, find_eligible_nodes
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.priority_usage import ResourceUsageByPriority
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import ResourceKey, SchedulingGroup
 from swarmbus.kit.model.ids import TaskId
 
 _CANDIDATE_ROWS_MIN = 32
 _CANDIDATE_ROWS_PER_TASK = 4
 
 
-class Tenant(Struct, frozen=True):
+class PreemptionCandidate(Struct, frozen=True):
     """A task on a node that is a candidate for preemption."""
 
     task: TaskId
-    group: Group
+    group: SchedulingGroup
 
 
 class Eviction(Struct, frozen=True):
     """The tasks to stop so that one higher-priority task fits on a node."""
 
     row: int
-    victims: tuple[Tenant, ...]
+    victims: tuple[PreemptionCandidate, ...]
 
     @property
     def cost(self) -> tuple[int, int, int]:
@@ -48,12 +48,18 @@ class Eviction(Struct, frozen=True):
         return max((each.group.priority for each in self.victims), default=0), len(self.victims), self.row
 
 
-Tenants = Callable[[int], Iterable[Tenant]]
+Tenants = Callable[[int], Iterable[PreemptionCandidate]]
 """A function that takes a node's row and returns the tasks on that node that can be preempted."""
 
 
-def evictions(
-    fleet: Fleet, usage: PriorityUsage, group: Group, wanted: int, tenants: Tenants, budget: int, within: Bits = ALL
+def select_evictions(
+    fleet: NodeIndex,
+    usage: ResourceUsageByPriority,
+    group: SchedulingGroup,
+    wanted: int,
+    tenants: Tenants,
+    budget: int,
+    within: Bits = ALL,
 ) -> Slices[list[Eviction]]:
     """Return up to ``wanted`` evictions, each on a different node in ``within``, that stop at most ``budget`` tasks in
     total.
@@ -62,15 +68,15 @@ def evictions(
     if not lower or not (group.needs or group.host_ports) or wanted <= 0:
         return []
     ranked: list[tuple[tuple[int, float], int]] = []
-    for row in rows_of(eligible_rows(fleet, group, PREEMPTIBLE_FILTERS) & within):
+    for row in bitset_to_indexes(find_eligible_nodes(fleet, group, PREEMPTIBLE_FILTERS) & within):
         yield
-        rank = _rank(fleet, usage, group, row, lower)
+        rank = _estimate_preemption_cost(fleet, usage, group, row, lower)
         if rank is not None:
             ranked.append((rank, row))
     found: list[Eviction] = []
     for _, row in nsmallest(max(_CANDIDATE_ROWS_MIN, _CANDIDATE_ROWS_PER_TASK * wanted), ranked):
         yield
-        eviction = eviction_on(fleet, group, row, tenants(row))
+        eviction = plan_eviction_on_node(fleet, group, row, tenants(row))
         if eviction is not None:
             found.append(eviction)
     chosen: list[Eviction] = []
@@ -81,16 +87,18 @@ def evictions(
     return chosen
 
 
-def _rank(fleet: Fleet, usage: PriorityUsage, group: Group, row: int, lower: Sequence[int]) -> tuple[int, float] | None:
+def _estimate_preemption_cost(
+    fleet: NodeIndex, usage: ResourceUsageByPriority, group: SchedulingGroup, row: int, lower: Sequence[int]
+) -> tuple[int, float] | None:
     """Return the minimum cost of preempting tasks on a node, or None if stopping all lower-priority tasks isn't enough."""
-    missing = _shortfall(fleet, group, row)
+    missing = _compute_resource_shortfall(fleet, group, row)
     share = sum(
-        1.0 if isinstance(resource, tuple) else amount / (fleet.dimension(resource).capacity[row] or 1)
+        1.0 if isinstance(resource, tuple) else amount / (fleet.get_free_resource_index(resource).capacity[row] or 1)
         for resource, amount in missing.items()
     )
     for priority in lower:
         for resource in list(missing):
-            missing[resource] -= usage.used(priority, resource, row)
+            missing[resource] -= usage.get_used_amount(priority, resource, row)
             if missing[resource] <= 0:
                 del missing[resource]
         if not missing:
@@ -98,49 +106,53 @@ def _rank(fleet: Fleet, usage: PriorityUsage, group: Group, row: int, lower: Seq
     return None
 
 
-def eviction_on(fleet: Fleet, group: Group, row: int, tenants: Iterable[Tenant]) -> Eviction | None:
+def plan_eviction_on_node(
+    fleet: NodeIndex, group: SchedulingGroup, row: int, tenants: Iterable[PreemptionCandidate]
+) -> Eviction | None:
     """Return the tasks to stop on one row, or None if preemption can't free enough."""
-    missing = _shortfall(fleet, group, row)
+    missing = _compute_resource_shortfall(fleet, group, row)
     wanted = dict(missing)
-    victims: list[Tenant] = []
+    victims: list[PreemptionCandidate] = []
     lower = [tenant for tenant in tenants if tenant.group.priority < group.priority]
     lower.sort(key=lambda tenant: (tenant.group.priority, -_share(tenant.group, wanted), tenant.task))
     for tenant in lower:
         if all(amount <= 0 for amount in missing.values()):
             break
-        if any(amount > 0 and tenant.group.amount(resource) for resource, amount in missing.items()):
+        if any(amount > 0 and tenant.group.required_amount(resource) for resource, amount in missing.items()):
             victims.append(tenant)
-            _add(missing, tenant.group, -1)
+            _adjust_shortfall(missing, tenant.group, -1)
     if any(amount > 0 for amount in missing.values()):
         return None
-    return Eviction(row, tuple(_without_superfluous(victims, missing)))
+    return Eviction(row, tuple(_drop_unneeded_victims(victims, missing)))
 
 
-def _without_superfluous(victims: list[Tenant], missing: dict[ResourceKey, int]) -> list[Tenant]:
+def _drop_unneeded_victims(
+    victims: list[PreemptionCandidate], missing: dict[ResourceKey, int]
+) -> list[PreemptionCandidate]:
     """Drop victims that turn out to be unnecessary, highest priority first."""
     for tenant in sorted(victims, key=lambda tenant: (-tenant.group.priority, tenant.task)):
-        if all(amount + tenant.group.amount(resource) <= 0 for resource, amount in missing.items()):
+        if all(amount + tenant.group.required_amount(resource) <= 0 for resource, amount in missing.items()):
             victims.remove(tenant)
-            _add(missing, tenant.group, 1)
+            _adjust_shortfall(missing, tenant.group, 1)
     return victims
 
 
-def _shortfall(fleet: Fleet, group: Group, row: int) -> dict[ResourceKey, int]:
+def _compute_resource_shortfall(fleet: NodeIndex, group: SchedulingGroup, row: int) -> dict[ResourceKey, int]:
     """Return the amount of each resource that a node lacks for a task.
 
     For each host port that the task needs, the amount is the number of tasks that hold the port.
     """
     lacking: dict[ResourceKey, int] = {port: fleet.ports.count(port, row) for port in group.host_ports}
     for need in group.needs:
-        lacking[need.resource] = need.amount - fleet.dimension(need.resource).free[row]
+        lacking[need.resource] = need.amount - fleet.get_free_resource_index(need.resource).free[row]
     return {resource: amount for resource, amount in lacking.items() if amount > 0}
 
 
-def _add(missing: dict[ResourceKey, int], group: Group, sign: int) -> None:
+def _adjust_shortfall(missing: dict[ResourceKey, int], group: SchedulingGroup, sign: int) -> None:
     for resource in missing:
-        missing[resource] += sign * group.amount(resource)
+        missing[resource] += sign * group.required_amount(resource)
 
 
-def _share(group: Group, wanted: dict[ResourceKey, int]) -> float:
+def _share(group: SchedulingGroup, wanted: dict[ResourceKey, int]) -> float:
     """Return the fraction of the shortfall that stopping a task would free, summed over resources."""
-    return sum(min(group.amount(resource) / amount, 1.0) for resource, amount in wanted.items())
+    return sum(min(group.required_amount(resource) / amount, 1.0) for resource, amount in wanted.items())

@@ -17,45 +17,45 @@ from itertools import chain, groupby, islice
 from operator import itemgetter
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, rows_of
-from swarmbus.dispatcher.core.scheduler.node_index.filters import candidate_rows
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group, GroupKey
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bitset_to_indexes
+from swarmbus.dispatcher.core.scheduler.node_index.filters import find_candidate_nodes
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
 
 GroupClass = tuple[object, ...]
 
 
-class Queue:
+class SchedulingQueue:
     """The task groups that are ready to be scheduled, and those that are blocked because they fit on no node."""
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: NodeIndex) -> None:
         self._fleet = fleet
-        self._ready: dict[GroupKey, Group] = {}
-        self._by_priority: dict[int, dict[GroupKey, Group]] = {}
-        self._blocked: dict[GroupClass, dict[GroupKey, Group]] = {}
+        self._ready: dict[GroupKey, SchedulingGroup] = {}
+        self._by_priority: dict[int, dict[GroupKey, SchedulingGroup]] = {}
+        self._blocked: dict[GroupClass, dict[GroupKey, SchedulingGroup]] = {}
         self._class_of: dict[GroupKey, GroupClass] = {}
 
     @property
-    def has_ready(self) -> bool:
+    def has_ready_groups(self) -> bool:
         """Whether any group is ready to try."""
         return bool(self._ready)
 
     @property
-    def has_blocked(self) -> bool:
+    def has_blocked_groups(self) -> bool:
         return bool(self._blocked)
 
-    def ready(self, group: Group) -> None:
+    def ready(self, group: SchedulingGroup) -> None:
         self._unblock(group.key)
         self._ready[group.key] = self._by_priority.setdefault(group.priority, {})[group.key] = group
 
     def is_ready(self, key: GroupKey) -> bool:
         return key in self._ready
 
-    def block(self, group: Group) -> None:
+    def mark_blocked(self, group: SchedulingGroup) -> None:
         """Block a group until a node changes so that one of the group's tasks fits on it."""
         self.remove(group.key)
         self._fleet.affinity_targets.update(group.affinity)
-        cls = class_of(self._fleet, group)
+        cls = compute_equivalence_key(self._fleet, group)
         self._blocked.setdefault(cls, {})[group.key] = group
         self._class_of[group.key] = cls
 
@@ -69,26 +69,26 @@ class Queue:
                 del self._by_priority[group.priority]
         self._unblock(key)
 
-    def is_blocked(self, group: Group) -> bool:
+    def is_blocked(self, group: SchedulingGroup) -> bool:
         """Return whether any group with the same requirements is blocked."""
-        return class_of(self._fleet, group) in self._blocked
+        return compute_equivalence_key(self._fleet, group) in self._blocked
 
-    def blocked(self) -> Iterator[list[Group]]:
+    def iter_blocked_groups(self) -> Iterator[list[SchedulingGroup]]:
         """Yield the blocked groups, in lists of groups that have the same requirements."""
         for groups in list(self._blocked.values()):
             yield list(groups.values())
 
-    def wake(self, improved: Bits) -> Slices[None]:
+    def unblock_fitting_groups(self, improved: Bits) -> Slices[None]:
         """Unblock the groups that fit on one of the ``improved`` nodes."""
         if not improved:
             return
         for groups in list(self._blocked.values()):
             yield
-            if fits_any_row(self._fleet, next(iter(groups.values())), improved):
+            if fits_any_node(self._fleet, next(iter(groups.values())), improved):
                 for group in list(groups.values()):
                     self.ready(group)
 
-    def by_priority(self, limit: int, always: Iterable[GroupKey]) -> Slices[list[list[Group]]]:
+    def list_ready_by_priority(self, limit: int, always: Iterable[GroupKey]) -> Slices[list[list[SchedulingGroup]]]:
         """Return the ready groups in one list per priority, highest priority first.
 
         Within a list, groups with fewer candidate nodes come first. Only the first ``limit`` groups are considered,
@@ -99,21 +99,21 @@ class Queue:
         ordered = list((chosen | {key: self._ready[key] for key in always if key in self._ready}).values())
         if len(ordered) > 1:
             candidate_counts: dict[GroupClass, int] = {}
-            ranked: list[tuple[int, int, Group]] = []
+            ranked: list[tuple[int, int, SchedulingGroup]] = []
             for group in ordered:
                 yield
-                ranked.append((-group.priority, self._candidate_count(group, candidate_counts), group))
+                ranked.append((-group.priority, self._count_candidate_nodes(group, candidate_counts), group))
             ordered = [group for _, _, group in sorted(ranked, key=itemgetter(0, 1))]
         return [list(band) for _, band in groupby(ordered, key=lambda group: group.priority)]
 
-    def _candidate_count(self, group: Group, known: dict[GroupClass, int]) -> int:
+    def _count_candidate_nodes(self, group: SchedulingGroup, known: dict[GroupClass, int]) -> int:
         """Return the number of candidate nodes for a group.
 
         ``known`` caches it for groups with the same requirements.
         """
-        cls = class_of(self._fleet, group)
+        cls = compute_equivalence_key(self._fleet, group)
         if cls not in known:
-            known[cls] = candidate_rows(self._fleet, group).bit_count()
+            known[cls] = find_candidate_nodes(self._fleet, group).bit_count()
         return known[cls]
 
     def _unblock(self, key: GroupKey) -> None:
@@ -124,27 +124,27 @@ class Queue:
                 del self._blocked[cls]
 
 
-def class_of(fleet: Fleet, group: Group) -> GroupClass:
+def compute_equivalence_key(fleet: NodeIndex, group: SchedulingGroup) -> GroupClass:
     """Return a key that is equal for groups that currently fit on the same rows."""
     return (*group.signature, group.name) if group.name in fleet.anti_affinity_claims else group.signature
 
 
-def fits_any_row(fleet: Fleet, group: Group, rows: Bits) -> bool:
+def fits_any_node(fleet: NodeIndex, group: SchedulingGroup, rows: Bits) -> bool:
     """Return whether a group fits on any of these rows."""
-    rows &= candidate_rows(fleet, group)
+    rows &= find_candidate_nodes(fleet, group)
     certain = rows
     for need in group.needs:
-        certain &= fleet.dimension(need.resource).from_class(need.size + 1)
+        certain &= fleet.get_free_resource_index(need.resource).nodes_with_min_size_class(need.size + 1)
     if certain or not rows:
         return bool(certain)
-    needs = [(fleet.dimension(need.resource).free, need.amount) for need in group.needs]
-    return any(all(free[row] >= amount for free, amount in needs) for row in rows_of(rows))
+    needs = [(fleet.get_free_resource_index(need.resource).free, need.amount) for need in group.needs]
+    return any(all(free[row] >= amount for free, amount in needs) for row in bitset_to_indexes(rows))
 
 
-def is_scarce(fleet: Fleet, wanted: Iterable[tuple[Group, int]]) -> bool:
+def is_scarce(fleet: NodeIndex, wanted: Iterable[tuple[SchedulingGroup, int]]) -> bool:
     """Return whether the groups' total demand exceeds the total free capacity. This estimate ignores fragmentation."""
     sums: dict[str, int] = {}
     for group, tasks in wanted:
         for need in group.needs:
             sums[need.resource] = sums.get(need.resource, 0) + need.amount * tasks
-    return any(amount > fleet.dimension(resource).total_free for resource, amount in sums.items())
+    return any(amount > fleet.get_free_resource_index(resource).total_free for resource, amount in sums.items())

@@ -14,78 +14,82 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.placement_preferences import branches_of
-from swarmbus.dispatcher.core.scheduler.node_index.planner import Plan, plan, undo
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.placement_preferences import get_preference_task_counts
+from swarmbus.dispatcher.core.scheduler.node_index.planner import PlacementPlan, plan_placement, undo_placement
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 
 
-class Move(Struct, frozen=True):
+class RebalanceMove(Struct, frozen=True):
     """A move of one of a group's tasks to a better node. ``source`` and ``target`` are rows of the node index."""
 
-    group: Group
+    group: SchedulingGroup
     source: int
     target: int
 
 
-def rebalance(fleet: Fleet, groups: Sequence[Group], budget: int, now: float) -> list[Move]:
+def rebalance(fleet: NodeIndex, groups: Sequence[SchedulingGroup], budget: int, now: float) -> list[RebalanceMove]:
     """Return up to ``budget`` moves for these groups.
 
-    The node index counts them as applied until ``revert`` is called.
+    The node index counts them as applied until ``revert_moves`` is called.
     """
-    found: list[Move] = []
+    found: list[RebalanceMove] = []
     improving = True
     while improving:
         improving = False
         for group in groups:
             if len(found) == budget:
                 return found
-            move = _best_move(fleet, group, now)
+            move = _find_best_move(fleet, group, now)
             if move is not None:
                 found.append(move)
                 improving = True
     return found
 
 
-def revert(fleet: Fleet, moves: Sequence[Move]) -> None:
+def revert_moves(fleet: NodeIndex, moves: Sequence[RebalanceMove]) -> None:
     for move in reversed(moves):
-        undo(fleet, Plan(move.group, {move.target: 1}, 0))
+        undo_placement(fleet, PlacementPlan(move.group, {move.target: 1}, 0))
         fleet.count(move.group, move.source)
 
 
-def _best_move(fleet: Fleet, group: Group, now: float) -> Move | None:
+def _find_best_move(fleet: NodeIndex, group: SchedulingGroup, now: float) -> RebalanceMove | None:
     """Return the best move for one of a service's tasks, or None if no move is an improvement."""
     account = fleet.accounts.get(group.service)
     if account is None:
         return None
-    source = max(account.tasks, key=lambda row: (_weights(fleet, group, row), row))
-    before = _weights(fleet, group, source)
+    source = max(account.tasks, key=lambda row: (_task_counts_for_ranking(fleet, group, row), row))
+    before = _task_counts_for_ranking(fleet, group, source)
     fleet.count(group, source, -1)
-    planned = plan(fleet, group, 1, now, within=~(1 << source))
+    planned = plan_placement(fleet, group, 1, now, within=~(1 << source))
     for target in planned.rows:
-        if _is_better(_weights(fleet, group, target), before, _common_depth(fleet, group, source, target)):
-            return Move(group, source, target)
-    undo(fleet, planned)
+        if _move_improves_balance(
+            _task_counts_for_ranking(fleet, group, target),
+            before,
+            _count_shared_preference_labels(fleet, group, source, target),
+        ):
+            return RebalanceMove(group, source, target)
+    undo_placement(fleet, planned)
     fleet.count(group, source)
     return None
 
 
-def _weights(fleet: Fleet, group: Group, row: int) -> tuple[int, ...]:
+def _task_counts_for_ranking(fleet: NodeIndex, group: SchedulingGroup, row: int) -> tuple[int, ...]:
     """Return the task counts by which a node is compared with others, most significant first.
 
     These are the service's tasks in each placement preference branch (such as a zone) that contains the node, the
     service's tasks on the node, and all tasks on the node.
     """
-    account = fleet.account_of(group)
+    account = fleet.get_service_task_counts(group)
     own = (account.tasks.get(row, 0), fleet.totals.at[row])
     if not group.preferences:
         return own
-    branches = branches_of(fleet, group)
+    branches = get_preference_task_counts(fleet, group)
     path = fleet.labels(row, group.preferences)
     return (*(branches.tasks.get(path[:depth], 0) for depth in range(1, len(path) + 1)), *own)
 
 
-def _common_depth(fleet: Fleet, group: Group, source: int, target: int) -> int:
+def _count_shared_preference_labels(fleet: NodeIndex, group: SchedulingGroup, source: int, target: int) -> int:
     """Return the number of leading placement preference labels for which two nodes have the same value."""
     pairs = zip(fleet.labels(source, group.preferences), fleet.labels(target, group.preferences), strict=True)
     common = 0
@@ -96,7 +100,7 @@ def _common_depth(fleet: Fleet, group: Group, source: int, target: int) -> int:
     return common
 
 
-def _is_better(after: tuple[int, ...], before: tuple[int, ...], common: int) -> bool:
+def _move_improves_balance(after: tuple[int, ...], before: tuple[int, ...], common: int) -> bool:
     """Return whether the target's task counts after a move are lower than the source's counts before it.
 
     The first ``common`` counts are skipped, because they belong to preference branches that contain both nodes.

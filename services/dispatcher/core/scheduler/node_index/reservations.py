@@ -1,7 +1,7 @@
 """Tracks the resources that each task reserves on its node.
 
-The scheduler reports each task's stored state through ``hold`` and ``release``, which are idempotent. It calls
-``place`` to choose nodes for new tasks.
+The scheduler reports each task's stored state through ``reserve_for_task`` and ``release``, which are idempotent. It calls
+``place_tasks`` to choose nodes for new tasks.
 
 Invariants:
 
@@ -18,11 +18,11 @@ from typing import TypeVar
 import msgspec
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
-from swarmbus.dispatcher.core.scheduler.node_index.filters import candidate_rows, fits
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.planner import plan
+from swarmbus.dispatcher.core.scheduler.node_index.filters import can_node_accept_task, find_candidate_nodes
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.planner import plan_placement
 from swarmbus.dispatcher.core.scheduler.node_index.sharded_table import ShardedTable
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import GENERIC, Group
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import GENERIC, SchedulingGroup
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.storage.volumes import VolumeUse
@@ -42,54 +42,56 @@ class Placement(msgspec.Struct, frozen=True, gc=False):
 class Reservation(msgspec.Struct, frozen=True, gc=False):
     """The resources that one task reserves."""
 
-    group: Group
+    group: SchedulingGroup
     row: int
     assigned: AssignedResources = ()
     counted: bool = True
     volumes: tuple[VolumeUse, ...] = ()
 
 
-class Reservations:
+class ResourceReservations:
     """The reservations of all tasks."""
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: NodeIndex) -> None:
         self.fleet = fleet
         self.entries: ShardedTable[TaskId, Reservation] = ShardedTable()
-        self._shared_entries: tuple[Group | None, dict[int, Reservation]] = (None, {})
+        self._shared_entries: tuple[SchedulingGroup | None, dict[int, Reservation]] = (None, {})
         """A cache of ``Reservation`` objects by row, for the most recently used group.
 
         Tasks that have no generic resources or volumes of their own share these objects.
         """
 
-    def hold(self, task: TaskId, group: Group, placement: Placement, *, counted: bool = True) -> None:
+    def reserve_for_task(
+        self, task: TaskId, group: SchedulingGroup, placement: Placement, *, counted: bool = True
+    ) -> None:
         """Reserve a task's resources. A stopping task keeps them until it exits, but isn't counted as active."""
         entry = self.entries.get(task)
-        if entry is not None and entry.group is group and self._is_at(entry, placement):
+        if entry is not None and entry.group is group and self._matches_placement(entry, placement):
             if entry.counted != counted:
                 self.fleet.count(group, entry.row, 1 if counted else -1)
                 self.entries.put(task, Reservation(group, entry.row, entry.assigned, counted, entry.volumes))
             return
         if entry is not None:
             self.release(task)
-        row = self.fleet.row_for(placement.node)
-        self.fleet.occupy(group, row)
+        row = self.fleet.get_or_assign_position(placement.node)
+        self.fleet.reserve_task_resources(group, row)
         if counted:
             self.fleet.count(group, row)
         for resource in placement.generic:
-            self.fleet.stock(row, resource.kind).claim(resource)
-            self.fleet.sync_stock(row, resource.kind)
+            self.fleet.get_generic_resource_pool(row, resource.kind).restore_or_release(resource)
+            self.fleet.sync_generic_resource(row, resource.kind)
         if placement.volumes:
-            self.fleet.storage.claim(placement.volumes, group.volumes, row)
+            self.fleet.storage.record_volume_use(placement.volumes, group.volumes, row)
         self.entries.put(task, Reservation(group, row, placement.generic, counted, placement.volumes))
 
-    def hold_all(self, group: Group, tasks: Mapping[NodeId, Sequence[TaskId]]) -> None:
+    def reserve_for_tasks(self, group: SchedulingGroup, tasks: Mapping[NodeId, Sequence[TaskId]]) -> None:
         """Reserve resources for many tasks of a group, given by node.
 
         The tasks must have no generic resources or volumes assigned, and no reservations yet.
         """
-        rows = [self.fleet.row_for(node) for node in tasks]
-        self.fleet.place_many(group, rows, [len(ids) for ids in tasks.values()])
-        for entry, ids in zip(self._entries_on(group, rows), tasks.values(), strict=True):
+        rows = [self.fleet.get_or_assign_position(node) for node in tasks]
+        self.fleet.place_tasks_on_nodes(group, rows, [len(ids) for ids in tasks.values()])
+        for entry, ids in zip(self._get_shared_reservations(group, rows), tasks.values(), strict=True):
             self.entries.put_all(zip(ids, repeat(entry)))
 
     def release(self, task: TaskId) -> bool:
@@ -98,29 +100,36 @@ class Reservations:
         if entry is None:
             return False
         if entry.counted:
-            self.fleet.discount(entry.group, entry.row)
-        self.fleet.vacate(entry.group, entry.row)
+            self.fleet.decrement_task_count(entry.group, entry.row)
+        self.fleet.release_task_resources(entry.group, entry.row)
         for resource in entry.assigned:
-            self.fleet.stock(entry.row, resource.kind).claim(resource, -1)
-            self.fleet.sync_stock(entry.row, resource.kind)
+            self.fleet.get_generic_resource_pool(entry.row, resource.kind).restore_or_release(resource, -1)
+            self.fleet.sync_generic_resource(entry.row, resource.kind)
         if entry.volumes:
-            improved_rows = self.fleet.storage.claim(entry.volumes, entry.group.volumes, entry.row, -1)
+            improved_rows = self.fleet.storage.record_volume_use(entry.volumes, entry.group.volumes, entry.row, -1)
             self.fleet.improved |= improved_rows & self.fleet.known
         return True
 
-    def place(self, group: Group, tasks: Sequence[TaskId], now: float, within: Bits = ALL) -> Sequence[Placement]:
+    def place_tasks(
+        self, group: SchedulingGroup, tasks: Sequence[TaskId], now: float, within: Bits = ALL
+    ) -> Sequence[Placement]:
         """Choose and record placements for tasks. The result is shorter than ``tasks`` if they don't all fit."""
-        if group.volumes and len(tasks) > 1 and self.fleet.storage.is_scarce(group.volumes):
+        if group.volumes and len(tasks) > 1 and self.fleet.storage.can_volumes_run_out(group.volumes):
             return list(self._place_individually(group, tasks, now, within))
-        planned = plan(self.fleet, group, len(tasks), now, within)
+        planned = plan_placement(self.fleet, group, len(tasks), now, within)
         rows, counts = list(planned.rows), planned.rows.values()
         if group.has_individual_assignments:
-            return [self._record(task, group, row) for task, row in zip(tasks, _repeated(rows, counts), strict=False)]
-        self.entries.put_all(zip(tasks, _repeated(self._entries_on(group, rows), counts), strict=False))
+            return [
+                self._record_reservation(task, group, row)
+                for task, row in zip(tasks, _repeat_by_counts(rows, counts), strict=False)
+            ]
+        self.entries.put_all(
+            zip(tasks, _repeat_by_counts(self._get_shared_reservations(group, rows), counts), strict=False)
+        )
         node_ids = self.fleet.node_ids
-        return _repeated([Placement(node_ids[row]) for row in rows], counts)
+        return _repeat_by_counts([Placement(node_ids[row]) for row in rows], counts)
 
-    def _entries_on(self, group: Group, rows: Sequence[int]) -> list[Reservation]:
+    def _get_shared_reservations(self, group: SchedulingGroup, rows: Sequence[int]) -> list[Reservation]:
         """Return a shared ``Reservation`` for each node, for tasks that have no generic resources or volumes of their
         own.
 
@@ -133,51 +142,51 @@ class Reservations:
         return [shared.get(row) or shared.setdefault(row, Reservation(group, row)) for row in rows]
 
     def _place_individually(
-        self, group: Group, tasks: Sequence[TaskId], now: float, within: Bits
+        self, group: SchedulingGroup, tasks: Sequence[TaskId], now: float, within: Bits
     ) -> Iterator[Placement]:
         """Place tasks one at a time, because each may take a volume that the next one needs."""
         for task in tasks:
-            placed = self.place(group, (task,), now, within)
+            placed = self.place_tasks(group, (task,), now, within)
             if not placed:
                 return
             yield from placed
 
-    def confirm(
-        self, group: Group, tasks: Iterable[tuple[TaskId, NodeId]]
+    def reserve_preassigned_nodes(
+        self, group: SchedulingGroup, tasks: Iterable[tuple[TaskId, NodeId]]
     ) -> Iterator[tuple[TaskId, Placement | None]]:
         """Reserve the preassigned node of each task. Yield the task with its placement, or None if it doesn't fit."""
-        rows = candidate_rows(self.fleet, group)
+        rows = find_candidate_nodes(self.fleet, group)
         for task, node in tasks:
             row = self.fleet.row_of.get(node)
-            if row is None or not rows >> row & 1 or not fits(self.fleet, group, row):
+            if row is None or not rows >> row & 1 or not can_node_accept_task(self.fleet, group, row):
                 yield task, None
                 continue
-            self.fleet.occupy(group, row)
+            self.fleet.reserve_task_resources(group, row)
             self.fleet.count(group, row)
-            yield task, self._record(task, group, row)
+            yield task, self._record_reservation(task, group, row)
 
-    def _record(self, task: TaskId, group: Group, row: int) -> Placement:
+    def _record_reservation(self, task: TaskId, group: SchedulingGroup, row: int) -> Placement:
         """Record the reservation of a task that the node index already counts, and assign its generic resources and
         volumes.
         """
         assigned = tuple(self._assign_generic_resources(group, row))
-        volumes = self.fleet.storage.assign(group.volumes, row) if group.volumes else ()
+        volumes = self.fleet.storage.assign_volumes(group.volumes, row) if group.volumes else ()
         assert volumes is not None, "the chosen row cannot provide the task's volumes"
         self.entries.put(task, Reservation(group, row, assigned, volumes=volumes))
         return Placement(self.fleet.node_ids[row], assigned, volumes)
 
-    def _assign_generic_resources(self, group: Group, row: int) -> Iterator[GenericResource]:
+    def _assign_generic_resources(self, group: SchedulingGroup, row: int) -> Iterator[GenericResource]:
         for need in group.needs:
             if need.resource.startswith(GENERIC):
                 kind = need.resource.removeprefix(GENERIC)
-                yield self.fleet.stock(row, kind).assign(kind, need.amount)
+                yield self.fleet.get_generic_resource_pool(row, kind).assign(kind, need.amount)
 
-    def _is_at(self, entry: Reservation, placement: Placement) -> bool:
+    def _matches_placement(self, entry: Reservation, placement: Placement) -> bool:
         assigned = (self.fleet.node_ids[entry.row], entry.assigned, entry.volumes)
         return assigned == (placement.node, placement.generic, placement.volumes)
 
 
-def _repeated(items: Sequence[ItemT], counts: Collection[int]) -> Sequence[ItemT]:
+def _repeat_by_counts(items: Sequence[ItemT], counts: Collection[int]) -> Sequence[ItemT]:
     """Repeat each item by its count, which is at least 1."""
     if sum(counts) == len(items):
         return items

@@ -43,7 +43,7 @@ class ShardedTable(Mapping[KeyT, ValueT], Generic[KeyT, ValueT]):
     def __iter__(self) -> Iterator[KeyT]:
         return chain.from_iterable(self._shards)
 
-    def missing(self, keys: Iterable[KeyT]) -> Iterator[KeyT]:
+    def iter_missing_keys(self, keys: Iterable[KeyT]) -> Iterator[KeyT]:
         for key in keys:
             if key not in self._shards[hash(key) & self._shard_mask]:
                 yield key

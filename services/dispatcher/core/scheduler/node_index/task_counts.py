@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 from msgspec import Struct, field
 
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bits_of
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
 
 _CACHE_ROWS_MIN = 16
 """The minimum number of nodes that a service must run on for ``levels`` to be maintained incrementally."""
@@ -23,7 +23,7 @@ Path = tuple[str, ...]
 """A node's values for the placement preference labels, in order. It identifies a branch of the preference tree."""
 
 
-class Branches(Struct):
+class PreferenceTaskCounts(Struct):
     """A service's task count in each branch of its placement preference tree.
 
     The counts are valid only for one list of preferences, and until node labels change (``epoch``).
@@ -50,36 +50,36 @@ class ServiceTaskCounts:
         """The number of tasks by node row. Nodes that have none are omitted."""
         self._levels: dict[int, Bits] | None = None
         self._occupied: Bits = 0
-        self.branches: Branches | None = None
+        self.branches: PreferenceTaskCounts | None = None
 
     @property
-    def occupied(self) -> Bits:
+    def nodes_with_tasks(self) -> Bits:
         """The set of nodes that have at least one of the service's tasks."""
-        return bits_of(self.tasks) if self._levels is None else self._occupied
+        return indexes_to_bitset(self.tasks) if self._levels is None else self._occupied
 
     def levels(self) -> Mapping[int, Bits]:
         """Return the rows by their number of tasks."""
         if self._levels is not None:
             return self._levels
         if len(self.tasks) < _CACHE_ROWS_MIN:
-            return self._compute_levels()
-        return self._cache_levels()
+            return self._compute_nodes_by_count()
+        return self._cache_nodes_by_count()
 
     @contextmanager
-    def cached_levels(self) -> Iterator[None]:
+    def caching_nodes_by_count(self) -> Iterator[None]:
         """Cache the result of ``levels`` for the duration of the context, even for a service on few nodes.
 
         This speeds up a plan that examines many subsets of the nodes.
         """
         was_cached = self._levels is not None
-        self._cache_levels()
+        self._cache_nodes_by_count()
         yield
         if not was_cached:
             self._levels = None
 
-    def _cache_levels(self) -> dict[int, Bits]:
+    def _cache_nodes_by_count(self) -> dict[int, Bits]:
         if self._levels is None:
-            self._levels, self._occupied = self._compute_levels(), bits_of(self.tasks)
+            self._levels, self._occupied = self._compute_nodes_by_count(), indexes_to_bitset(self.tasks)
         return self._levels
 
     def at_least(self, tasks: int) -> Bits:
@@ -98,7 +98,7 @@ class ServiceTaskCounts:
         else:
             self.tasks.pop(row, None)
         if self._levels is not None:
-            self._shift(1 << row, before, after)
+            self._move_nodes_between_counts(1 << row, before, after)
         if self.branches is not None:
             self.branches.add(row, tasks)
 
@@ -110,7 +110,7 @@ class ServiceTaskCounts:
             return
         self.tasks.update(dict.fromkeys(rows, before + 1))
         if self._levels is not None:
-            self._shift(bits, before, before + 1)
+            self._move_nodes_between_counts(bits, before, before + 1)
         if self.branches is not None:
             for row in rows:
                 self.branches.add(row, 1)
@@ -120,7 +120,7 @@ class ServiceTaskCounts:
         for row, count in zip(rows, tasks, strict=True):
             self.add(row, count)
 
-    def _shift(self, bits: Bits, before: int, after: int) -> None:
+    def _move_nodes_between_counts(self, bits: Bits, before: int, after: int) -> None:
         levels = self._levels
         assert levels is not None
         if before:
@@ -136,15 +136,15 @@ class ServiceTaskCounts:
         else:
             self._occupied ^= bits
 
-    def _compute_levels(self) -> dict[int, Bits]:
+    def _compute_nodes_by_count(self) -> dict[int, Bits]:
         rows: dict[int, list[int]] = {}
         for row, count in self.tasks.items():
             rows.setdefault(count, []).append(row)
-        return {count: bits_of(found) for count, found in rows.items()}
+        return {count: indexes_to_bitset(found) for count, found in rows.items()}
 
     def check(self) -> None:
         """Assert that the levels are consistent with the counts."""
         assert all(count > 0 for count in self.tasks.values()), "a row is listed without tasks"
         if self._levels is not None:
-            assert self._levels == self._compute_levels(), "the levels of a service are inconsistent"
-            assert self._occupied == bits_of(self.tasks), "the rows of a service are inconsistent"
+            assert self._levels == self._compute_nodes_by_count(), "the levels of a service are inconsistent"
+            assert self._occupied == indexes_to_bitset(self.tasks), "the rows of a service are inconsistent"

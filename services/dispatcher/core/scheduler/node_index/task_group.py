@@ -32,7 +32,7 @@ GENERIC = "generic/"
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Requirement(Struct, frozen=True, gc=False):
+class ResourceRequirement(Struct, frozen=True, gc=False):
     """An amount of one resource."""
 
     resource: str
@@ -50,21 +50,21 @@ class VolumeRequirement(Struct, frozen=True, gc=False):
     read_only: bool = False
 
 
-def requirements_of(amounts: Mapping[str, int]) -> tuple[Requirement, ...]:
+def build_requirements(amounts: Mapping[str, int]) -> tuple[ResourceRequirement, ...]:
     """Return a requirement for each positive amount."""
     return tuple(
-        Requirement(resource, amount, size_class(amount)) for resource, amount in amounts.items() if amount > 0
+        ResourceRequirement(resource, amount, size_class(amount)) for resource, amount in amounts.items() if amount > 0
     )
 
 
-class Group(Struct, frozen=True, kw_only=True, eq=False, gc=False):
+class SchedulingGroup(Struct, frozen=True, kw_only=True, eq=False, gc=False):
     """The requirements that all tasks of a group share."""
 
     service: ServiceId
     version: int = 1
     name: str = ""
     """The service name, which other services use in affinity and anti-affinity rules."""
-    needs: tuple[Requirement, ...] = ()
+    needs: tuple[ResourceRequirement, ...] = ()
     drivers: tuple[str, ...] = ()
     """The required drivers and plugins, as capability names from ``node_attributes.py``."""
     constraints: tuple[Constraint, ...] = ()
@@ -101,7 +101,7 @@ class Group(Struct, frozen=True, kw_only=True, eq=False, gc=False):
         has_individual_assignments = bool(self.volumes) or any(need.resource.startswith(GENERIC) for need in self.needs)
         force_setattr(self, "has_individual_assignments", has_individual_assignments)
 
-    def amount(self, resource_key: ResourceKey) -> int:
+    def required_amount(self, resource_key: ResourceKey) -> int:
         """Return the amount of a resource that a task needs, or 1 for a host port that it uses."""
         if isinstance(resource_key, tuple):
             return int(resource_key in self.host_ports)

@@ -1,7 +1,7 @@
 """Schedules cluster volumes: finds the nodes that can mount a task's volumes, assigns volumes, and tracks the tasks
 that use them.
 
-The scheduler calls ``put`` and ``drop`` when volumes change. ``reservations.py`` calls ``assign`` and ``claim`` when
+The scheduler calls ``put`` and ``remove_volume`` when volumes change. ``reservations.py`` calls ``assign_volumes`` and ``record_volume_use`` when
 tasks use them. Nodes are identified by their row number in the node index.
 
 A volume is available on a node if the node has the volume's driver and is within its topology, and the volume's access
@@ -20,8 +20,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct, field
 
-from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits, bits_of
-from swarmbus.dispatcher.core.scheduler.node_index.inverted_index import Postings
+from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits, indexes_to_bitset
+from swarmbus.dispatcher.core.scheduler.node_index.inverted_index import NodeAttributeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import NO_TOPOLOGY_PREFIX, TOPOLOGY_PREFIX, VOLUMES
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import VolumeRequirement
 from swarmbus.kit.model.ids import VolumeId
@@ -32,22 +32,22 @@ _SHARING = (AccessSharing.ALL, AccessSharing.READ_ONLY, AccessSharing.ONE_WRITER
 """The sharing modes from most to least shareable. Volumes in a volume group are assigned in this order."""
 
 
-class _Users(Struct):
+class _VolumeUsage(Struct):
     """The task mounts that use a volume."""
 
     rows: Counter[int] = field(default_factory=Counter)
     writers: int = 0
 
 
-class Storage:
+class ClusterVolumeIndex:
     """All cluster volumes, and the task mounts that use them."""
 
-    def __init__(self, postings: Postings) -> None:
+    def __init__(self, postings: NodeAttributeIndex) -> None:
         self._postings = postings
         self._volumes: dict[VolumeId, Volume] = {}
         self._by_source: dict[str, dict[VolumeId, None]] = {}
         """Maps each mount source to its volumes. A source is a lowercase volume name or a volume group."""
-        self._users: dict[VolumeId, _Users] = {}
+        self._users: dict[VolumeId, _VolumeUsage] = {}
         self._reachable: dict[VolumeId, Bits] = {}
         """The nodes that can reach each volume, cached until nodes change."""
 
@@ -58,17 +58,17 @@ class Storage:
         old = self._volumes.get(volume.id)
         if old is not None and _scheduling_fields(old) == _scheduling_fields(volume):
             return 0
-        self.drop(volume.id)
+        self.remove_volume(volume.id)
         self._volumes[volume.id] = volume
-        for source in mount_sources_for(volume):
+        for source in iter_matching_mount_sources(volume):
             self._by_source.setdefault(source, {})[volume.id] = None
-        return self._reachable_rows(volume) if _is_schedulable(volume) else 0
+        return self._find_nodes_in_topology(volume) if _is_schedulable(volume) else 0
 
-    def drop(self, volume_id: VolumeId) -> None:
+    def remove_volume(self, volume_id: VolumeId) -> None:
         """Remove a volume. Tasks that use it keep it."""
         volume = self._volumes.pop(volume_id, None)
         self._reachable.pop(volume_id, None)
-        for source in () if volume is None else mount_sources_for(volume):
+        for source in () if volume is None else iter_matching_mount_sources(volume):
             del self._by_source[source][volume_id]
             if not self._by_source[source]:
                 del self._by_source[source]
@@ -79,7 +79,9 @@ class Storage:
 
     # -- volume usage
 
-    def claim(self, uses: Iterable[VolumeUse], needs: Sequence[VolumeRequirement], row: int, sign: int = 1) -> Bits:
+    def record_volume_use(
+        self, uses: Iterable[VolumeUse], needs: Sequence[VolumeRequirement], row: int, sign: int = 1
+    ) -> Bits:
         """Record that a task on a node uses these volumes, or release them if ``sign`` is -1.
 
         Returns the nodes on which a released volume may now be available to other tasks.
@@ -87,37 +89,39 @@ class Storage:
         read_only = {need.target for need in needs if need.read_only}
         improved_rows: Bits = 0
         for use in uses:
-            self._count(use.volume_id, row, sign, writes=use.target not in read_only)
+            self._adjust_usage_count(use.volume_id, row, sign, writes=use.target not in read_only)
             volume = self._volumes.get(use.volume_id)
             if sign < 0 and volume is not None:
-                improved_rows |= self._reachable_rows(volume)
+                improved_rows |= self._find_nodes_in_topology(volume)
         return improved_rows
 
-    def assign(self, needs: Sequence[VolumeRequirement], row: int) -> tuple[VolumeUse, ...] | None:
+    def assign_volumes(self, needs: Sequence[VolumeRequirement], row: int) -> tuple[VolumeUse, ...] | None:
         """Assign volumes to a task on a row, in mount order. Return None if any is unavailable."""
         chosen: dict[str, VolumeUse] = {}
         for need in sorted(needs, key=lambda need: (need.source.startswith(GROUP), need.read_only)):
             fitting = [
-                volume for volume in self._matching_volumes(need) if self._available_rows(volume, need) >> row & 1
+                volume
+                for volume in self._matching_volumes(need)
+                if self._find_nodes_able_to_mount(volume, need) >> row & 1
             ]
             if not fitting:
-                self.claim(chosen.values(), needs, row, -1)
+                self.record_volume_use(chosen.values(), needs, row, -1)
                 return None
-            best = min(fitting, key=lambda volume: self._rank(volume, row))
-            self._count(best.id, row, 1, writes=not need.read_only)
+            best = min(fitting, key=lambda volume: self._volume_sort_key(volume, row))
+            self._adjust_usage_count(best.id, row, 1, writes=not need.read_only)
             chosen[need.target] = VolumeUse(volume_id=best.id, source=need.source, target=need.target)
         return tuple(chosen[need.target] for need in needs)
 
-    def _rank(self, volume: Volume, row: int) -> tuple[bool, int, int, VolumeId]:
+    def _volume_sort_key(self, volume: Volume, row: int) -> tuple[bool, int, int, VolumeId]:
         """Return a sort key that prefers a volume that the node already uses, then the most shareable, then the least
         used.
         """
-        users = self._users.get(volume.id, _Users())
+        users = self._users.get(volume.id, _VolumeUsage())
         sharing = _SHARING.index(volume.spec.access_mode.sharing)
         return not users.rows[row], sharing, users.rows.total(), volume.id
 
-    def _count(self, volume_id: VolumeId, row: int, sign: int, *, writes: bool) -> None:
-        users = self._users.setdefault(volume_id, _Users())
+    def _adjust_usage_count(self, volume_id: VolumeId, row: int, sign: int, *, writes: bool) -> None:
+        users = self._users.setdefault(volume_id, _VolumeUsage())
         users.rows[row] += sign
         users.writers += sign * writes
         if not users.rows[row]:
@@ -133,20 +137,20 @@ class Storage:
         for need in needs:
             found: Bits = 0
             for volume in self._matching_volumes(need):
-                found |= self._available_rows(volume, need)
+                found |= self._find_nodes_able_to_mount(volume, need)
             rows &= found
         if len(needs) < 2 or not rows:
             return rows
         fitting: Bits = 0
-        for alike in self._equivalence_classes(needs, rows):
+        for alike in self._group_nodes_by_volumes(needs, rows):
             row = alike.bit_length() - 1
-            assigned = self.assign(needs, row)
+            assigned = self.assign_volumes(needs, row)
             if assigned is not None:
-                self.claim(assigned, needs, row, -1)
+                self.record_volume_use(assigned, needs, row, -1)
                 fitting |= alike
         return fitting
 
-    def is_scarce(self, needs: Sequence[VolumeRequirement]) -> bool:
+    def can_volumes_run_out(self, needs: Sequence[VolumeRequirement]) -> bool:
         """Return whether assigning volumes to one task can affect what is available to the next."""
         for need in needs:
             for volume in self._matching_volumes(need):
@@ -172,7 +176,7 @@ class Storage:
             return f"{name} has not been created yet" + (f": {volume.message}" if volume.message else "")
         if volume.spec.availability is not VolumeAvailability.ACTIVE:
             return f"{name} is set to {volume.spec.availability.value}"
-        if not self._reachable_rows(volume):
+        if not self._find_nodes_in_topology(volume):
             return f"no node in the topology of {name} has the driver {volume.spec.driver.name!r}"
         if not self._allows_another_mount(volume, need):
             return f"{name} is in use, and its sharing mode is {volume.spec.access_mode.sharing.value!r}"
@@ -185,16 +189,16 @@ class Storage:
         for volume_id in self._by_source.get(normalize_mount_source(need.source), ()):
             yield self._volumes[volume_id]
 
-    def _available_rows(self, volume: Volume, need: VolumeRequirement) -> Bits:
+    def _find_nodes_able_to_mount(self, volume: Volume, need: VolumeRequirement) -> Bits:
         """Return the rows on which a volume is available for one more mount."""
         if not _is_schedulable(volume) or not self._allows_another_mount(volume, need):
             return 0
-        rows = self._reachable_rows(volume)
+        rows = self._find_nodes_in_topology(volume)
         users = self._users.get(volume.id)
-        matching_rows = 0 if users is None else bits_of(users.rows)
+        matching_rows = 0 if users is None else indexes_to_bitset(users.rows)
         if users is not None and volume.spec.access_mode.scope is AccessScope.SINGLE_NODE:
             return rows & matching_rows
-        return rows & (matching_rows | ~self._full_rows(volume.spec.driver.name, 1))
+        return rows & (matching_rows | ~self._find_nodes_at_volume_limit(volume.spec.driver.name, 1))
 
     def _allows_another_mount(self, volume: Volume, need: VolumeRequirement) -> bool:
         """Return whether a volume's sharing mode and current users allow one more mount."""
@@ -209,7 +213,7 @@ class Storage:
             case AccessSharing.ALL:
                 return True
 
-    def _reachable_rows(self, volume: Volume) -> Bits:
+    def _find_nodes_in_topology(self, volume: Volume) -> Bits:
         """Return the rows that have a volume's driver and are within its accessible topology."""
         known = self._reachable.get(volume.id)
         if known is not None:
@@ -220,7 +224,7 @@ class Storage:
             rows |= posting.bits
         topologies = () if volume.info is None else volume.info.accessible_topology
         if topologies:
-            inside = postings.equal(NO_TOPOLOGY_PREFIX + driver, "")
+            inside = postings.find_nodes_with_value(NO_TOPOLOGY_PREFIX + driver, "")
             for topology in topologies:
                 matching_rows = ALL
                 for segment, value in topology.segments.items():
@@ -231,7 +235,7 @@ class Storage:
         self._reachable[volume.id] = rows
         return rows
 
-    def _full_rows(self, driver: str, wanted: int) -> Bits:
+    def _find_nodes_at_volume_limit(self, driver: str, wanted: int) -> Bits:
         """Return the rows that would exceed a driver's volume limit with ``wanted`` more volumes."""
         limits = {
             int(limit): posting for limit, posting in self._postings.values(VOLUMES + driver).items() if limit != "0"
@@ -246,11 +250,13 @@ class Storage:
         full: Bits = 0
         for limit, posting in limits.items():
             full |= (
-                posting.bits if wanted > limit else posting.bits & bits_of(r for r in held if held[r] + wanted > limit)
+                posting.bits
+                if wanted > limit
+                else posting.bits & indexes_to_bitset(r for r in held if held[r] + wanted > limit)
             )
         return full
 
-    def _equivalence_classes(self, needs: Sequence[VolumeRequirement], rows: Bits) -> list[Bits]:
+    def _group_nodes_by_volumes(self, needs: Sequence[VolumeRequirement], rows: Bits) -> list[Bits]:
         """Partition the nodes into sets, so that the nodes in each set have the same volumes available for these
         mounts.
         """
@@ -258,13 +264,19 @@ class Storage:
         for need in needs:
             for volume in self._matching_volumes(need):
                 users = self._users.get(volume.id)
-                marks = [self._available_rows(volume, need), 0 if users is None else bits_of(users.rows)]
-                marks += [self._full_rows(volume.spec.driver.name, wanted) for wanted in range(2, len(needs) + 1)]
+                marks = [
+                    self._find_nodes_able_to_mount(volume, need),
+                    0 if users is None else indexes_to_bitset(users.rows),
+                ]
+                marks += [
+                    self._find_nodes_at_volume_limit(volume.spec.driver.name, wanted)
+                    for wanted in range(2, len(needs) + 1)
+                ]
                 for mark in marks:
                     parts = [part for each in parts for part in (each & mark, each & ~mark) if part]
         return parts
 
-    def users(self) -> dict[VolumeId, tuple[dict[int, int], int]]:
+    def get_usage_by_volume(self) -> dict[VolumeId, tuple[dict[int, int], int]]:
         """Return the users of all volumes, for consistency checks."""
         return {volume_id: (dict(users.rows), users.writers) for volume_id, users in self._users.items()}
 
@@ -274,7 +286,7 @@ def normalize_mount_source(source: str) -> str:
     return source if source.startswith(GROUP) else source.lower()
 
 
-def mount_sources_for(volume: Volume) -> Iterator[str]:
+def iter_matching_mount_sources(volume: Volume) -> Iterator[str]:
     """Yield the mount sources that match a volume."""
     yield volume.name.lower()
     if volume.spec.group:

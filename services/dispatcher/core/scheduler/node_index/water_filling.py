@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def fill(have: Sequence[int], ties: Sequence[int], wanted: int) -> list[int]:
+def distribute_tasks_evenly(have: Sequence[int], ties: Sequence[int], wanted: int) -> list[int]:
     """Return each bucket's share of ``wanted`` new tasks, given the buckets' current task counts in ``have``.
 
     Tasks that can't be divided evenly go to the emptiest buckets, starting with the smallest value in ``ties``.
     """
-    level, remainder = even_level(have, wanted)
+    level, remainder = compute_fill_level(have, wanted)
     shares = [max(level - each, 0) for each in have]
     if remainder:
         lowest = [index for index, each in enumerate(have) if each <= level]
@@ -23,7 +23,7 @@ def fill(have: Sequence[int], ties: Sequence[int], wanted: int) -> list[int]:
     return shares
 
 
-def even_level(have: Sequence[int], wanted: int) -> tuple[int, int]:
+def compute_fill_level(have: Sequence[int], wanted: int) -> tuple[int, int]:
     """Return the task count that ``wanted`` new tasks raise all emptier buckets to, and the number of tasks left over."""
     ordered = sorted(have)
     for count, height in enumerate(ordered[1:], start=1):

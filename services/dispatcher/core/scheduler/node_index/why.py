@@ -12,17 +12,17 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.core.scheduler.node_index import filters
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
-from swarmbus.dispatcher.core.scheduler.node_index.index import Fleet
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import Group
+from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 
 NO_SUITABLE_NODE = "no suitable node"
 
 
-class Reason(Struct, frozen=True):
+class NodeRejectionReason(Struct, frozen=True):
     """A filter, and the messages for the nodes that it rejects."""
 
-    passes: Callable[[Fleet, Group], Bits]
+    passes: Callable[[NodeIndex, SchedulingGroup], Bits]
     one: str
     many: str
     """The message for several nodes.
@@ -30,7 +30,7 @@ class Reason(Struct, frozen=True):
     ``{}`` is replaced with their number, and ``[]`` with the required capabilities.
     """
 
-    def text(self, nodes: int, group: Group) -> str:
+    def format_message(self, nodes: int, group: SchedulingGroup) -> str:
         text = self.one if nodes == 1 else self.many.format(nodes)
         return text.replace("[]", " or ".join(map(describe_capability, group.drivers))) if "[]" in text else text
 
@@ -47,33 +47,43 @@ def describe_capability(capability: str) -> str:
 
 
 REASONS = (
-    Reason(filters.is_ready, "1 node not available for new tasks", "{} nodes not available for new tasks"),
-    Reason(filters.has_capacity, "insufficient resources on 1 node", "insufficient resources on {} nodes"),
-    Reason(filters.can_run, "no [] on 1 node", "no [] on {} nodes"),
-    Reason(
-        filters.meets_constraints,
+    NodeRejectionReason(
+        filters.filter_ready_nodes, "1 node not available for new tasks", "{} nodes not available for new tasks"
+    ),
+    NodeRejectionReason(
+        filters.filter_by_capacity, "insufficient resources on 1 node", "insufficient resources on {} nodes"
+    ),
+    NodeRejectionReason(filters.filter_by_driver_and_plugins, "no [] on 1 node", "no [] on {} nodes"),
+    NodeRejectionReason(
+        filters.filter_by_constraints,
         "scheduling constraints not satisfied on 1 node",
         "scheduling constraints not satisfied on {} nodes",
     ),
-    Reason(filters.has_platform, "unsupported platform on 1 node", "unsupported platform on {} nodes"),
-    Reason(
+    NodeRejectionReason(
+        filters.filter_by_platform, "unsupported platform on 1 node", "unsupported platform on {} nodes"
+    ),
+    NodeRejectionReason(
         filters.has_ports_free, "host-mode port already in use on 1 node", "host-mode port already in use on {} nodes"
     ),
-    Reason(filters.is_below_max, "max replicas per node limit exceed", "max replicas per node limit exceed"),
-    Reason(
-        filters.has_volumes,
+    NodeRejectionReason(
+        filters.is_below_max, "max replicas per node limit exceed", "max replicas per node limit exceed"
+    ),
+    NodeRejectionReason(
+        filters.filter_by_cluster_volumes,
         "cannot fulfill requested CSI volume mounts on 1 node",
         "cannot fulfill requested CSI volume mounts on {} nodes",
     ),
-    Reason(filters.meets_affinity, "affinity not satisfied on 1 node", "affinity not satisfied on {} nodes"),
+    NodeRejectionReason(
+        filters.filter_by_affinity, "affinity not satisfied on 1 node", "affinity not satisfied on {} nodes"
+    ),
 )
 """All filters, in order. A node is counted under the first filter that rejects it."""
 
 
-def count_rejections(fleet: Fleet, group: Group, within: Bits = ALL) -> Mapping[Reason, int]:
+def count_rejections(fleet: NodeIndex, group: SchedulingGroup, within: Bits = ALL) -> Mapping[NodeRejectionReason, int]:
     """Return, for each filter, the number of nodes that it is the first to reject."""
     rows = fleet.known & within
-    counts: dict[Reason, int] = {}
+    counts: dict[NodeRejectionReason, int] = {}
     for reason in REASONS:
         passing = rows & reason.passes(fleet, group)
         if passing != rows:
@@ -82,7 +92,7 @@ def count_rejections(fleet: Fleet, group: Group, within: Bits = ALL) -> Mapping[
     return counts
 
 
-def explain(counts: Mapping[Reason, int], group: Group) -> str:
+def format_unschedulable_message(counts: Mapping[NodeRejectionReason, int], group: SchedulingGroup) -> str:
     ranked = sorted(counts, key=lambda reason: (-counts[reason], REASONS.index(reason)))
-    reasons = "; ".join(reason.text(counts[reason], group) for reason in ranked)
+    reasons = "; ".join(reason.format_message(counts[reason], group) for reason in ranked)
     return f"{NO_SUITABLE_NODE} ({reasons})" if reasons else NO_SUITABLE_NODE
