@@ -196,7 +196,7 @@ def _add_setting_flag(parser: argparse.ArgumentParser, name: str) -> None:
     )
 
 
-def _settings(parsed: argparse.Namespace) -> NodeSettings:
+def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
     from swarmbus.supervisor.settings_reader import load_node_settings, load_secret_files  # noqa: PLC0415 - the settings reader is slow to import
 
     if not hasattr(os, "pidfd_open"):
@@ -231,7 +231,7 @@ def _use_flag_name_in_problem(problem: Problem) -> Problem:
 
 def _existing_node_settings(parsed: argparse.Namespace) -> NodeSettings:
     """Return the settings of an existing node. Raises FailedPrecondition if it belongs to another user."""
-    settings = _settings(parsed)
+    settings = _load_node_settings(parsed)
     path = settings.state_dir
     if os.path.lexists(path) and not os.access(path, os.R_OK | os.X_OK, effective_ids=True):
         raise FailedPrecondition(f"cannot access {path}: only root and the node's own user can control it, so try sudo")
@@ -252,16 +252,16 @@ def _run_up_command(parsed: argparse.Namespace) -> tuple[int, str]:
     if not parsed.detach:
         from swarmbus.supervisor.settings_subprocess import SettingsSubprocess  # noqa: PLC0415 - keeps --help fast
 
-        return _run_node(SettingsSubprocess(partial(_settings, parsed)).wait_for_settings)
+        return _run_node(SettingsSubprocess(partial(_load_node_settings, parsed)).wait_for_settings)
     if parsed.set_unlock_key_file or os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY_FILE"):
         # Read the unlock key file now. An upgrade restarts the node with the same arguments and environment, and the
         # file may no longer exist by then.
-        settings = _settings(parsed)
+        settings = _load_node_settings(parsed)
         secrets = {name: getattr(settings, name).get_secret_value() for name in SECRETS}
         reexec_without_secrets(secrets | {f"{name}_file": "" for name in SECRETS})
     from swarmbus.cli.node.detached import run_detached  # noqa: PLC0415 - only needed for --detach
 
-    return run_detached(partial(_settings, parsed), _run_node)
+    return run_detached(partial(_load_node_settings, parsed), _run_node)
 
 
 def _run_node(get_settings: Callable[[], NodeSettings]) -> tuple[int, str]:
@@ -342,7 +342,7 @@ def _run_status_command(parsed: argparse.Namespace) -> tuple[int, str]:
 
 
 def _run_doctor_command(parsed: argparse.Namespace) -> tuple[int, str]:
-    settings = _settings(parsed)
+    settings = _load_node_settings(parsed)
     from swarmbus.cli.doctor.checks import run_checks as examine  # noqa: PLC0415 - slow to import
     from swarmbus.cli.doctor.findings import DiagnosticFinding, FindingSeverity, format_findings  # noqa: PLC0415
 

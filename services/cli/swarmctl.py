@@ -145,7 +145,7 @@ def _find_subcommand(group: CommandGroup, argv: list[str], output: CommandOutput
 
 
 def _parse_and_run_command(parser: CommandParser, command: Command, argv: list[str], output: CommandOutput) -> int:
-    values = _read(parser, command.tail, argv)
+    values = _parse_arguments(parser, command.tail, argv)
     _reject_credential_arguments(values)
     from swarmbus.cli.framework.runner import run  # noqa: PLC0415 - help and usage errors don't need it
 
@@ -166,7 +166,7 @@ def _reject_credential_arguments(values: argparse.Namespace) -> None:
                 raise UsageError(f"an argument is {kind}, but a path, address, or name is expected", hint)
 
 
-def _read(parser: CommandParser, tail: TrailingArgumentsMode, argv: list[str]) -> argparse.Namespace:
+def _parse_arguments(parser: CommandParser, tail: TrailingArgumentsMode, argv: list[str]) -> argparse.Namespace:
     if tail is TrailingArgumentsMode.NONE:
         return parser.read(argv)
     if tail is TrailingArgumentsMode.ARGUMENTS:

@@ -74,7 +74,7 @@ async def _await_call(work: Callable[..., Any], *arguments: object) -> Any:
     return await work(*arguments)
 
 
-async def _client(socket: str | Path | None, timeout_s: float, bus: Callable[[], Bus] | None) -> Client:
+async def _create_async_client(socket: str | Path | None, timeout_s: float, bus: Callable[[], Bus] | None) -> Client:
     return Client(socket, timeout_s=timeout_s, bus=None if bus is None else bus())
 
 
@@ -91,7 +91,7 @@ class BlockingClient(_make_blocking_class(Client)):
     ) -> None:
         thread = LoopThread()
         try:
-            super().__init__(thread, thread.run(_client(socket, timeout_s, bus)))
+            super().__init__(thread, thread.run(_create_async_client(socket, timeout_s, bus)))
         except BaseException:
             thread.close()
             raise

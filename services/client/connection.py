@@ -127,7 +127,7 @@ class ControlConnection:
         """
         patience = patience or RetryBudget(self)
         if self._without_leader is not None and getattr(request, "stale", None) is False:
-            return await self._read(method, request, self._without_leader, patience)
+            return await self._read_with_stale_fallback(method, request, self._without_leader, patience)
         return await self._call_with_retries(method, request, patience, repeatable=method.idempotent)
 
     async def create(self, method: Call[OrderT, ReplyT], request: OrderT) -> ReplyT:
@@ -201,7 +201,7 @@ class ControlConnection:
         finally:
             self._orders.release(number)
 
-    async def _read(
+    async def _read_with_stale_fallback(
         self, method: Call[RequestT, ReplyT], request: RequestT, fallback: WithoutLeader, budget: RetryBudget
     ) -> ReplyT:
         if not self._reads_stale:

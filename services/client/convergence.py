@@ -120,7 +120,7 @@ class Convergence:
         done, desired = self._count_done_and_desired(groups)
         if self._is_idle_until_next_run(groups):
             desired = done
-        stage, message = self._stage(groups, done, desired)
+        stage, message = self._compute_stage(groups, done, desired)
         return Progress(
             service_id=self._service.id,
             name=self._service.spec.annotations.name,
@@ -141,7 +141,7 @@ class Convergence:
                 key = (task.slot, "" if task.slot else task.node_id or task.id)
                 by_slot.setdefault(key, []).append(task)
         ordered = (tuple(sorted(by_slot[key], key=self._task_sort_key, reverse=True)) for key in sorted(by_slot))
-        return tuple(group for group in ordered if self._is_job or _is_desired_running(group[0]) or self._ended(group))
+        return tuple(group for group in ordered if self._is_job or _is_desired_running(group[0]) or self._has_slot_exited_permanently(group))
 
     def _task_sort_key(self, task: Task) -> tuple[bool, bool, float, str]:
         return _is_desired_running(task), self._has_current_spec(task), task.meta.created_at, task.id
@@ -181,7 +181,7 @@ class Convergence:
             case GlobalJob():
                 return complete, len(groups)
 
-    def _stage(self, groups: tuple[Group, ...], done: int, desired: int) -> tuple[Stage, str]:
+    def _compute_stage(self, groups: tuple[Group, ...], done: int, desired: int) -> tuple[Stage, str]:
         if self._removed:
             return Stage.FAILED, "the service was removed"
         update = self._service.update_status
@@ -196,7 +196,7 @@ class Convergence:
             ):
                 why = next((task.status.error for task in group if task.status.error), _CLEAN_EXIT_HINT)
                 return Stage.FAILED, f"a task exited {group[0].attempt} times in a row and is being restarted: {why}"
-            if self._ended(group) and not self._is_slot_completed(group):
+            if self._has_slot_exited_permanently(group) and not self._is_slot_completed(group):
                 status = group[0].status
                 why = status.error or f"its final state is {status.state.name.lower()}"
                 return Stage.FAILED, f"a task failed and its restart policy does not replace it: {why}"
@@ -232,9 +232,9 @@ class Convergence:
         return is_task_up_to_date(task, self._service, template)
 
     def _is_slot_completed(self, group: Group) -> bool:
-        return self._ended(group) and group[0].status.state == TaskState.COMPLETE
+        return self._has_slot_exited_permanently(group) and group[0].status.state == TaskState.COMPLETE
 
-    def _ended(self, group: Group) -> bool:
+    def _has_slot_exited_permanently(self, group: Group) -> bool:
         """Return whether a slot's task has exited and the restart policy won't replace it."""
         head = group[0]
         if not self._has_current_spec(head):

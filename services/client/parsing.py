@@ -10,13 +10,13 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from swarmbus.client.mounts import mount as mount
-from swarmbus.kit.model.languages.value_parsing import make_enum_parser as one_of
-from swarmbus.kit.model.languages.value_parsing import parse_bool as boolean
-from swarmbus.kit.model.languages.value_parsing import parse_duration_s as duration_s
-from swarmbus.kit.model.languages.value_parsing import parse_enum as choice
+from swarmbus.kit.model.languages.value_parsing import make_enum_parser as make_enum_parser
+from swarmbus.kit.model.languages.value_parsing import parse_bool as parse_bool
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s as parse_duration_s
+from swarmbus.kit.model.languages.value_parsing import parse_enum as parse_enum
 from swarmbus.kit.model.languages.value_parsing import parse_int as parse_int
 from swarmbus.kit.model.languages.value_parsing import parse_signed_int as parse_signed_int
-from swarmbus.kit.model.languages.value_parsing import parse_size_bytes as size_bytes
+from swarmbus.kit.model.languages.value_parsing import parse_size_bytes as parse_size_bytes
 from swarmbus.kit.model.languages.value_parsing import reject_value as reject_value
 from swarmbus.kit.model.networking.ingress import OPTION_ALIASES, OPTIONS, apply_ingress_options
 from swarmbus.kit.model.specs import IngressConfig, PortConfig, Ulimit
@@ -38,7 +38,7 @@ def moment(text: str, path: str, *, now: float) -> float:
     if re.fullmatch(r"\d{9,}(\.\d+)?", text):
         return float(text)
     if not re.match(r"\d{4}-\d\d-\d\d", text):
-        return now - duration_s(text, path)
+        return now - parse_duration_s(text, path)
     try:
         found = datetime.fromisoformat(text)
     except ValueError:
@@ -93,7 +93,7 @@ def port(text: str, path: str) -> PortConfig:
     return PortConfig(
         target_port=_parse_port_number(target, path, text),
         published_port=_parse_published_port(published, path, text),
-        protocol=choice(Protocol, protocol or "tcp", path),
+        protocol=parse_enum(Protocol, protocol or "tcp", path),
     )
 
 
@@ -113,7 +113,7 @@ def ports(text: str, path: str) -> tuple[PortConfig, ...]:
         targets *= len(sources)
     if len(sources) != len(targets):
         reject_value(path, "has two ranges of different lengths", text)
-    kind = choice(Protocol, protocol or "tcp", path)
+    kind = parse_enum(Protocol, protocol or "tcp", path)
     return tuple(
         PortConfig(target_port=to, published_port=source, protocol=kind)
         for source, to in zip(sources, targets, strict=True)
@@ -144,8 +144,8 @@ def _parse_long_port_syntax(text: str, path: str) -> PortConfig:
         name=fields.get("name", ""),
         target_port=_parse_port_number(fields["target"], path, text),
         published_port=_parse_published_port(fields.get("published", ""), path, text),
-        protocol=choice(Protocol, fields.get("protocol", "tcp"), path),
-        publish_mode=choice(PublishMode, fields.get("mode", "ingress"), path),
+        protocol=parse_enum(Protocol, fields.get("protocol", "tcp"), path),
+        publish_mode=parse_enum(PublishMode, fields.get("mode", "ingress"), path),
         ingress=apply_ingress_options(IngressConfig(), options, path),
     )
 

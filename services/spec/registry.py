@@ -50,7 +50,7 @@ def load_registry_auth(image: str, environment: Mapping[str, str] = os.environ) 
     config = _load_docker_config(environment)
     helper = (config.helpers or {}).get(registry) or config.store
     auth = (
-        _run_credential_helper(helper, registry) if helper else _decode_auth_entry(_entry(config.auths or {}, registry))
+        _run_credential_helper(helper, registry) if helper else _decode_auth_entry(_find_auth_entry(config.auths or {}, registry))
     )
     if not auth:
         return ""
@@ -76,7 +76,7 @@ def _load_docker_config(environment: Mapping[str, str]) -> _DockerConfigFile:
         raise FailedPrecondition(f"cannot read the Docker configuration {path}: {error}") from None
 
 
-def _entry(auths: Mapping[str, _RegistryAuthEntry | None], registry: str) -> _RegistryAuthEntry:
+def _find_auth_entry(auths: Mapping[str, _RegistryAuthEntry | None], registry: str) -> _RegistryAuthEntry:
     """Return the entry for a registry. Older logins use a URL as the key, instead of the host name."""
     by_host = {re.sub(r"^https?://", "", key).partition("/")[0]: entry for key, entry in auths.items()}
     return auths.get(registry) or by_host.get(registry) or _RegistryAuthEntry()

@@ -27,7 +27,7 @@ def apply_security_option(old: Privileges, option: str, path: str, *, read: Read
     name, _, value = re.sub(r"^([a-z-]+):", r"\1=", option.strip()).partition("=")
     match name:
         case "no-new-privileges":
-            return replace(old, no_new_privileges=parsing.boolean(value or "true", path))
+            return replace(old, no_new_privileges=parsing.parse_bool(value or "true", path))
         case "seccomp" if value == "unconfined":
             return replace(old, seccomp_mode="unconfined", seccomp_profile="")
         case "seccomp" if value:

@@ -53,7 +53,7 @@ def make_integer_type(*, minimum: int = 0, maximum: int = NUMBER_MAX) -> Setting
 
 def make_enum_type(enum: type[StrEnum]) -> SettingValueType:
     return SettingValueType(
-        parse=parsing.one_of(enum),
+        parse=parsing.make_enum_parser(enum),
         show=str,
         read=lambda body, name: body.get_enum(name, enum),
         write=lambda member: member.value,
@@ -85,7 +85,7 @@ def _parse_float(value: str, path: str) -> float:
 
 
 def _parse_swap_size(value: str, path: str) -> int:
-    return -1 if value.strip() == "-1" else parsing.size_bytes(value, path)
+    return -1 if value.strip() == "-1" else parsing.parse_size_bytes(value, path)
 
 
 def _raise_unsupported_conversion(*_: object) -> Any:
@@ -104,9 +104,9 @@ SCORE = make_integer_type(minimum=-1000, maximum=1000)
 FACTOR = SettingValueType(parse=_parse_float, show="{:g}".format, read=JsonObjectReader.get_float, write=float)
 RATIO = SettingValueType(parse=parsing.ratio, show="{:g}".format, read=JsonObjectReader.get_float, write=float)
 SECONDS = SettingValueType(
-    parse=parsing.duration_s, show=format_duration, read=JsonObjectReader.get_duration_s, write=seconds_to_nanoseconds
+    parse=parsing.parse_duration_s, show=format_duration, read=JsonObjectReader.get_duration_s, write=seconds_to_nanoseconds
 )
-BYTES = SettingValueType(parse=parsing.size_bytes, show=size, read=JsonObjectReader.get_int, write=int)
+BYTES = SettingValueType(parse=parsing.parse_size_bytes, show=size, read=JsonObjectReader.get_int, write=int)
 SWAP = SettingValueType(
     parse=_parse_swap_size,
     show=lambda count: "-1" if count < 0 else size(count),

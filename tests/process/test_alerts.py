@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.bus.node_key import KEY_FILE, load_key
-from swarmbus.kit.bus.reconnect import local
+from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.errors import NotFound, Unimplemented
 from swarmbus.kit.messages.alerts import DESTINATION
@@ -73,7 +73,7 @@ def is_recorded(node: SwarmNode) -> bool:
 async def read_cluster(node: SwarmNode) -> Cluster:
     """Return the stored cluster object, which includes its keys."""
     bus = ZmqBus(clock=CLOCK)
-    replica = StoreReplica(local(bus, str(node.state_dir / "run" / "raft.sock")))
+    replica = StoreReplica(make_local_dialer(bus, str(node.state_dir / "run" / "raft.sock")))
     try:
         async with aclosing(replica.watch()) as batches:
             await anext(batches)

@@ -32,7 +32,7 @@ def test_unknown_peers_on_peer_listener_do_not_block_gateways(tmp_path: Path) ->
                 for _ in range(PENDING_MAX + 100):
                     stack.enter_context(socket.create_connection((HOST, nodes.far.plane.mesh_port)))
                 assert await request_once(port) == "far"
-                (counts,) = await nodes.near.plane.counts()
+                (counts,) = await nodes.near.plane.collect_counters()
                 assert counts.worker["retried"] == 0
 
     run_async(scenario())
@@ -58,7 +58,7 @@ def test_syn_flood_does_not_affect_clients(tmp_path: Path) -> None:
                     await visitor.disconnect()
                 request_count += 1
             flood.join()
-            (counts,) = await running.plane.counts()
+            (counts,) = await running.plane.collect_counters()
             assert counts.worker["accepted"] == request_count
 
     with BridgedHosts(1) as cables:

@@ -193,7 +193,7 @@ def test_requests_on_one_connection_are_balanced_and_carry_client_address(tmp_pa
                 assert f"x-forwarded-for: {HOST}" in lines
             await browser.leave()
             assert task.requests == 5
-            (counts,) = await running.plane.counts()
+            (counts,) = await running.plane.collect_counters()
             assert sum(counts.answers[f"a@{port}/tcp"][1:]) == 5
             assert sum(counts.connects[f"a@{port}/tcp"][1:]) == counts.tasks[f"a@{port}/tcp"]["connections"] == 1
 
@@ -492,7 +492,7 @@ def test_fuzzed_requests_do_not_crash_worker(tmp_path: Path) -> None:
             assert (await browser.request())[0] == 200, f"seed {SEED}"
             await browser.leave()
             async with asyncio.timeout(scaled(10.0)):
-                while (counts := (await running.plane.counts())[0]).worker["open"]:
+                while (counts := (await running.plane.collect_counters())[0]).worker["open"]:
                     continue
             assert all(task["open"] == 0 for task in counts.tasks.values()), f"seed {SEED}: {counts.tasks}"
 

@@ -22,7 +22,7 @@ from swarmbus.agent.taskd.stale_daemons import TASKS_DIR, kill_stale_daemons
 from swarmbus.cli.framework.local_nodes import find_control_sockets, find_starting_or_locked_nodes
 from swarmbus.gateway.shell.shared_ports import find_shared_ports
 from swarmbus.kit.runtime.host.port_owners import describe_port_owner
-from swarmbus.kit.runtime.host.processes import holders
+from swarmbus.kit.runtime.host.processes import find_pids_with_open_files
 from swarmbus.overlay.shell.wireguard import enlarge_udp_buffers
 from tests.support.plane_home import CLUSTER, make_run_dir
 from tests.support.taskd_harness import TaskdHarness, run
@@ -58,7 +58,7 @@ def test_process_with_invalid_name_does_not_break_scans() -> None:
 def test_task_id_inside_another_variable_does_not_make_process_a_member(tmp_path: Path) -> None:
     task = f"task-{os.getpid()}-{tmp_path.name}"
     with impostor(["/bin/sh", "-c", WAIT], env={"HTTP_REFERER": f"{processes.TASK_ID_VARIABLE}={task}"}):
-        assert processes.members(task, 0) == []
+        assert processes.find_task_pids(task, 0) == []
 
 
 @pytest.mark.system
@@ -103,7 +103,7 @@ def test_same_path_in_other_mount_namespace_is_not_lock_holder(tmp_path: Path) -
     lock = tmp_path / ".children"
     script = f'mount -t tmpfs none "$0" && exec 3> "$0/.children" && {WAIT}'
     with lock.open("w"), impostor(["unshare", "--mount", "sh", "-c", script, str(tmp_path)]):
-        assert list(holders({str(lock)})) == [os.getpid()]
+        assert list(find_pids_with_open_files({str(lock)})) == [os.getpid()]
 
 
 @pytest.mark.system

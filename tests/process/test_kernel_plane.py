@@ -104,7 +104,7 @@ class Node:
 
     async def accepted(self) -> int:
         """Return the number of connections that the gateway's own processes accepted."""
-        return (await self.running.plane.counts())[0].worker["accepted"]
+        return (await self.running.plane.collect_counters())[0].worker["accepted"]
 
     def rules(self) -> str:
         """Return the node's nftables rules."""

@@ -94,7 +94,7 @@ def test_remote_task_is_reached_through_its_gateway(tmp_path: Path) -> None:
         async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):
             await nodes.show(port, nodes.far_backend("a", task.port))
             assert [await request_once(port) for _ in range(5)] == ["a"] * 5
-            (counts,) = await nodes.far.plane.counts()
+            (counts,) = await nodes.far.plane.collect_counters()
             assert counts.tasks[f"a@{port}/tcp"]["connections"] == 5, (
                 "the remote gateway must have connected to the task"
             )
@@ -209,7 +209,7 @@ def test_client_waits_until_remote_gateway_learns_of_task(tmp_path: Path) -> Non
             await far.show(route(free_port(), task.backend()))
             with peer_connection(tmp_path / "id1", far.plane.mesh_port, f"{port}/tcp", "a") as tls:
                 for _ in range(3):  # by then, the far gateway has read the request
-                    await far.plane.counts()
+                    await far.plane.collect_counters()
                 await far.show(route(port, nodes.far_backend("a", task.port), nodes=(NodeId("n1"),)))
                 assert await asyncio.to_thread(read_response, tls) == ACCEPTED
 

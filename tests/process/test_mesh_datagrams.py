@@ -42,7 +42,7 @@ def test_datagrams_of_any_size_reach_remote_task_and_replies_return(tmp_path: Pa
                     assert [await visitor.request(b"x" * size) for visitor in visitors] == firsts, (
                         "each client must stay with its task"
                     )
-                (counts,) = await nodes.far.plane.counts()
+                (counts,) = await nodes.far.plane.collect_counters()
                 assert counts.worker["open"] == 21, (
                     "expected one socket per client and one connection between the gateways"
                 )

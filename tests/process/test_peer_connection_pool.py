@@ -29,11 +29,11 @@ def test_sequential_clients_share_peer_connection(tmp_path: Path) -> None:
             for _ in range(20):
                 assert await request_once(port) == "a"
                 await eventually(lambda: not task.connections)
-            (counts,) = await nodes.near.plane.counts()
+            (counts,) = await nodes.near.plane.collect_counters()
             assert counts.worker["calls"] < 5
             nodes.near.plane.set_mesh_identity(identity(tmp_path / "fresh", nodes.root, "n1"))
             assert await request_once(port) == "a"
-            (later,) = await nodes.near.plane.counts()
+            (later,) = await nodes.near.plane.collect_counters()
             assert later.worker["calls"] > counts.worker["calls"], "a new certificate must cause a new connection"
 
     run_async(scenario())
@@ -52,7 +52,7 @@ def test_burst_of_clients_is_queued_without_rejections(tmp_path: Path) -> None:
                 loop = asyncio.get_running_loop()
                 responses = await asyncio.gather(*(loop.sock_recv(client, 100) for client in clients))
             assert set(responses) == {b"a:hello\n"}
-            (counts,) = await nodes.near.plane.counts()
+            (counts,) = await nodes.near.plane.collect_counters()
             assert (counts.worker["accepted"], counts.worker["refused"]) == (count, 0)
 
     run_async(scenario())
@@ -83,7 +83,7 @@ def test_reused_connection_never_leaks_data_of_previous_client(tmp_path: Path) -
             await nodes.show(port, nodes.far_backend("a", task.port))
             for start in range(0, 300, 10):
                 await asyncio.gather(*(come_and_go(port, number) for number in range(start, start + 10)))
-            (counts,) = await nodes.near.plane.counts()
+            (counts,) = await nodes.near.plane.collect_counters()
             assert counts.worker["calls"] < 300, f"seed {SEED}"
             await eventually(lambda: not task.connections)
 
@@ -98,7 +98,7 @@ def test_peer_connection_is_reused_after_rejected_client(tmp_path: Path) -> None
             await nodes.show(port, nodes.far_backend("dead", dead.port), nodes.far_backend("well", well.port))
             for _ in range(30):
                 assert await request_once(port) == "well"
-            (counts,) = await nodes.near.plane.counts()
+            (counts,) = await nodes.near.plane.collect_counters()
             assert counts.tasks[f"dead@{port}/tcp"]["failures"] >= 3
             assert counts.tasks[f"well@{port}/tcp"]["failures"] == 0
             assert counts.worker["calls"] < 10

@@ -70,7 +70,7 @@ def test_dead_task_causes_no_client_error(tmp_path: Path) -> None:
             await tasks_[3].close()
             responses = Counter([await request_once(port) for _ in range(200)])
             assert set(responses) == {"a", "b", "c"}
-            (counts,) = await running.plane.counts()
+            (counts,) = await running.plane.collect_counters()
             assert counts.worker["refused"] == 0
             dead = f"dead@{port}/tcp"
             assert counts.tasks[dead]["failures"] >= 3
@@ -153,7 +153,7 @@ def test_clients_that_connect_before_task_listens_are_served(tmp_path: Path) -> 
                 assert not any(each.done() for each in pending)
             await task.open(task.port)
             assert set(await asyncio.gather(*pending)) == {"late"}
-            (counts,) = await running.plane.counts()
+            (counts,) = await running.plane.collect_counters()
             assert counts.worker["refused"] == 0
             await task.close()
 
@@ -456,7 +456,7 @@ def test_nodes_on_one_address_share_port(tmp_path: Path) -> None:
             await two.show(route(port, task.backend()))
             assert not two.plane.closed_ports
             assert {await request_once(port) for _ in range(60)} == {"a"}
-            accepted = [(await each.plane.counts())[0].worker["accepted"] for each in (one, two)]
+            accepted = [(await each.plane.collect_counters())[0].worker["accepted"] for each in (one, two)]
             assert sum(accepted) == 60
             assert min(accepted) > 5
 
@@ -521,7 +521,7 @@ async def _wait_until_all_closed(running: Plane) -> WorkerCounters:
     """Wait until no connection is open, and return the counters."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            (counts,) = await running.plane.counts()
+            (counts,) = await running.plane.collect_counters()
             if counts.worker["open"] == 0:
                 return counts
 

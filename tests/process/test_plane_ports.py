@@ -501,11 +501,11 @@ def test_idle_udp_sessions_expire(tmp_path: Path) -> None:
             async with udp_visitors(port, 5) as visitors:
                 for visitor in visitors:
                     await visitor.request()
-                (counts,) = await running.plane.counts()
+                (counts,) = await running.plane.collect_counters()
                 assert counts.worker["open"] == 5
                 async with asyncio.timeout(scaled(5.0)):
                     while counts.worker["open"]:
-                        (counts,) = await running.plane.counts()
+                        (counts,) = await running.plane.collect_counters()
                 assert await visitors[0].request() == "a"
 
     run_async(scenario())

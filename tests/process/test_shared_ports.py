@@ -358,7 +358,7 @@ def test_fuzzed_client_hello_does_not_crash_worker_or_leak_connection(tmp_path: 
             assert await request(browser, "a.example") == (200, "a"), f"seed {SEED}"
             await browser.leave()
             async with asyncio.timeout(scaled(20.0)):
-                while (await running.plane.counts())[0].worker["open"]:
+                while (await running.plane.collect_counters())[0].worker["open"]:
                     continue
 
     run_async(scenario(), timeout_s=60)

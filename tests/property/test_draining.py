@@ -57,7 +57,7 @@ class Scenario:
                 self.draining.defer_task_shutdown(TaskId(f"t{self.tasks}"), self.now)
             case 5:
                 self.epoch += 1
-                self.draining.published(self.epoch)
+                self.draining.on_route_table_published(self.epoch)
             case _:
                 self.now += rng.choice((0.01, 0.1, 1.0))
         self.draining.check_invariants()
@@ -69,7 +69,7 @@ class Scenario:
             self.draining.on_gateway_connected(node)
             self.gateways[node] = Gateway(acts_on=-1 if gateway is None else gateway.acts_on)
         elif self.rng.random() < 0.7:
-            self.draining.left(node, self.now)
+            self.draining.on_gateway_disconnected(node, self.now)
             gateway.left_at = self.now
         else:
             self.draining.remove_gateway(node)  # the node is down

@@ -40,7 +40,7 @@ class Case:
             fleet.add_or_update_node(a_node(f"n{row}", cpus=self.capacity[row], spec=spec))
             index = fleet.row_of[NodeId(f"n{row}")]
             fleet.reserve_task_resources(old, index, self.existing[row])
-            fleet.count(old, index, self.existing[row])
+            fleet.increment_task_count(old, index, self.existing[row])
         rows = plan_placement(fleet, new, self.wanted, 0.0).rows
         return [rows.get(fleet.row_of[NodeId(f"n{row}")], 0) for row in range(len(self.existing))]
 

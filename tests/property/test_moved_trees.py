@@ -39,8 +39,8 @@ def test_moved_tree_equals_source_on_disk(user: str, seed: int) -> None:
                 generate_tree(destination, rng, steps=40)
             with receiving(destination, replaces=replaces) as receiver:
                 with concurrent_writer(source, rng), sending(source, receiver, is_last=False) as sender:
-                    sender.send(is_last=False)
-                    sender.send(is_last=False)
+                    sender.send_pass(is_last=False)
+                    sender.send_pass(is_last=False)
                 change_tree(source, rng)
                 send_pass(source, receiver, is_last=False)
                 change_tree(source, rng)

@@ -239,7 +239,7 @@ def test_task_exiting_while_agent_is_down_leaves_its_networks(tmp_path: Path) ->
         line = OverlayClient(bus, str(socket), start_overlay, dict)
         async with TaskOwner("test") as owner:
             owner.spawn("line", line.run())
-            line.ended(TaskId("earlier"))
+            line.on_task_finished(TaskId("earlier"))
             await left.wait()
         await line.close()
         await bus.close()

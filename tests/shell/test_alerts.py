@@ -22,7 +22,7 @@ from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.control.alerts import find_destination
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.bus.reconnect import SharedConnection, local
+from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.messages.alerts import DESTINATION, AlertDestination
@@ -90,7 +90,7 @@ async def alert_cluster() -> AsyncIterator[Swarm]:
     server, bus, own = ControlServer(), MemoryBus(network), MemoryBus(network)
     await server.listen(bus, "/run/control.sock")
     async with Client("/run/control.sock", bus=own) as client, TaskOwner("test") as tasks:
-        swarm = Swarm(server, client, SharedConnection(local(own, "/run/dispatcher.sock")), tasks)
+        swarm = Swarm(server, client, SharedConnection(make_local_dialer(own, "/run/dispatcher.sock")), tasks)
         table = Table(trusted=True)
         table.on_call(DESTINATION, swarm.get_destination)
         await bus.listen_local("/run/dispatcher.sock", table)

@@ -149,7 +149,7 @@ def test_only_complete_snapshots_count_and_are_retained(job: Job, monkeypatch: p
     made = job.save("--keep-daily=2")
     assert job.reported_ids() == [old, made.id]
     assert job.stored_ids() == {old, made.id}
-    assert made.at == job.repository().list_complete_snapshots()[-1].at, (
+    assert made.at == job.repository().list_complete_snapshots()[-1].created_at, (
         "restoring the listed time selects this snapshot"
     )
     assert not job.message()

@@ -52,7 +52,7 @@ class Scene:
         self.turn(100.0)
         for node in (self.near, self.far):
             assert not node.loop.faults
-            assert not any(target.open for target in node.ports.targets())
+            assert not any(target.open for target in node.ports.list_backends())
             node.loop.stop()
             node.loop.run()
 

@@ -130,7 +130,7 @@ class Nodes:
         for node in nodes:
             assert not node.loop.faults
             assert not node.ports.connections.flows
-            assert not any(target.open for target in node.ports.targets())
+            assert not any(target.open for target in node.ports.list_backends())
             node.loop.stop()
             node.loop.run()
 
@@ -438,7 +438,7 @@ def test_shared_tls_port_terminates_or_passes_through(nodes: Nodes) -> None:
     with pytest.raises(OSError):
         # the task closes the connection after the ClientHello
         nodes.run_client(lambda: send_tcp(port, tls="own.example"))
-    (own,) = [target for target in nodes.near.ports.targets() if target.task_id == "o"]
+    (own,) = [target for target in nodes.near.ports.list_backends() if target.task_id == "o"]
     assert own.connections == 1
 
 
@@ -484,7 +484,7 @@ def test_task_not_listening_is_problem_only_when_no_other_serves(nodes: Nodes, t
         nodes.far.ports.route("1/tcp", [new, *others], PortSettings())
         with socket.create_connection((HOST, port), TIMEOUT_S):
             nodes.until(lambda new=new: bool(new.failures))
-            assert nodes.far.ports.unserved() == problems
+            assert nodes.far.ports.get_failure_reasons_by_route() == problems
 
 
 def test_relayed_connection_waits_for_route(nodes: Nodes, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ class NoPlane:
     def apply(self, change: RouteTableChange) -> None:
         """Ignore the change."""
 
-    async def counts(self) -> list[WorkerCounters]:
+    async def collect_counters(self) -> list[WorkerCounters]:
         return []
 
     async def drain(self, within_s: float) -> None:

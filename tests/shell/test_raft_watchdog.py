@@ -11,7 +11,7 @@ from pathlib import Path
 
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.reconnect import local
+from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.messages import store
 from swarmbus.kit.messages.method import Empty
@@ -28,7 +28,7 @@ DISPATCHER_TIMEOUT_S = 0.3
 async def dispatcher(raft_cluster: RaftManagers, raft_node: RaftManager) -> AsyncIterator[Connection]:
     """Connect as a manager's dispatcher. The test decides which messages it sends."""
     bus = MemoryBus(raft_cluster.network, host=raft_node.name, process="dispatcher")
-    connection = await local(bus, raft_node.socket)()
+    connection = await make_local_dialer(bus, raft_node.socket)()
     try:
         yield connection
     finally:
@@ -98,7 +98,7 @@ def test_status_watcher_sends_liveness_signals(tmp_path: Path) -> None:
         table.on_feed(store.STATUS_FEED, status)
         table.on_cast(store.ALIVE, lambda context, message: received.set())
         await bus.listen_local("/raft.sock", table)
-        client = StoreClient(dial=local(bus, "/raft.sock"), client_id="d", clock=SystemClock())
+        client = StoreClient(dial=make_local_dialer(bus, "/raft.sock"), client_id="d", clock=SystemClock())
         async with aclosing(client.watch_status()) as statuses:
             await anext(statuses)
             await received.wait()

@@ -19,7 +19,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import VERSION, BlockingClient, service_spec
-from swarmbus.cli.formatting.json_view import plain
+from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework import local_nodes
 from swarmbus.cli.framework.exit_codes import CommandExitCode
@@ -412,7 +412,7 @@ def test_stack_plan_matches_deploy(served: ControlServer, tmp_path: Path, capsys
             if step["verb"] == "remove":
                 assert name not in after
                 continue
-            assert plain(after[name].spec) == step["spec"]
+            assert to_json_value(after[name].spec) == step["spec"]
             assert (before.get(name) == after[name].meta.version) is (step["verb"] == "leave")
         assert set(after) == {name for name, step in plan.items() if step["verb"] != "remove"}
         assert {step["verb"] for step in planned(capsys, *args).values()} == {"leave"}

@@ -14,7 +14,7 @@ from swarmbus.gateway.shell.proxy import ProxiedApiRequest
 from swarmbus.gateway.shell.user_requests import UserRequestHandler
 from swarmbus.gateway.shell.users import DISCONNECT_DELAY_S, UserAccountCache
 from swarmbus.kit.bus.api import Caller, Meta, RemoteAddress
-from swarmbus.kit.bus.reconnect import SharedConnection, local
+from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import (
     DeadlineExceeded,
@@ -177,7 +177,7 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
         listener = await manager.listen_remote("m1", 1, Table())
         visitor = MemoryBus(network, Caller(role=USER, public_key=OPERATOR.public_key), host="laptop")
         address = RemoteAddress(host="m1", port=1, certificate=b"")
-        users = UserAccountCache(SharedConnection(local(manager, "raft.sock")), clock)
+        users = UserAccountCache(SharedConnection(make_local_dialer(manager, "raft.sock")), clock)
         users.by_key = {OPERATOR.public_key: OPERATOR}
         async with TaskOwner("users") as owner:
             connection = await visitor.dial(address)

@@ -138,7 +138,7 @@ def test_sender_reports_disk_that_fills_up_during_pass(source: Path) -> None:
                 sender.perform_handshake(SECRET, is_last=False)
                 (source / "a").write_bytes(os.urandom(10 << 20))
                 with pytest.raises(FailedPrecondition, match=r"on the destination node: .*No space left on device"):
-                    sender.send(is_last=False)
+                    sender.send_pass(is_last=False)
         finally:
             thread.join()
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from swarmbus.kit.bus.api import Context, LocalAddress, Meta
 from swarmbus.kit.bus.ports import parse_address
-from swarmbus.kit.bus.reconnect import local
+from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.app import App, AppDependencies
@@ -287,7 +287,7 @@ class Managers(World):
     async def _propose(self, leader: SimNode, client_id: str, ops: list[Op]) -> TxResult:
         bus = MemoryBus(self.network, host=leader.name, process="dispatcher")
         client = StoreClient(
-            dial=local(bus, str(leader.directory / "run" / "raft.sock")), client_id=client_id, clock=leader.clock
+            dial=make_local_dialer(bus, str(leader.directory / "run" / "raft.sock")), client_id=client_id, clock=leader.clock
         )
         try:
             return await client.propose(ops, raise_conflict=False, timeout_s=WRITE_WITHIN_S)

@@ -50,7 +50,7 @@ class SimPlane:
         self._epoch = change.epoch
         self._pending.set()
 
-    async def counts(self) -> list[WorkerCounters]:
+    async def collect_counters(self) -> list[WorkerCounters]:
         """Return no counts, because there is no traffic."""
         return []
 

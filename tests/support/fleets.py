@@ -346,7 +346,7 @@ def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
         "services": dict(fleet.services),
         "ports": {
             port: {fleet.node_ids[row]: count for row, count in holders.items()}
-            for port, holders in fleet.ports.holders().items()
+            for port, holders in fleet.ports.holder_counts_by_claim().items()
         },
         "stocks": {
             (fleet.node_ids[row], kind): (stock.names, stock.count, stock.names_held, stock.count_held)
@@ -358,7 +358,7 @@ def snapshot_of(fleet: NodeIndex) -> dict[str, object]:
         },
         "shunned": {
             name: {fleet.node_ids[row]: count for row, count in holders.items()}
-            for name, holders in fleet.anti_affinity_claims.holders().items()
+            for name, holders in fleet.anti_affinity_claims.holder_counts_by_claim().items()
         },
     }
 

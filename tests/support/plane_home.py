@@ -184,7 +184,7 @@ class Plane:
 
     async def counts(self, task: str, port: int) -> dict[str, int]:
         """Return the first worker's counters for a task on a port, or an empty dict if the task is unknown."""
-        return (await self.plane.counts())[0].tasks.get(f"{task}@{port}/tcp", {})
+        return (await self.plane.collect_counters())[0].tasks.get(f"{task}@{port}/tcp", {})
 
     @property
     def pids(self) -> list[int]:

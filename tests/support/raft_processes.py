@@ -24,7 +24,7 @@ from typing import Self
 
 from swarmbus.kit.bus.api import Context, Listener, LocalAddress, Meta
 from swarmbus.kit.bus.identity import Identity, save_key_and_certificate, save_root_certificates
-from swarmbus.kit.bus.reconnect import Dial, local
+from swarmbus.kit.bus.reconnect import Dial, make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.messages import store, supervise
@@ -69,7 +69,7 @@ class RaftNode:
 
     @property
     def dial(self) -> Dial:
-        return local(self.bus, self.socket)
+        return make_local_dialer(self.bus, self.socket)
 
     async def open(self) -> None:
         """Act as this node's supervisor and gateway."""

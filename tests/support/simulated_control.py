@@ -117,7 +117,7 @@ def methods_of(swarm: Swarm, bus: Bus) -> Table:
         node=StubSupervisorLink(),
     )
     table = Table(trusted=True)
-    store, reads, watches = cast("StoreClient", _Store(swarm)), cast("Reads", _Reads()), cast("Watches", None)
+    store, reads, watches = cast("StoreClient", _Store(swarm)), cast("ReadBarrier", _Reads()), cast("WatchStreams", None)
     ControlApi(RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm)), watches).serve()
     return table
 

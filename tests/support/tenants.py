@@ -39,4 +39,4 @@ def fleet_of(*cpus: int, memory_bytes: int = 100) -> NodeIndex:
 def put(fleet: NodeIndex, row: int, tenants: Sequence[PreemptionCandidate]) -> None:
     for tenant in tenants:
         fleet.reserve_task_resources(tenant.group, row)
-        fleet.count(tenant.group, row)
+        fleet.increment_task_count(tenant.group, row)

@@ -64,7 +64,7 @@ def sending(source: Path, receiver: VolumeReceiver, *, is_last: bool) -> Iterato
 
 def send_pass(source: Path, receiver: VolumeReceiver, *, is_last: bool) -> TransferPassStats:
     with sending(source, receiver, is_last=is_last) as sender:
-        return sender.send(is_last=is_last)
+        return sender.send_pass(is_last=is_last)
 
 
 def move(source: Path, destination: Path, *, replaces: bool = False) -> None:

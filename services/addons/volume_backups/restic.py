@@ -98,7 +98,7 @@ class Snapshot(Struct, frozen=True):
     """The snapshot's ID before its tags were changed. restic assigns a new ID when tags change."""
 
     @property
-    def at(self) -> float:
+    def created_at(self) -> float:
         return datetime.fromisoformat(_TIME.sub(r"\1", self.time)).timestamp()
 
 
@@ -187,7 +187,7 @@ class ResticRepository:
         """Run restic and return its output; raises Unavailable or FailedPrecondition with the cause."""
         process = self._run_until_exit_or_stall(*arguments, directory=directory)
         if process.code:
-            raise self._error(arguments[0], process)
+            raise self._classify_failure(arguments[0], process)
         return "\n".join(process.output)
 
     @contextmanager
@@ -223,7 +223,7 @@ class ResticRepository:
         process.wait(limit_s, lambda _: False)
         return process
 
-    def _error(self, command: str, process: ResticProcess) -> SwarmError:
+    def _classify_failure(self, command: str, process: ResticProcess) -> SwarmError:
         cause = process.summarize_errors()
         if process.is_repository_locked:
             return FailedPrecondition(f"another restic process is using the repository: {cause}")
@@ -244,7 +244,7 @@ class ResticRepository:
                 )
             process = self._run_until_exit_or_stall("init", "-q", is_urgent=True)
             if process.code:
-                raise self._error("init", process)
+                raise self._classify_failure("init", process)
             print(f"created a new repository for {self.name}", flush=True)
         elif process.code:
             raise Unavailable(f"cannot open the repository at {self._where}: {process.summarize_errors()}")
@@ -258,9 +258,9 @@ class ResticRepository:
         """Return every snapshot of the volume, including incomplete snapshots and markers; raises a SwarmError."""
         process = self._run_until_exit_or_stall("snapshots", "--json", "-q", is_urgent=True)
         if process.code:
-            raise self._error("snapshots", process)
+            raise self._classify_failure("snapshots", process)
         listed = msgspec.json.decode("".join(process.output), type=list[Snapshot] | None) or []
-        own = sorted((each for each in listed if each.hostname == self.name), key=lambda each: each.at)
+        own = sorted((each for each in listed if each.hostname == self.name), key=lambda each: each.created_at)
         markers = [(each.tags[0], each) for each in listed if each.hostname == self._marker_host and each.tags]
         recorded = {tag for tag, _ in markers}
         backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
@@ -285,7 +285,7 @@ class ResticRepository:
         )
         summary = next((each for each in map(parse_json_line, process.output) if each.get("snapshot_id")), None)
         if summary is None or process.code not in {0, _INCOMPLETE_CODE}:
-            raise self._error("backup", process)
+            raise self._classify_failure("backup", process)
         unread = list_unreadable_files(process.errors, directory, started_at) if process.code else []
         if not directory.exists() or directory.stat().st_ino != inode:
             unread = [f"{directory}: removed during the backup"]
@@ -302,11 +302,11 @@ class ResticRepository:
         # restic exits with code 0 even if it fails to remove the tag, so list the snapshots to verify the result.
         self._run_until_exit_or_stall("tag", "-q", "--remove", PENDING, pending_id)
         listing = self.list_all_snapshots()
-        accepted = _find(listing.backups, pending_id)
-        if accepted is None and (pending := _find(listing.leftovers, pending_id)) is not None:
+        accepted = _find_snapshot_by_id_prefix(listing.backups, pending_id)
+        if accepted is None and (pending := _find_snapshot_by_id_prefix(listing.leftovers, pending_id)) is not None:
             self._add_marker_snapshot(_COMPLETE + pending.id)
             listing = self.list_all_snapshots()
-            accepted = _find(listing.backups, pending_id)
+            accepted = _find_snapshot_by_id_prefix(listing.backups, pending_id)
         if accepted is None:
             raise DataLoss(
                 f"the backup repository does not have snapshot {pending_id[:8]}, which restic has just stored"
@@ -344,7 +344,7 @@ class ResticRepository:
             "check", "-q", _READ_ALL if read_all else f"--read-data-subset={CHECK_SAMPLE_SIZE}"
         )
         if process.code and not process.found_corruption:
-            raise self._error("check", process)
+            raise self._classify_failure("check", process)
         record = _IntegrityCheckRecord(where=self._where, at=now, passed=not process.code)
         write_atomic(self._check_record, msgspec.json.encode(record))
         # Ignore a failure to update the damage marker, because the credentials may be read-only. A marker that isn't
@@ -386,7 +386,7 @@ def back_up_volume(
             more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
             raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
         snapshot, listing = repository.mark_snapshot_complete(pending.id)
-        saved_volume = msgspec.structs.replace(pending, id=snapshot.id[:8], at=snapshot.at)
+        saved_volume = msgspec.structs.replace(pending, id=snapshot.id[:8], at=snapshot.created_at)
         _write_backup_result(listing.backups, saved_volume)
         print(
             f"snapshot {saved_volume.id}: {size(saved_volume.size_bytes)}, of which {size(saved_volume.stored_bytes)} are new",
@@ -442,14 +442,14 @@ def verify_all_backup_data(repository: ResticRepository) -> None:
     repository.check_integrity(SystemClock().wall(), read_all=True)
 
 
-def _find(snapshots: Sequence[Snapshot], prefix: str) -> Snapshot | None:
+def _find_snapshot_by_id_prefix(snapshots: Sequence[Snapshot], prefix: str) -> Snapshot | None:
     return next((each for each in snapshots if (each.original or each.id).startswith(prefix)), None)
 
 
 def _write_backup_result(backups: Sequence[Snapshot], saved_volume: SavedVolume) -> None:
     """Record the repository's backups for the agent."""
     saved = [
-        saved_volume if each.id.startswith(saved_volume.id) else SavedVolume(id=each.id[:8], at=each.at)
+        saved_volume if each.id.startswith(saved_volume.id) else SavedVolume(id=each.id[:8], at=each.created_at)
         for each in backups
     ]
     if saved_volume not in saved:

@@ -55,7 +55,7 @@ def find_matching_snapshot(repository: ResticRepository, selection: SnapshotSele
 
     Raises NotFound if none matches, and FailedPrecondition if the snapshot ID is ambiguous.
     """
-    found = [each for each in repository.list_complete_snapshots() if selection.matches_snapshot(each.id, each.at)]
+    found = [each for each in repository.list_complete_snapshots() if selection.matches_snapshot(each.id, each.created_at)]
     if not found:
         raise NotFound(f"cannot restore {selection}: repository {repository.name} has no such complete backup")
     if len(named := [each.id[:8] for each in found if selection.names(each.id)]) > 1:
@@ -97,8 +97,8 @@ def restore_snapshot(
         raise FailedPrecondition(f"cannot restore into {directory}: {error}") from None
     finally:
         _remove_directory(arriving)
-    write_atomic(Path(os.environ[RESULT]), msgspec.json.encode((SavedVolume(id=snapshot.id[:8], at=snapshot.at),)))
-    print(f"restored {repository.name} from snapshot {snapshot.id[:8]} of {format_timestamp(snapshot.at)}", flush=True)
+    write_atomic(Path(os.environ[RESULT]), msgspec.json.encode((SavedVolume(id=snapshot.id[:8], at=snapshot.created_at),)))
+    print(f"restored {repository.name} from snapshot {snapshot.id[:8]} of {format_timestamp(snapshot.created_at)}", flush=True)
 
 
 def _may_lack_attributes(repository: ResticRepository, top: Path) -> bool:

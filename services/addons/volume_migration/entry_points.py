@@ -45,7 +45,7 @@ SENDER_NICENESS: Final = 10
 """Niceness increment of the sender while tasks use the volume."""
 
 
-def send(port: int, *, is_last: bool) -> None:
+def run_sender_task(port: int, *, is_last: bool) -> None:
     """Send this node's volume to the receiver at a port. Raises FailedPrecondition."""
     if not is_last:
         os.nice(SENDER_NICENESS)
@@ -79,7 +79,7 @@ def send_volume(top: str, port: int, secret: str, *, is_last: bool) -> None:
                 sender = VolumeSender(top, stream)
                 sender.perform_handshake(secret, is_last=is_last)
                 if is_last:
-                    report_progress(sender.send(is_last=True))
+                    report_progress(sender.send_pass(is_last=True))
                 else:
                     sender.send_precopy_passes(report_progress)
         except ConnectionError as error:

@@ -242,18 +242,18 @@ class FileContentReader:
     def _read_chunks_concurrently(self) -> Iterator[tuple[Chunk, bytes]]:
         indexes = self._non_sparse_chunk_indexes()
         if self._size <= CHUNK_BYTES:
-            yield from map(self._read, indexes)
+            yield from map(self._read_chunk, indexes)
             return
-        pending = deque(_READER_POOL.submit(self._read, index) for index in islice(indexes, READERS + 1))
+        pending = deque(_READER_POOL.submit(self._read_chunk, index) for index in islice(indexes, READERS + 1))
         try:
             while pending:
                 yield pending.popleft().result()
-                pending.extend(_READER_POOL.submit(self._read, index) for index in islice(indexes, 1))
+                pending.extend(_READER_POOL.submit(self._read_chunk, index) for index in islice(indexes, 1))
         finally:
             # Wait for the reader threads, because the caller is about to close the descriptor that they use.
             wait(pending)
 
-    def _read(self, index: int) -> tuple[Chunk, bytes]:
+    def _read_chunk(self, index: int) -> tuple[Chunk, bytes]:
         start = index * CHUNK_BYTES
         length, data = min(CHUNK_BYTES, self._size - start), b""
         while len(data) < length:

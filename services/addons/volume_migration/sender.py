@@ -92,7 +92,7 @@ class VolumeSender:
         """
         proof = self._authenticate(secret)
         with self._surface_receiver_errors():
-            self._request(Offer(proof=proof, is_last=is_last, version=VERSION))
+            self._send_and_wait_for_ready(Offer(proof=proof, is_last=is_last, version=VERSION))
             if not is_last:
                 self._perform_dry_run()
 
@@ -100,13 +100,13 @@ class VolumeSender:
         """Send passes while the volume is in use, until the amount of data per pass is small or stops shrinking."""
         before = 0
         for number in range(PASSES_MAX):
-            sent = self.send(is_last=False)
+            sent = self.send_pass(is_last=False)
             on_progress(sent)
             if sent.sent_bytes <= SMALL_BYTES or (number and sent.sent_bytes > before * SHRINK_FACTOR):
                 return
             before = sent.sent_bytes
 
-    def send(self, *, is_last: bool) -> TransferPassStats:
+    def send_pass(self, *, is_last: bool) -> TransferPassStats:
         """Send one pass over the volume.
 
         After the last pass, the receiver has a verified copy at the volume's final path.
@@ -154,7 +154,7 @@ class VolumeSender:
                 if (descriptor := inode.open()) is not None:
                     os.close(descriptor)
             self._send_create_frame(inode, inode.to_directory_entry(), None)
-        self._request(PassEnd(needed_bytes))
+        self._send_and_wait_for_ready(PassEnd(needed_bytes))
 
     def _send_precopy_pass(self) -> None:
         deleted = set(self._files)
@@ -166,7 +166,7 @@ class VolumeSender:
         for file_id in sorted(deleted):
             send_frame(self._stream, Drop(file_id))
             del self._files[file_id]
-        self._request(PassEnd())
+        self._send_and_wait_for_ready(PassEnd())
 
     def _send_last_pass(self) -> None:
         before, after = hashlib.sha256(), hashlib.sha256()
@@ -179,14 +179,14 @@ class VolumeSender:
                 del self._files[inode.id]
             else:
                 self._send_create_frame(inode, entry, None)
-        self._request(PassEnd())
+        self._send_and_wait_for_ready(PassEnd())
         for inode in self._walk_with_heartbeats(at_rest=True):
             after.update(_compute_change_fingerprint(inode))
         if before.digest() != after.digest():
             raise FailedPrecondition(
                 "the volume changed after its tasks stopped: stop the other process that writes to it, then retry"
             )
-        self._request(Commit())
+        self._send_and_wait_for_ready(Commit())
 
     def _walk_with_heartbeats(self, *, at_rest: bool) -> Iterator[Inode]:
         for inode in walk(self._top, at_rest=at_rest):
@@ -248,7 +248,7 @@ class VolumeSender:
             self._stream.flush()
             self._heartbeat_at = self._clock.monotonic()
 
-    def _request(self, request: Frame) -> None:
+    def _send_and_wait_for_ready(self, request: Frame) -> None:
         """Send a frame and wait until the receiver is ready."""
         send_frame(self._stream, request)
         self._stream.flush()

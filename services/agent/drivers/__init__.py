@@ -88,7 +88,7 @@ def select_drivers_to_load(chosen: Collection[str], blocked: str) -> tuple[str, 
 
 def create_driver(name: str) -> Driver:
     """Create a driver without loading it. Raises InvalidArgument for an unknown name or an incompatible API version."""
-    factory = _find(name)
+    factory = _load_driver_class(name)
     driver: Driver = factory()
     if driver.api != API_VERSION:
         reason = (
@@ -99,7 +99,7 @@ def create_driver(name: str) -> Driver:
     return driver
 
 
-def _find(name: str) -> type[Driver]:
+def _load_driver_class(name: str) -> type[Driver]:
     if name in BUILT_IN:
         module, _, attribute = BUILT_IN[name].partition(":")
         found: type[Driver] = getattr(import_module(module), attribute)

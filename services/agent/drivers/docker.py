@@ -169,13 +169,13 @@ class DockerEngineClient:
 
     async def find_task_containers(self) -> tuple[ContainerSummary, ...]:
         """Return this node's task containers, identified by their labels."""
-        return await self._find(TASK_LABEL)
+        return await self._list_containers_by_label(TASK_LABEL)
 
     async def find_standalone_containers(self) -> tuple[ContainerSummary, ...]:
         """Return the standalone containers that users of this node attached to cluster networks."""
-        return tuple(each for each in await self._find(STANDALONE_LABEL) if standalone_task_id(each.labels))
+        return tuple(each for each in await self._list_containers_by_label(STANDALONE_LABEL) if standalone_task_id(each.labels))
 
-    async def _find(self, label: str) -> tuple[ContainerSummary, ...]:
+    async def _list_containers_by_label(self, label: str) -> tuple[ContainerSummary, ...]:
         labels = [f"{NODE_LABEL}={self._node_id}", label]
         found = await self._call_in_thread_pool(lambda client: client.containers(all=True, filters={"label": labels}))
         return msgspec.convert(found, tuple[ContainerSummary, ...])
@@ -482,7 +482,7 @@ class DockerEngineClient:
     def _call_and_translate_errors(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
         """Run a call in a pool thread, and translate the docker package's errors."""
         try:
-            with self._client() as client:
+            with self._borrow_shared_client() as client:
                 return work(client)
         except NoSuchThing as error:
             raise NotFound(_get_api_error_message(error)) from None
@@ -497,7 +497,7 @@ class DockerEngineClient:
             ) from None
 
     @contextmanager
-    def _client(self) -> Iterator[docker.APIClient]:
+    def _borrow_shared_client(self) -> Iterator[docker.APIClient]:
         """Yield the Docker API client that all threads share.
 
         The client is created only on first use, and again after an outage, because creating it queries the engine's API

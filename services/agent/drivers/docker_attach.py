@@ -46,7 +46,7 @@ class DockerAttachStream:
         except OSError as error:
             raise Temporary(f"the Docker engine at {socket} is not responding: {error.strerror or error}") from error
         try:
-            await _request(reader, writer, path, msgspec.json.encode(body))
+            await _send_upgrade_request(reader, writer, path, msgspec.json.encode(body))
         except (OSError, EOFError, asyncio.LimitOverrunError, ValueError) as error:
             writer.transport.abort()
             raise Temporary(f"the connection to the Docker engine at {socket} failed: {error}") from error
@@ -90,7 +90,7 @@ class DockerAttachStream:
         self._writer.transport.abort()
 
 
-async def _request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, body: bytes) -> None:
+async def _send_upgrade_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, body: bytes) -> None:
     head = (
         f"POST {path} HTTP/1.1",
         "Host: docker",

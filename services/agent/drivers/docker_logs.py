@@ -34,7 +34,7 @@ class LogReader:
         self._buffer += data
         return tuple(self._lines_of_terminal() if self._tty else self._parse_buffered_frames())
 
-    def end(self) -> tuple[Line, ...]:
+    def flush_partial_lines(self) -> tuple[Line, ...]:
         """Return the remaining lines that have no trailing newline."""
         if self._tty and self._buffer:
             self._parse_log_message(LogStream.STDOUT, bytes(self._buffer))

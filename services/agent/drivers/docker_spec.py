@@ -25,7 +25,7 @@ from swarmbus.agent.drivers.docker_devices import (
     security_options,
 )
 from swarmbus.agent.drivers.docker_networks import build_endpoint_config, is_overlay
-from swarmbus.agent.drivers.docker_state import port_key
+from swarmbus.agent.drivers.docker_state import format_port_and_protocol
 from swarmbus.agent.drivers.local_volumes import should_create_bind_source
 from swarmbus.agent.drivers.options import read_options
 from swarmbus.kit.model.networking.engine_names import STANDALONE_LABEL, to_engine_network_name
@@ -173,7 +173,7 @@ def build_container_config(
     """
     container = substitute_ports_in_spec(bundle.container, container_ports_by_name(bundle))
     devices = (*container.devices, *(device for device in bundle.devices if device not in container.devices))
-    ports = {port_key(need): need for need in bundle.ports}
+    ports = {format_port_and_protocol(need): need for need in bundle.ports}
     config: Json = {
         "Image": container.image,
         "Entrypoint": list(container.command) or None,

@@ -265,7 +265,7 @@ def parse_engine_timestamp(text: str) -> float:
         return 0.0
 
 
-def port_key(need: PortNeed) -> str:
+def format_port_and_protocol(need: PortNeed) -> str:
     return f"{need.target_port}/{need.protocol.value}"
 
 
@@ -275,7 +275,7 @@ def build_port_statuses(
     bound = container.network.ports or {}
     found: list[PortStatus] = []
     for need in ports:
-        bindings = bound.get(port_key(need)) or []
+        bindings = bound.get(format_port_and_protocol(need)) or []
         number = need.target_port if host_network else int(bindings[0].port) if bindings else 0
         if number:
             found.append(

@@ -297,7 +297,7 @@ class DockerController:
             async for chunk in chunks:
                 if lines := reader.feed(chunk):
                     yield lines
-        if lines := reader.end():
+        if lines := reader.flush_partial_lines():
             yield lines
 
     async def open_exec(self, command: Command) -> ExecSession:

@@ -129,13 +129,13 @@ class _LogSegmentIndex:
         return self._path.stat().st_size // RECORD.size
 
     def __getitem__(self, number: int) -> tuple[float, int, int]:
-        time, end, stream = RECORD.unpack(self._read(number, 1))
+        time, end, stream = RECORD.unpack(self._read_records(number, 1))
         return time, end, stream
 
     def read_stream_numbers(self, first: int, last: int) -> bytes:
         """Return the stream number of each record from ``first`` up to but excluding ``last``, one byte each."""
-        return self._read(first, last - first)[_STREAM_AT :: RECORD.size]
+        return self._read_records(first, last - first)[_STREAM_AT :: RECORD.size]
 
-    def _read(self, first: int, count: int) -> bytes:
+    def _read_records(self, first: int, count: int) -> bytes:
         with self._path.open("rb") as file:
             return os.pread(file.fileno(), count * RECORD.size, first * RECORD.size)

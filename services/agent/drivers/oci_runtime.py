@@ -110,12 +110,12 @@ class OciRuntime:
     def stats(self, task_id: str) -> Stats:
         cpu_s, memory, pids = 0.0, 0, 0
         for group in _find_cgroup_directories(self.get_cgroup_path(task_id)):
-            if usage := _read(group / "cpuacct.usage"):
+            if usage := _read_text_or_empty(group / "cpuacct.usage"):
                 cpu_s = int(usage) / 1e9
             elif usage := _read_key_value_file(group / "cpu.stat").get("usage_usec", ""):
                 cpu_s = int(usage) / 1e6
-            memory = int(_read(group / "memory.usage_in_bytes") or _read(group / "memory.current") or memory)
-            pids = int(_read(group / "pids.current") or pids)
+            memory = int(_read_text_or_empty(group / "memory.usage_in_bytes") or _read_text_or_empty(group / "memory.current") or memory)
+            pids = int(_read_text_or_empty(group / "pids.current") or pids)
         return Stats(cpu_s=cpu_s, memory_bytes=memory, pids=pids)
 
 
@@ -133,7 +133,7 @@ def _find_cgroup_directories(cgroup: str) -> Iterator[Path]:
             yield path
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii").strip()
     except OSError:
@@ -141,7 +141,7 @@ def _read(path: Path) -> str:
 
 
 def _read_key_value_file(path: Path) -> dict[str, str]:
-    return dict(line.split(" ", 1) for line in _read(path).splitlines() if " " in line)
+    return dict(line.split(" ", 1) for line in _read_text_or_empty(path).splitlines() if " " in line)
 
 
 def mount_overlay(target: Path, options: str) -> None:

@@ -173,7 +173,7 @@ def find_user(user: str, groups: tuple[str, ...], root: Path) -> User:
     name, _, group = user.partition(":")
     uid, gid = 0, 0
     if name:
-        entry = _entry(root / "etc/passwd", name)
+        entry = _find_passwd_or_group_entry(root / "etc/passwd", name)
         if entry is None and not name.isdecimal():
             raise Rejected(f"container.user: the root file system has no user {name!r}")
         uid, gid = (int(entry[2]), int(entry[3])) if entry is not None else (int(name), 0)
@@ -185,13 +185,13 @@ def find_user(user: str, groups: tuple[str, ...], root: Path) -> User:
 def _resolve_group_id(root: Path, name: str, path: str) -> int:
     if name.isdecimal():
         return int(name)
-    entry = _entry(root / "etc/group", name)
+    entry = _find_passwd_or_group_entry(root / "etc/group", name)
     if entry is None:
         raise Rejected(f"{path}: the root file system has no group {name!r}")
     return int(entry[2])
 
 
-def _entry(file: Path, name: str) -> list[str] | None:
+def _find_passwd_or_group_entry(file: Path, name: str) -> list[str] | None:
     try:
         lines = file.read_text(errors="replace").splitlines()
     except OSError:

@@ -14,10 +14,10 @@ def read_options(driver: str, declared: tuple[Option, ...], given: Mapping[str, 
     unknown = sorted(given.keys() - {option.name for option in declared})
     if unknown:
         raise Unsupported(driver, tuple(f"driver_options.{name}" for name in unknown))
-    return {option.name: _read(driver, option, given.get(option.name, option.default)) for option in declared}
+    return {option.name: _parse_option_value(driver, option, given.get(option.name, option.default)) for option in declared}
 
 
-def _read(driver: str, option: Option, text: str) -> OptionValue:
+def _parse_option_value(driver: str, option: Option, text: str) -> OptionValue:
     try:
         match option.kind:
             case OptionKind.INTEGER:

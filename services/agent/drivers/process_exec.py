@@ -31,7 +31,7 @@ from swarmbus.agent.taskd.launch import (
     oom_score_step,
     ulimit_args,
 )
-from swarmbus.agent.taskd.processes import filter_descendants, members, read_proc_stat, sandbox_main_pid
+from swarmbus.agent.taskd.processes import filter_descendants, find_task_pids, read_proc_stat, sandbox_main_pid
 from swarmbus.agent.taskd.records import TaskSpec, User
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -146,7 +146,7 @@ def _list_task_pids(spec: TaskSpec, groups: tuple[str, ...]) -> list[int]:
     for group in groups:
         with contextlib.suppress(OSError):
             return [int(line) for line in (Path(group) / "cgroup.procs").read_text().split()]
-    return members(spec.id, 0)
+    return find_task_pids(spec.id, 0)
 
 
 async def _spawn_with_terminal(start: _ExecLaunchSettings, command: Command) -> _ProcessExecSession:

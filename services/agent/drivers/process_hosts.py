@@ -26,7 +26,7 @@ def merge_hosts_entries(known: str, given: Iterable[str]) -> str:
 
     The given names take precedence.
     """
-    own = [_entry(line) for line in given]
+    own = [_parse_hosts_entry(line) for line in given]
     taken = {name.lower() for _, *names in own for name in names}
     entries = (line.partition("#")[0].split() for line in known.splitlines())
     # The node's entries come first, so that 127.0.0.1 still resolves to localhost.
@@ -46,7 +46,7 @@ def build_hosts_file_mount(directory: Path) -> Mount:
     return Mount(type=MountType.BIND, source=str(directory / _HOSTS.name), target=str(_HOSTS), read_only=True)
 
 
-def _entry(line: str) -> list[str]:
+def _parse_hosts_entry(line: str) -> list[str]:
     address, *names = line.split()
     if not names:
         name, _, address = line.partition(":")

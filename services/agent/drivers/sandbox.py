@@ -48,8 +48,8 @@ _NS_GET_USERNS: Final = 0xB701
 
 async def unavailable_reason() -> str:
     """Return the reason that this node can't create sandboxes, or an empty string if it can."""
-    program = _find("bwrap")
-    if program is None or _find("nsenter") is None:
+    program = _find_executable("bwrap")
+    if program is None or _find_executable("nsenter") is None:
         return "bubblewrap or nsenter is not installed"
     probe = await asyncio.create_subprocess_exec(
         *(program, "--ro-bind", "/", "/", "--unshare-pid", "--unshare-ipc", "--unshare-uts", "--proc", "/proc"),
@@ -129,7 +129,7 @@ def build_sandbox_command(
     - ``referenced`` is set for a task that didn't request a sandbox, and lists the host paths that its command references.
       Such a task sees those paths, the node's host name, and the devices that every user can access.
     """
-    program = _find("bwrap")
+    program = _find_executable("bwrap")
     if program is None:
         raise Rejected("cannot create the task's sandbox: bubblewrap was uninstalled from this node")
     expanded = _directories_to_expand(container.mounts)
@@ -173,7 +173,7 @@ def build_enter_sandbox_command(
 
     If the agent isn't root, the command needs the result of ``open_owning_user_namespace`` as its descriptor ``OWNER``.
     """
-    nsenter, setpriv = (_find(program) or program for program in ("nsenter", "setpriv"))
+    nsenter, setpriv = (_find_executable(program) or program for program in ("nsenter", "setpriv"))
     # Skip the namespaces that the task shares with the agent, because only root may enter a namespace that it is
     # already in. For example, a task that didn't request a sandbox shares the node's UTS namespace. Pass each namespace
     # as a file instead of using --target. With --target, nsenter from util-linux 2.41 and later enters them before the
@@ -217,7 +217,7 @@ def _shares_namespace_with_agent(pid: int, namespace: str) -> bool:
     return os.path.samefile(f"/proc/{pid}/ns/{namespace}", f"/proc/self/ns/{namespace}")
 
 
-def _find(program: str) -> str | None:
+def _find_executable(program: str) -> str | None:
     return shutil.which(program, path=SYSTEM_PATH)
 
 

@@ -46,7 +46,7 @@ class ExecRelay:
         self._log = Log("exec")
         self._running: dict[ExecId, asyncio.Task[None]] = {}
 
-    def request(self, request: ExecRequest) -> None:
+    def handle_request(self, request: ExecRequest) -> None:
         """Open or close an exec session."""
         exec_id = request.conversation_id
         if request.closed:

@@ -36,7 +36,7 @@ class ImageDigestResolver:
         self._owner = owner
         self._log = Log("images")
 
-    def request(self, query: ImageQuestion) -> None:
+    def handle_request(self, query: ImageQuestion) -> None:
         self._owner.spawn(f"image {query.question_id}", self._resolve(query))
 
     async def _resolve(self, query: ImageQuestion) -> None:

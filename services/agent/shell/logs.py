@@ -53,7 +53,7 @@ class TaskLogPublisher:
         self._log = Log("logs")
         self._subscriptions: dict[SubscriptionId, _LogSubscription] = {}
 
-    def request(self, request: LogRequest) -> None:
+    def handle_request(self, request: LogRequest) -> None:
         """Start a subscription, add tasks to it, or close it."""
         subscription = self._subscriptions.get(request.subscription_id)
         if request.closed:
@@ -117,7 +117,7 @@ class _LogSubscription:
         for task_id in task_ids:
             if task_id not in self._readers:
                 self._unread.add(task_id)
-                self._readers[task_id] = self._owner.spawn(f"read {self._id} {task_id}", self._read(task_id))
+                self._readers[task_id] = self._owner.spawn(f"read {self._id} {task_id}", self._read_task_log(task_id))
 
     def end(self) -> None:
         for reader in self._readers.values():
@@ -125,7 +125,7 @@ class _LogSubscription:
         if self._publisher is not None:
             self._publisher.cancel()
 
-    async def _read(self, task_id: TaskId) -> None:
+    async def _read_task_log(self, task_id: TaskId) -> None:
         try:
             await self._read_lines(task_id)
         except (SwarmError, OSError) as error:

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from swarmbus.agent.drivers.api import Temporary
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.reconnect import BackOff, SharedConnection, local
+from swarmbus.kit.bus.reconnect import BackOff, SharedConnection, make_local_dialer
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages import overlay
 from swarmbus.kit.messages.overlay import JoinNetworks, JoinNetworksReply, LeaveNetworks
@@ -39,7 +39,7 @@ class OverlayClient:
     ) -> None:
         """``start`` starts the process. ``join_requests`` returns the current join request of each of the node's tasks."""
         self._socket = Path(path)
-        self._shared = SharedConnection(local(bus, path))
+        self._shared = SharedConnection(make_local_dialer(bus, path))
         self._start = start
         self._join_requests = join_requests
         self._sent: dict[TaskId, JoinNetworks | None] = {}
@@ -54,7 +54,7 @@ class OverlayClient:
         """Signal that tasks were added or removed."""
         self._changed.set()
 
-    def ended(self, task_id: TaskId) -> None:
+    def on_task_finished(self, task_id: TaskId) -> None:
         """Record that a task has finished, so that it is removed from its overlay networks.
 
         If the overlay process is running, a leave request is sent even if this agent process never joined the task,

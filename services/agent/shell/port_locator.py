@@ -16,7 +16,7 @@ from swarmbus.agent.core.driver_results import Observed
 from swarmbus.agent.core.health import InvalidHealthCheck, find_port
 from swarmbus.agent.taskd.processes import all_pids, find_descendant_pids, read_proc_stat
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
-from swarmbus.kit.runtime.host.port_owners import listeners
+from swarmbus.kit.runtime.host.port_owners import list_listening_sockets
 from swarmbus.kit.runtime.host.processes import list_open_files
 
 VERIFIED_MAX = 4096
@@ -48,7 +48,7 @@ class PortLocator:
 
 def _may_be_listening_on_port(pid: int, port: int) -> bool:
     """Return whether a task has a listening socket on a port, or has a process whose sockets we can't inspect."""
-    sockets = {socket for number, socket in listeners("tcp") if number == port}
+    sockets = {socket for number, socket in list_listening_sockets("tcp") if number == port}
     if not sockets:
         return False
     processes = (Path("/proc", str(each)) for each in _find_task_pids(pid))

@@ -390,11 +390,11 @@ class _SessionAttempt:
         assert self._execs is not None, "created with the first message"
         assert self._images is not None, "created with the first message"
         for request in message.log_requests:
-            self._logs.request(request)
+            self._logs.handle_request(request)
         for exec_request in message.exec_requests:
-            self._execs.request(exec_request)
+            self._execs.handle_request(exec_request)
         for question in message.image_questions:
-            self._images.request(question)
+            self._images.handle_request(question)
         for volume in message.doomed_volumes:
             self._session._local_volumes.remove(volume)
 

@@ -432,7 +432,7 @@ class TaskRunner:
         if entry.task.volumes and ended:
             self._on_finished()
         if entry.task.networks and ended:
-            self._overlay.ended(entry.task.id)
+            self._overlay.on_task_finished(entry.task.id)
         elif entry.task.networks and entry.machine.status.pid:
             self._overlay.notify_tasks_changed()
         if entry.spec.task.container.mounts or entry.spec.task.copies is not None:

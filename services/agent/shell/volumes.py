@@ -134,7 +134,7 @@ class ClusterVolumeMounter:
         make_directory(directory)
         write_atomic(directory / "volume.json", msgspec.json.encode(volume))
         driver = self._programs.find(volume.driver)
-        request = self._request(volume)
+        request = self._build_driver_request(volume)
         if (await driver.info()).stages:
             make_directory(directory / "staged")
             await driver.run_operation("stage", request)
@@ -150,7 +150,7 @@ class ClusterVolumeMounter:
     async def _unpublish_and_unstage(self, volume: AssignedVolume) -> str:
         """Unpublish and unstage a volume, and delete its record."""
         driver = self._programs.find(volume.driver)
-        request = self._request(volume)
+        request = self._build_driver_request(volume)
         await driver.run_operation("unpublish", request)
         if (await driver.info()).stages:
             await driver.run_operation("unstage", request)
@@ -162,7 +162,7 @@ class ClusterVolumeMounter:
         shutil.rmtree(directory, ignore_errors=True)
         return ""
 
-    def _request(self, volume: AssignedVolume) -> VolumeDriverRequest:
+    def _build_driver_request(self, volume: AssignedVolume) -> VolumeDriverRequest:
         directory, known = self._directory / volume.id, self._secrets()
         return VolumeDriverRequest(
             volume_id=volume.volume_id,

@@ -76,18 +76,18 @@ class TaskCgroups:
         """Create the groups and set the limits. Raises OSError."""
         for tree, path in self._paths:
             os.makedirs(path, exist_ok=True)
-            for name, value in _settings(tree, spec):
+            for name, value in _build_limit_settings(tree, spec):
                 _write_file(f"{path}/{name}", value)
             if tree.version == 1 and spec.memory_bytes and "memory" in tree.controllers:
                 # Limit memory plus swap too. The file is absent if the kernel has no swap accounting.
                 with suppress(FileNotFoundError):
                     _write_file(f"{path}/memory.memsw.limit_in_bytes", str(spec.memory_bytes))
 
-    def members(self) -> list[int]:
+    def list_pids(self) -> list[int]:
         pids: set[int] = set()
         for _, path in self._paths:
             with suppress(FileNotFoundError, OSError):
-                pids.update(int(line) for line in _read(f"{path}/cgroup.procs").split())
+                pids.update(int(line) for line in _read_file(f"{path}/cgroup.procs").split())
         return sorted(pids)
 
     def kill(self) -> bool:
@@ -120,7 +120,7 @@ class TaskCgroups:
             if "memory" in tree.controllers:
                 name = "memory.current" if tree.version == 2 else "memory.usage_in_bytes"
                 with suppress(OSError):
-                    return int(_read(f"{path}/{name}"))
+                    return int(_read_file(f"{path}/{name}"))
         return None
 
     def cpu_seconds(self) -> float | None:
@@ -187,7 +187,7 @@ class NodeCgroups:
             return "cgroup"
         return "freezer" if any("freezer" in tree.controllers for tree in self._trees) else "process-group"
 
-    def group(self, task_id: str) -> TaskCgroups:
+    def get_task_cgroups(self, task_id: str) -> TaskCgroups:
         """Return a task's groups, whether or not they have been created."""
         return TaskCgroups(self._trees, task_id)
 
@@ -220,7 +220,7 @@ def available_memory() -> int:
         for directory in _iter_path_and_parents(mount.own, mount.path):
             # Skip cgroups that have no limit file, or whose limit is "max" (unlimited).
             with suppress(OSError, ValueError):
-                limit = min(limit, int(_read(f"{directory}/{_LIMIT_FILES[mount.version]}")))
+                limit = min(limit, int(_read_file(f"{directory}/{_LIMIT_FILES[mount.version]}")))
     return max(limit, 1)
 
 
@@ -313,7 +313,7 @@ def _iter_path_and_parents(path: str, top: str) -> Iterator[str]:
 
 def _read_controllers(path: str, name: str) -> frozenset[str]:
     try:
-        return frozenset(_read(f"{path}/{name}").split())
+        return frozenset(_read_file(f"{path}/{name}").split())
     except OSError:
         return frozenset()
 
@@ -322,7 +322,7 @@ def _supports_atomic_kill(trees: tuple[CgroupHierarchy, ...] | list[CgroupHierar
     return any(tree.version == 2 for tree in trees)
 
 
-def _settings(tree: CgroupHierarchy, spec: TaskSpec) -> Iterator[tuple[str, str]]:
+def _build_limit_settings(tree: CgroupHierarchy, spec: TaskSpec) -> Iterator[tuple[str, str]]:
     """Yield the files and values that set a task's limits, in the order that the kernel requires."""
     quota = max(spec.nano_cpus * _PERIOD_US // _BILLION, _QUOTA_US_MIN)
     v2 = tree.version == 2
@@ -343,11 +343,11 @@ def _settings(tree: CgroupHierarchy, spec: TaskSpec) -> Iterator[tuple[str, str]
 
 
 def _read_key_value_file(path: str) -> dict[str, int]:
-    pairs = (line.split() for line in _read(path).splitlines())
+    pairs = (line.split() for line in _read_file(path).splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2}
 
 
-def _read(path: str) -> str:
+def _read_file(path: str) -> str:
     with open(path) as file:
         return file.read()
 

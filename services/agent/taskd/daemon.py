@@ -149,7 +149,7 @@ class Daemon:
         self._operations: dict[str, Callable[[Connection, Json], Json | None]] = {
             "version": self._handle_version,
             "start": self._handle_start_task,
-            "inspect": lambda _, request: info_to_json(self._task(request).info),
+            "inspect": lambda _, request: info_to_json(self._get_requested_task(request).info),
             "list": self._handle_list_tasks,
             "wait": self._handle_wait_task,
             "signal": self._handle_signal_task,
@@ -157,7 +157,7 @@ class Daemon:
             "kill": self._handle_kill_task,
             "remove": self._handle_remove_task,
             "await_log": self._handle_wait_for_log_output,
-            "stats": lambda _, request: self._task(request).usage()._asdict(),
+            "stats": lambda _, request: self._get_requested_task(request).usage()._asdict(),
             "reexec": self._handle_reexec,
             "quit_when_empty": self._on_quit_when_empty,
             "stop_all": self._handle_stop_all_tasks,
@@ -203,7 +203,7 @@ class Daemon:
             if result is not None:
                 connection.send_result(seq, result)
 
-    def _task(self, request: Json) -> Task:
+    def _get_requested_task(self, request: Json) -> Task:
         task = self._tasks.get(validate_task_id(request.get("id")))
         if task is None:
             raise NoSuchTask(request.get("id"))
@@ -227,7 +227,7 @@ class Daemon:
         if task is None:
             task = Task(self._host, f"{self._settings.tasks_dir}/{spec.id}", spec)
             task.start()
-            task.on_end.append(self._ended)
+            task.on_end.append(self._on_task_exited)
             self._tasks[spec.id] = task
         return info_to_json(task.info)
 
@@ -238,19 +238,19 @@ class Daemon:
         return {"tasks": tasks, "more": len(chosen) > LIST_MAX}
 
     def _handle_wait_task(self, connection: Connection, request: Json) -> Json | None:
-        return self._respond_when_task_exits(self._task(request), connection, request)
+        return self._respond_when_task_exits(self._get_requested_task(request), connection, request)
 
     def _handle_signal_task(self, _: Connection, request: Json) -> Json:
-        self._task(request).signal(_number(request, "number"))
+        self._get_requested_task(request).signal(_get_int_field(request, "number"))
         return {}
 
     def _handle_stop_task(self, connection: Connection, request: Json) -> Json | None:
-        task = self._task(request)
-        task.stop(_number(request, "number"), _get_seconds_field(request, "grace_s"))
+        task = self._get_requested_task(request)
+        task.stop(_get_int_field(request, "number"), _get_seconds_field(request, "grace_s"))
         return self._respond_when_task_exits(task, connection, request)
 
     def _handle_kill_task(self, connection: Connection, request: Json) -> Json | None:
-        task = self._task(request)
+        task = self._get_requested_task(request)
         task.kill()
         return self._respond_when_task_exits(task, connection, request)
 
@@ -259,7 +259,7 @@ class Daemon:
         if task_id not in self._tasks:
             # Delete the directory anyway, because the task may have been skipped at startup due to a damaged record.
             remove_tree(f"{self._settings.tasks_dir}/{task_id}")
-        task = self._task(request)
+        task = self._get_requested_task(request)
 
         def delete_and_respond(ended: Task) -> None:
             if self._tasks.get(ended.spec.id) is ended:
@@ -281,8 +281,8 @@ class Daemon:
         return None
 
     def _handle_wait_for_log_output(self, connection: Connection, request: Json) -> Json | None:
-        task = self._task(request)
-        position = (_number(request, "segment"), _number(request, "records"))
+        task = self._get_requested_task(request)
+        position = (_get_int_field(request, "segment"), _get_int_field(request, "records"))
         if task.ended or task.log_position() > position:
             return {"ended": task.ended}
         if len(task.on_log) >= READERS_MAX:
@@ -297,7 +297,7 @@ class Daemon:
     def _count_running_tasks(self) -> int:
         return sum(not task.ended for task in self._tasks.values())
 
-    def _ended(self, task: Task) -> None:
+    def _on_task_exited(self, task: Task) -> None:
         self._dismiss_old_keepers()
         self._maybe_exit()
 
@@ -391,7 +391,7 @@ class Daemon:
             if task is not None:
                 self._tasks[name] = task
                 if not task.ended:
-                    task.on_end.append(self._ended)
+                    task.on_end.append(self._on_task_exited)
 
     def _load_task(self, name: str, directory: str, inherited: Json) -> Task | None:
         try:
@@ -497,7 +497,7 @@ def _get_reexec_state_section(inherited: Json, name: str) -> Json:
     return part if isinstance(part, dict) else {}
 
 
-def _number(request: Json, name: str) -> int:
+def _get_int_field(request: Json, name: str) -> int:
     value = request.get(name, 0)
     if not isinstance(value, int):
         raise MalformedRecord(f"the request field {name} is not a number")

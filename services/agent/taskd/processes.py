@@ -96,7 +96,7 @@ def all_pids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def members(task_id: str, session: int) -> list[int]:
+def find_task_pids(task_id: str, session: int) -> list[int]:
     """Find a task's live processes by the task ID variable in their environment, and by their session ID.
 
     Session IDs are reused. Pass 0 for ``session`` unless the session leader is known to belong to the task, or did

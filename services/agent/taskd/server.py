@@ -148,8 +148,8 @@ class Server:
             # Ignore the error. Either the client disconnected, or taskd is out of file descriptors and the client
             # retries.
             return
-        self.connections.append(Connection(self._loop, sock, self._on_request, self._closed))
+        self.connections.append(Connection(self._loop, sock, self._on_request, self._on_connection_closed))
 
-    def _closed(self, connection: Connection) -> None:
+    def _on_connection_closed(self, connection: Connection) -> None:
         self.connections.remove(connection)
         self._on_leave()

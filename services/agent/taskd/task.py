@@ -30,7 +30,7 @@ from swarmbus.agent.taskd.loop import READ, EpollEventLoop, Timer
 from swarmbus.agent.taskd.processes import (
     boot_id,
     filter_descendants,
-    members,
+    find_task_pids,
     non_child_exit_status,
     read_cpu_seconds,
     read_proc_stat,
@@ -95,7 +95,7 @@ class Task:
         self.on_end: list[Callable[[Task], None]] = []
         self.on_log: list[Callable[[], None]] = []
         self._host = host
-        self._group = host.cgroups.group(spec.id)
+        self._group = host.cgroups.get_task_cgroups(spec.id)
         self._start_time = 0
         self._session = 0
         self._dropped_bytes = 0
@@ -196,10 +196,10 @@ class Task:
         """
         task = cls(host, directory, spec)
         with suppress(FileNotFoundError):
-            task.exit = exit_from_json(task._read("exit.json"))
+            task.exit = exit_from_json(task._read_json_file("exit.json"))
             task.is_recorded = True
         try:
-            start_record = task._read("pid.json")
+            start_record = task._read_json_file("pid.json")
         except FileNotFoundError:
             start_record = {}
         if start_record:
@@ -237,7 +237,7 @@ class Task:
         kill_at = inherited.get("kill_at")
         if isinstance(kill_at, float):
             self._schedule_kill(kill_at)
-        pidfd = int(str(inherited["pidfd"])) if inherited else self._find(same_boot=same_boot)
+        pidfd = int(str(inherited["pidfd"])) if inherited else self._open_main_process_pidfd(same_boot=same_boot)
         if pidfd >= 0:
             os.set_inheritable(pidfd, False)
             self._watch_main_process(pidfd)
@@ -245,7 +245,7 @@ class Task:
         reason = "it exited while taskd was down" if same_boot else "the host was restarted"
         self._on_main_exit(Exit(at=time.time(), message=f"task: {reason}, and its exit status is not known"))
 
-    def _find(self, *, same_boot: bool) -> int:
+    def _open_main_process_pidfd(self, *, same_boot: bool) -> int:
         """Return a pidfd for the task's process, or -1 if it is gone."""
         if not same_boot:
             return -1
@@ -438,7 +438,7 @@ class Task:
         return pids
 
     def _list_pids(self) -> list[int]:
-        return self._group.members() if self._group.exists else members(self.spec.id, self._session)
+        return self._group.list_pids() if self._group.exists else find_task_pids(self.spec.id, self._session)
 
     def _schedule_kill(self, when: float) -> None:
         if self._kill_timer is not None:
@@ -516,6 +516,6 @@ class Task:
     def _open_temp_file(self, name: str) -> int:
         return os.open(f"{self.directory}/.tmp-{name}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
-    def _read(self, name: str) -> Json:
+    def _read_json_file(self, name: str) -> Json:
         with open(f"{self.directory}/{name}") as file:
             return parse_json_object(file.read())

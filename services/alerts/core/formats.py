@@ -208,7 +208,7 @@ def _build_alertmanager_labels(issue: Need, cluster_name: str) -> dict[str, str]
     return labels | ({"stack": issue.stack} if issue.stack else {})
 
 
-def _entry(issue: Need, cluster_name: str, now: float, ends_at: str) -> dict[str, object]:
+def _build_alertmanager_alert(issue: Need, cluster_name: str, now: float, ends_at: str) -> dict[str, object]:
     annotations = {"summary": issue.text, "description": issue.mend, "output": issue.words}
     return {
         "labels": _build_alertmanager_labels(issue, cluster_name),
@@ -221,13 +221,13 @@ def _entry(issue: Need, cluster_name: str, now: float, ends_at: str) -> dict[str
 
 def _build_firing_alerts(message: AlertNotification, cluster_name: str, now: float) -> list[dict[str, object]]:
     return [
-        _entry(issue, cluster_name, now, _format_rfc3339(now + ACTIVE_S))
+        _build_alertmanager_alert(issue, cluster_name, now, _format_rfc3339(now + ACTIVE_S))
         for issue in (*message.firing, *message.repeated)
     ]
 
 
 def _build_resolved_alerts(message: AlertNotification, cluster_name: str, now: float) -> list[dict[str, object]]:
-    return [_entry(issue, cluster_name, now, _format_rfc3339(now)) for issue in message.over]
+    return [_build_alertmanager_alert(issue, cluster_name, now, _format_rfc3339(now)) for issue in message.over]
 
 
 def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, now: float) -> dict[str, object]:
@@ -235,7 +235,7 @@ def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, n
     alerts = [
         {
             "status": status,
-            **_entry(issue, cluster_name, now, ends_at),
+            **_build_alertmanager_alert(issue, cluster_name, now, ends_at),
             "fingerprint": _compute_alert_fingerprint(issue),
         }
         for status, issues, ends_at in (

@@ -13,7 +13,7 @@ from swarmbus.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
 from swarmbus.kit.bus.api import Context, Listener
-from swarmbus.kit.bus.reconnect import SharedConnection, local
+from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.app import AppDependencies
@@ -32,8 +32,8 @@ class AlertsApp:
         self._settings = settings
         self._runtime = runtime
         bus, clock, ids = runtime.bus, runtime.clock, runtime.ids
-        self._raft = StoreClient(dial=local(bus, settings.socket("raft")), client_id=ids.new("client"), clock=clock)
-        self._dispatcher = SharedConnection(local(bus, settings.socket("dispatcher")))
+        self._raft = StoreClient(dial=make_local_dialer(bus, settings.socket("raft")), client_id=ids.new("client"), clock=clock)
+        self._dispatcher = SharedConnection(make_local_dialer(bus, settings.socket("dispatcher")))
         self._client = Client(settings.socket("gateway"), bus=bus, clock=clock, ids=ids)
         self._tasks = TaskOwner("alerts")
         self._is_leader = asyncio.Event()

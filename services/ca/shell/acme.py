@@ -133,10 +133,10 @@ class AcmeClient:
 
     async def get_order_status(self, order: str) -> OrderStatus:
         """Return an order's status, with the challenges for names that aren't validated yet."""
-        parsed = _read(await self._post(order), _Order)
+        parsed = _decode_response(await self._post(order), _Order)
         authorizations = []
         if parsed.status in {"pending", "invalid"}:
-            authorizations = [_read(await self._post(url), _Authorization) for url in parsed.authorizations]
+            authorizations = [_decode_response(await self._post(url), _Authorization) for url in parsed.authorizations]
         return OrderStatus(
             status=parsed.status,
             challenges=tuple(
@@ -197,7 +197,7 @@ class AcmeClient:
 
     async def _get_endpoints(self) -> _AcmeDirectory:
         if self._endpoints is None:
-            self._endpoints = _read(self._check_response(await self._request("GET", self._directory)), _AcmeDirectory)
+            self._endpoints = _decode_response(self._check_response(await self._request("GET", self._directory)), _AcmeDirectory)
         return self._endpoints
 
     async def _post(self, url: str, payload: Mapping[str, object] | None = None) -> HttpResponse:
@@ -273,7 +273,7 @@ def _require_location_header(response: HttpResponse) -> str:
     return response.headers["location"]
 
 
-def _read(response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
+def _decode_response(response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
     try:
         return msgspec.json.decode(response.body, type=kind)
     except msgspec.DecodeError as error:

@@ -27,7 +27,7 @@ class RootCaKeystore:
     def load(self) -> RootCaMaterial:
         """Load the root CA. A missing file is treated as empty."""
         return RootCaMaterial(
-            certificate=_read(self._certificate), key=_read(self._key), intermediates=_read(self._intermediates)
+            certificate=_read_file_or_empty(self._certificate), key=_read_file_or_empty(self._key), intermediates=_read_file_or_empty(self._intermediates)
         )
 
     def save(self, root: RootCaMaterial) -> None:
@@ -45,7 +45,7 @@ class RootCaKeystore:
             sync_directory(self._key.parent)
 
 
-def _read(path: Path) -> bytes:
+def _read_file_or_empty(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:

@@ -100,7 +100,7 @@ class RootCaRotator:
         issuer = self._crypto.key_of(root)
         if find_nodes_pending_rotation(view, issuer):
             await self._request_renewals(view, issuer)
-        elif all(self._crypto.is_issued_by(member.certificate, root) for member in self._store.members):
+        elif all(self._crypto.is_issued_by(member.certificate, root) for member in self._store.raft_members):
             secret = self._runtime.ids.generate_secret
             await self._commit(
                 plan_rotation_completion(cluster, secret("token", SECRET_BYTES), secret("token", SECRET_BYTES))

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-from swarmbus.kit.bus.reconnect import local
+from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.store import Member, RaftStatus
@@ -45,7 +45,7 @@ class CaStore:
     def __init__(
         self, runtime: AppDependencies, raft_socket: str, tables: tuple[Table, ...] = (Table.CLUSTER, Table.NODE)
     ) -> None:
-        dial = local(runtime.bus, raft_socket)
+        dial = make_local_dialer(runtime.bus, raft_socket)
         self._client = StoreClient(dial=dial, client_id=runtime.ids.new("client"), clock=runtime.clock, actor="ca")
         self._replica = StoreReplica(dial, tables=tables)
         self._status: RaftStatus | None = None
@@ -83,7 +83,7 @@ class CaStore:
         return self._replica.state if is_leader else None
 
     @property
-    def members(self) -> tuple[Member, ...]:
+    def raft_members(self) -> tuple[Member, ...]:
         return () if self._status is None else self._status.members
 
     async def commit(self, ops: Iterable[Op], *, timeout_s: float) -> None:

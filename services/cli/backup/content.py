@@ -22,7 +22,7 @@ class BackupContent(Struct, frozen=True, kw_only=True):
     objects: tuple[Object, ...]
 
     @property
-    def counts(self) -> dict[str, int]:
+    def object_counts_by_type(self) -> dict[str, int]:
         """Number of objects by table, as ``{"service": 3}``."""
         return dict(Counter(each.table for part in self.parts for each in part.objects))
 

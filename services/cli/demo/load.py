@@ -57,7 +57,7 @@ class LoadGenerator:
         tally = self.tallies[address]
         while not self._stopping.wait(PAUSE_S) and not self._paused[address].is_set():
             started_at = CLOCK.monotonic()
-            reason = self._request(address)
+            reason = self._send_one_request(address)
             tally.slowest_s = max(tally.slowest_s, CLOCK.monotonic() - started_at)
             if reason is None:
                 tally.succeeded += 1
@@ -65,7 +65,7 @@ class LoadGenerator:
                 tally.failed += 1
                 tally.reasons[reason] += 1
 
-    def _request(self, address: str) -> str | None:
+    def _send_one_request(self, address: str) -> str | None:
         connection = http.client.HTTPConnection(address, self._port, timeout=TIMEOUT_S)
         try:
             connection.request("GET", "/")

@@ -10,11 +10,11 @@ import json
 import sys
 
 from swarmbus.cli.formatting.output import stream_supports_unicode
-from swarmbus.kit.model.languages.flatten import to_json_value as plain
+from swarmbus.kit.model.languages.flatten import to_json_value as to_json_value
 
 
 def to_json(value: object) -> str:
-    return serialize_json_for_stdout(plain(value), indent=2)
+    return serialize_json_for_stdout(to_json_value(value), indent=2)
 
 
 def serialize_json_for_stdout(value: object, indent: int | None = None) -> str:

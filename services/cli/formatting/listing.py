@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from swarmbus.cli.formatting.json_view import plain, to_json
+from swarmbus.cli.formatting.json_view import to_json_value, to_json
 from swarmbus.cli.formatting.output import Row, TableCell, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 
@@ -34,7 +34,7 @@ def show_list(
         from swarmbus.cli.formatting import template  # noqa: PLC0415 - imported on demand, because only --format needs it
 
         columns = [template.heading_to_field_name(heading) for heading in header]
-        texts = [dict(zip(columns, map(_text, row), strict=True)) for row in rows]
+        texts = [dict(zip(columns, map(_get_cell_text, row), strict=True)) for row in rows]
         _print_with_template(context, flags.format, zip(texts, map(plain, items), strict=True))
     else:
         context.output.table(header, rows)
@@ -47,7 +47,7 @@ def print_object_details(
     if flags.json or flags.format == "json":
         context.output.print_line(to_json(item))
     elif flags.format:
-        _print_with_template(context, flags.format, [({}, plain(item))])
+        _print_with_template(context, flags.format, [({}, to_json_value(item))])
     else:
         # Replace line breaks within each line, so that a user-defined label can't appear as a separate field.
         for line in page():
@@ -67,5 +67,5 @@ def _print_with_template(
         context.output.print_line(line)
 
 
-def _text(cell: str | TableCell) -> str:
+def _get_cell_text(cell: str | TableCell) -> str:
     return cell.text if isinstance(cell, TableCell) else cell

@@ -56,7 +56,7 @@ class TaskLogPrinter:
             if line.stream is not previous:
                 self._output.flush()
                 previous = line.stream
-            self._output.data(
+            self._output.print_task_output(
                 self._format_line_prefix(line), line.data + b"\n", is_error=line.stream is LogStream.STDERR
             )
         self._output.flush()

@@ -68,7 +68,7 @@ class CommandOutput:
         )
         self.err.flush()
 
-    def data(self, text: str, data: bytes, *, is_error: bool = False) -> None:
+    def print_task_output(self, text: str, data: bytes, *, is_error: bool = False) -> None:
         """Print ``text`` followed by a task's raw output. Call ``flush`` before and after."""
         stream = self.err if is_error else self.out
         stream.buffer.write(text.encode(stream.encoding, stream.errors or "replace") + data)

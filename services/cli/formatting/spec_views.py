@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from swarmbus.cli.formatting.json_view import plain
+from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.kit.model.languages.flatten import flatten_json
 from swarmbus.kit.model.specs import (
     ContainerSpec,
@@ -50,7 +50,7 @@ def _format_container_fields(container: ContainerSpec) -> list[tuple[str, object
         configs=tuple(_format_file_target(each.config_name, each.target) for each in container.configs),
         health_check=[] if health is None else format_section_settings(HEALTH, health, test=shlex.join(health.test)),
         privileges=tuple(
-            f"{name.replace('_', ' ')}: {_format_compact(plain(getattr(container.privileges, name)))}"
+            f"{name.replace('_', ' ')}: {_format_compact(to_json_value(getattr(container.privileges, name)))}"
             for name in sorted(get_non_default_fields(container.privileges))
         ),
         ulimits=tuple(f"{each.name}={each.soft}:{each.hard}" for each in container.ulimits),
@@ -71,7 +71,7 @@ def _format_file_target(name: str, target: FileTarget | None) -> str:
 def _format_extra_fields(struct: Value, *excluded: str) -> str:
     """Format a struct's fields that are set, other than the ``excluded`` ones, as a list in parentheses."""
     others = (
-        name.replace("_", "-") if value is True else f"{name.replace('_', '-')} {_format_compact(plain(value))}"
+        name.replace("_", "-") if value is True else f"{name.replace('_', '-')} {_format_compact(to_json_value(value))}"
         for name in sorted(get_non_default_fields(struct) - set(excluded))
         for value in (
             f"{struct.mode:o}" if name == "mode" and isinstance(struct, FileTarget) else getattr(struct, name),
@@ -122,16 +122,16 @@ _EMPTY_VALUES: tuple[object, ...] = (None, "", [], {})
 
 def format_remaining_settings(spec: ServiceSpec) -> Iterator[str]:
     """Yield a line for each of the service's non-default settings that the inspect output doesn't show elsewhere."""
-    defaults = dict(flatten_json(plain(ServiceSpec(annotations=spec.annotations, mode=type(spec.mode)()))))
-    for path, value in flatten_json(plain(spec)):
+    defaults = dict(flatten_json(to_json_value(ServiceSpec(annotations=spec.annotations, mode=type(spec.mode)()))))
+    for path, value in flatten_json(to_json_value(spec)):
         has_own_line = any(path == each or path.startswith(f"{each}.") for each in _DEDICATED_SETTINGS)
         if value != defaults.get(path, _EMPTY_VALUES) and value not in _EMPTY_VALUES and not has_own_line:
             yield f"{path.removeprefix('task.')}: {_format_compact(value)}"
     for port in spec.endpoint.ports:
-        common = dict(flatten_json(plain(PortConfig(target_port=port.target_port, protocol=port.protocol))))
+        common = dict(flatten_json(to_json_value(PortConfig(target_port=port.target_port, protocol=port.protocol))))
         own = [
             f"{path.removeprefix('ingress.')}={_format_compact(value)}"
-            for path, value in flatten_json(plain(port))
+            for path, value in flatten_json(to_json_value(port))
             if value != common.get(path, _EMPTY_VALUES)
             and value not in _EMPTY_VALUES
             and path not in _DEDICATED_PORT_SETTINGS

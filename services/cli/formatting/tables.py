@@ -170,7 +170,7 @@ def build_task_rows(
                 rf" \_ {name}" if key == above else name,
                 nodes.get(task.node_id, task.node_id) if task.node_id else "",
                 task.desired_state.name.capitalize(),
-                _state(task, node_states, now),
+                _format_task_state_cell(task, node_states, now),
                 TableCell(
                     task.status.error or task.status.waiting or format_status_message(task.reason),
                     TextStyle.BAD if task.status.error else TextStyle.WAITING,
@@ -187,7 +187,7 @@ def get_unready_node_states(nodes: Iterable[Node]) -> dict[NodeId, str]:
     return {node.id: format_node_state(node).lower() for node in nodes if node.status.state is not NodeState.READY}
 
 
-def _state(task: Task, node_states: Mapping[NodeId, str], now: float) -> TableCell:
+def _format_task_state_cell(task: Task, node_states: Mapping[NodeId, str], now: float) -> TableCell:
     state, node_state = task.status.state, node_states.get(task.node_id) if task.node_id else None
     if node_state and TaskState.ASSIGNED <= state <= TaskState.RUNNING:
         return TableCell(f"Node {node_state}, was {state.name.lower()}", TextStyle.WAITING)

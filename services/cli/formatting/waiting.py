@@ -23,8 +23,8 @@ class WaitOptions:
         self.detach: bool = flags.detach
         self.quiet: bool = flags.quiet
         self.json: bool = flags.json
-        self.timeout_s = None if flags.timeout is None else parsing.duration_s(flags.timeout, "--timeout")
-        self.stable_s = parsing.duration_s(flags.stable, "--stable")
+        self.timeout_s = None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
+        self.stable_s = parsing.parse_duration_s(flags.stable, "--stable")
 
 
 async def report_change_and_wait(

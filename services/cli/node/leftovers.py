@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 
 from swarmbus.cli.formatting.output import format_count
-from swarmbus.kit.runtime.host.processes import holders
+from swarmbus.kit.runtime.host.processes import find_pids_with_open_files
 from swarmbus.supervisor.config import NodeSettings
 
 NAMES_MAX = 5
@@ -36,7 +36,7 @@ def find_helper_processes(settings: NodeSettings) -> dict[int, str]:
     return {
         pid: purpose
         for pattern, purpose in HELPERS.items()
-        for pid in sorted(holders({str(path) for path in state_dir.glob(pattern)}))
+        for pid in sorted(find_pids_with_open_files({str(path) for path in state_dir.glob(pattern)}))
     }
 
 

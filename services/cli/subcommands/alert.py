@@ -63,7 +63,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
 
 async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
-    wait_s = reading.parse_or_default(parsing.duration_s, flags.after, "--after", WAIT_S)
+    wait_s = reading.parse_or_default(parsing.parse_duration_s, flags.after, "--after", WAIT_S)
     reading.raise_if_errors()
     try:
         to = read_input_line().strip() if flags.to == "-" else flags.to
@@ -91,7 +91,7 @@ async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
         return
     now = context.clock.wall()
     rows = [
-        (each.name, each.to, each.format.value, _describe_filter(each), str(len(each.told)), _state(each, now))
+        (each.name, each.to, each.format.value, _describe_filter(each), str(len(each.told)), _format_delivery_status(each, now))
         for each in alerts
     ]
     context.output.table(("NAME", "TO", "FORMAT", "FOR", "OPEN", "STATE"), rows)
@@ -102,7 +102,7 @@ def _describe_filter(alert: Alert) -> str:
     return "; ".join(filter(None, (", ".join(alert.kinds), stacks))) or "everything"
 
 
-def _state(alert: Alert, now: float) -> TableCell:
+def _format_delivery_status(alert: Alert, now: float) -> TableCell:
     if not alert.problem:
         return TableCell("ok")
     return TableCell(
@@ -139,7 +139,7 @@ def _format_alert_details(alert: Alert, now: float) -> Iterator[str]:
             ("Format", alert.format.value),
             ("For", _describe_filter(alert)),
             ("After", format_duration(alert.wait_s)),
-            ("State", _state(alert, now).text),
+            ("State", _format_delivery_status(alert, now).text),
             (
                 "Open",
                 tuple(

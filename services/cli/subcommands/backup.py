@@ -89,13 +89,13 @@ def _add_verify_arguments(parser: CommandParser) -> None:
 
 
 async def _verify_backup(context: Context, flags: argparse.Namespace) -> None:
-    content = _read(flags)
+    content = _read_backup_file(flags)
     if flags.json:
         result = {
             "version": content.version,
             "cluster": content.cluster_id,
             "at": content.at,
-            "objects": content.counts,
+            "objects": content.object_counts_by_type,
         }
         context.output.print_line(to_json(result))
     else:
@@ -108,7 +108,7 @@ def _add_restore_arguments(parser: CommandParser) -> None:
 
 
 async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
-    content = _read(flags)
+    content = _read_backup_file(flags)
     foreign = await _objects_not_in_backup(context, content)
     if foreign:
         more = ", …" if len(foreign) > len(foreign[:5]) else ""
@@ -143,7 +143,7 @@ async def _objects_not_in_backup(context: Context, content: BackupContent) -> li
     return [get_unique_name(item) or item.id for item in objects if item.id not in content.ids]
 
 
-def _read(flags: argparse.Namespace) -> BackupContent:
+def _read_backup_file(flags: argparse.Namespace) -> BackupContent:
     path = Path(flags.file)
     try:
         with path.open("rb") as file:
@@ -195,7 +195,7 @@ def _read_first_line(path: Path) -> str:
 
 def _format_backup_summary(content: BackupContent) -> str:
     nouns = (Table.SERVICE, Table.SECRET, Table.CONFIG, Table.NETWORK, Table.NODE)
-    counts = content.counts
+    counts = content.object_counts_by_type
     summary = ", ".join(format_count(counts.get(noun, 0), noun) for noun in nouns)
     return f"{summary} from cluster {content.cluster_id} at version {content.version}, {format_timestamp(content.at)}"
 

@@ -277,7 +277,7 @@ def _parse_join_token_limits(reading: ErrorCollector, flags: argparse.Namespace)
     for flag, value in (("--token-ttl", flags.token_ttl), ("--token-uses", flags.token_uses)):
         if value is not None and not flags.rotate_join_token:
             reading.add_error(flag, "only applies to a new token", value, "add --rotate-join-token")
-    ttl_s = reading.parse_or_default(parsing.duration_s, flags.token_ttl, "--token-ttl", 0.0)
+    ttl_s = reading.parse_or_default(parsing.parse_duration_s, flags.token_ttl, "--token-ttl", 0.0)
     return ttl_s, reading.parse_or_default(parsing.parse_int, flags.token_uses, "--token-uses", 0)
 
 
@@ -290,25 +290,25 @@ def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
         spec.orchestration.task_history_retention_limit,
     )
     heartbeat_s = reading.parse_or_default(
-        parsing.duration_s, flags.dispatcher_heartbeat, "--dispatcher-heartbeat", spec.dispatcher.heartbeat_period_s
+        parsing.parse_duration_s, flags.dispatcher_heartbeat, "--dispatcher-heartbeat", spec.dispatcher.heartbeat_period_s
     )
     orchestration = replace(
         spec.orchestration,
         task_history_retention_limit=history,
         archive_nodes_after_s=reading.parse_or_default(
-            parsing.duration_s,
+            parsing.parse_duration_s,
             flags.archive_nodes_after,
             "--archive-nodes-after",
             spec.orchestration.archive_nodes_after_s,
         ),
         ghost_nodes_after_s=reading.parse_or_default(
-            parsing.duration_s, flags.remove_nodes_after, "--remove-nodes-after", spec.orchestration.ghost_nodes_after_s
+            parsing.parse_duration_s, flags.remove_nodes_after, "--remove-nodes-after", spec.orchestration.ghost_nodes_after_s
         ),
     )
     expiry_s = reading.parse_or_default(
-        parsing.duration_s, flags.cert_expiry, "--cert-expiry", spec.ca.node_cert_expiry_s
+        parsing.parse_duration_s, flags.cert_expiry, "--cert-expiry", spec.ca.node_cert_expiry_s
     )
-    autolock = reading.parse_or_default(parsing.boolean, flags.autolock, "--autolock", spec.auto_lock_managers)
+    autolock = reading.parse_or_default(parsing.parse_bool, flags.autolock, "--autolock", spec.auto_lock_managers)
     size = flags.default_addr_pool_mask_length
     pools = replace(
         spec.networking,

@@ -68,8 +68,8 @@ def add_create_arguments(parser: CommandParser) -> None:
 async def create_cluster_volume(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     mode = AccessMode(
-        scope=reading.parse_or_default(parsing.one_of(AccessScope), flags.scope, "--scope", AccessScope.SINGLE_NODE),
-        sharing=reading.parse_or_default(parsing.one_of(AccessSharing), flags.sharing, "--sharing", AccessSharing.NONE),
+        scope=reading.parse_or_default(parsing.make_enum_parser(AccessScope), flags.scope, "--scope", AccessScope.SINGLE_NODE),
+        sharing=reading.parse_or_default(parsing.make_enum_parser(AccessSharing), flags.sharing, "--sharing", AccessSharing.NONE),
         block=reading.parse_or_default(_parse_is_block_type, flags.type, "--type", False),
     )
     secrets = reading.parse_each(parsing.pair, flags.secret, "--secret")
@@ -81,15 +81,15 @@ async def create_cluster_volume(context: Context, flags: argparse.Namespace) -> 
         driver=DriverConfig(name=flags.driver, options=options),
         access_mode=mode,
         capacity=CapacityRange(
-            required_bytes=reading.parse_or_default(parsing.size_bytes, flags.required_bytes, "--required-bytes", 0),
-            limit_bytes=reading.parse_or_default(parsing.size_bytes, flags.limit_bytes, "--limit-bytes", 0),
+            required_bytes=reading.parse_or_default(parsing.parse_size_bytes, flags.required_bytes, "--required-bytes", 0),
+            limit_bytes=reading.parse_or_default(parsing.parse_size_bytes, flags.limit_bytes, "--limit-bytes", 0),
         ),
         accessibility=TopologyRequirement(
             requisite=reading.parse_each(_parse_topology, flags.topology_required, "--topology-required"),
             preferred=reading.parse_each(_parse_topology, flags.topology_preferred, "--topology-preferred"),
         ),
         availability=reading.parse_or_default(
-            parsing.one_of(VolumeAvailability), flags.availability, "--availability", VolumeAvailability.ACTIVE
+            parsing.make_enum_parser(VolumeAvailability), flags.availability, "--availability", VolumeAvailability.ACTIVE
         ),
     )
     reading.raise_if_errors()
@@ -106,7 +106,7 @@ def add_update_arguments(parser: CommandParser) -> None:
 
 
 async def update_cluster_volume(context: Context, flags: argparse.Namespace) -> None:
-    availability = parsing.choice(VolumeAvailability, flags.availability, "--availability")
+    availability = parsing.parse_enum(VolumeAvailability, flags.availability, "--availability")
     volume = await context.client.volumes.update(flags.ref, lambda spec: replace(spec, availability=availability))
     context.output.print_line(volume.id)
 
@@ -121,7 +121,7 @@ def _parse_topology(value: str, path: str) -> Topology:
     return Topology(segments=parsing.pairs(value.split(","), path))
 
 
-def _state(volume: Volume) -> str:
+def _format_volume_state(volume: Volume) -> str:
     if volume.pending_delete:
         return "removing"
     return volume.message or ("creating" if volume.info is None else "ready")
@@ -135,7 +135,7 @@ def _format_volume_details(volume: Volume) -> list[str]:
         f"Driver:        {spec.driver.name}",
         f"Access:        {spec.access_mode.scope.value}, {spec.access_mode.sharing.value}",
         f"Availability:  {spec.availability.value}",
-        f"State:         {_state(volume)}",
+        f"State:         {_format_volume_state(volume)}",
         f"Created:       {format_timestamp(volume.meta.created_at)}",
     ]
     lines += [f"Group:         {spec.group}"] if spec.group else []
@@ -155,7 +155,7 @@ VOLUME = ObjectTypeCommands[Volume](
         "GROUP": lambda volume: volume.spec.group,
         "AVAILABILITY": lambda volume: volume.spec.availability.value,
         "NODES": lambda volume: str(len(volume.publications)),
-        "STATE": _state,
+        "STATE": _format_volume_state,
     },
     times=(),
     page=_format_volume_details,

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from swarmbus.cli.formatting.json_view import plain, serialize_json_for_stdout
+from swarmbus.cli.formatting.json_view import to_json_value, serialize_json_for_stdout
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
@@ -40,11 +40,11 @@ def _add_arguments(parser: CommandParser) -> None:
 
 async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
-    tables = reading.parse_each(parsing.one_of(Table), flags.type, "--type")
+    tables = reading.parse_each(parsing.make_enum_parser(Table), flags.type, "--type")
     version = int(flags.since) if flags.since.isdecimal() else 0
     since = 0.0
     if not flags.since.isdecimal():
-        since = context.clock.wall() - reading.parse_or_default(parsing.duration_s, flags.since, "--since", 0.0)
+        since = context.clock.wall() - reading.parse_or_default(parsing.parse_duration_s, flags.since, "--since", 0.0)
     reading.raise_if_errors()
     context.output.on_interrupt = "stopped following events"
     changes = context.client.watch(
@@ -55,7 +55,7 @@ async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
         async for change in changes:
             _update_name_lookups(change.object, nodes, services)
             context.output.print_line(
-                serialize_json_for_stdout(plain(change)) if flags.json else format_event_line(change, nodes, services)
+                serialize_json_for_stdout(to_json_value(change)) if flags.json else format_event_line(change, nodes, services)
             )
             context.output.out.flush()
             if flags.once:

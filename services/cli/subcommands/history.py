@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from swarmbus.cli.formatting.json_view import plain, serialize_json_for_stdout, to_json
+from swarmbus.cli.formatting.json_view import to_json_value, serialize_json_for_stdout, to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
@@ -72,7 +72,7 @@ def format_field_changes(event: ObjectEvent) -> list[str]:
     old, new = _decode_event_object(event, event.old), _decode_event_object(event, event.object)
     if old is None or new is None or event.action != "update":
         return []
-    before, after = dict(flatten_json(plain(old))), dict(flatten_json(plain(new)))
+    before, after = dict(flatten_json(to_json_value(old))), dict(flatten_json(to_json_value(new)))
     paths = [path for path in dict.fromkeys((*before, *after)) if path.partition(".")[0] not in _BOOKKEEPING]
     changed = [
         (path, *_list_difference(before.get(path), after.get(path)))
@@ -97,8 +97,8 @@ def transaction_to_json(step: ObjectEvents) -> dict[str, Any]:
         {
             "action": e.action,
             "table": e.table,
-            "old": plain(_decode_event_object(e, e.old)),
-            "new": plain(_decode_event_object(e, e.object)),
+            "old": to_json_value(_decode_event_object(e, e.old)),
+            "new": to_json_value(_decode_event_object(e, e.object)),
         }
         for e in step.events
     ]

@@ -53,7 +53,7 @@ def _add_image_id_argument(parser: CommandParser) -> None:
     parser.add_argument("image", metavar="ID", help="image ID in the container engine")
 
 
-async def _held(context: Context, flags: argparse.Namespace) -> None:
+async def _find_stored_image(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images.archive import find_image  # noqa: PLC0415 - loaded only for this subcommand
 
     store = store_for_task(Path.cwd())
@@ -94,7 +94,7 @@ COMMANDS = (
         name="held",
         summary="print an image's digest if this node has the whole image, then all stored blob digests",
         arguments=_add_image_id_argument,
-        run=_held,
+        run=_find_stored_image,
         needs_node=False,
     ),
     Command(

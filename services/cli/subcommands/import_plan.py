@@ -82,7 +82,7 @@ def plan_import(
     jobs = [] if names else [each["Name"] for each in services if _JOBS & each["Mode"].keys()]
     return (
         *steps,
-        *(_service(each, existing, networks, missing) for each in services if each["Name"] not in jobs),
+        *(_plan_service_import(each, existing, networks, missing) for each in services if each["Name"] not in jobs),
         *(ImportStep(verb="leave", noun="service", name=name, why=_SKIPPED_JOB_REASON) for name in jobs),
     )
 
@@ -162,7 +162,7 @@ def _plan_config_import(found: Json, existing: Ids) -> ImportStep:
     with read_object_strictly(found) as body:
         spec = ConfigSpec(
             annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
-            data=body.data("Data"),
+            data=body.get_base64_bytes("Data"),
             templating=body.get_object("Templating").get_str("Name"),
         )
     return ImportStep(verb="create", noun="config", name=name, spec=spec)
@@ -179,7 +179,7 @@ def _plan_secret_import(name: str, existing: Ids) -> ImportStep:
     )
 
 
-def _service(
+def _plan_service_import(
     found: Json, existing: Ids, networks: Mapping[str, str], missing: Collection[tuple[str, str]]
 ) -> ImportStep:
     name = found["Name"]

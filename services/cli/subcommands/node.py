@@ -132,8 +132,8 @@ async def _update_node(context: Context, flags: argparse.Namespace) -> None:
         raise UsageError("there is nothing to change: no update flags were given", "see `swarmctl node update --help`")
     reading = ErrorCollector()
     added = dict(reading.parse_each(parsing.pair, flags.label_add, "--label-add"))
-    availability = reading.parse_or_default(parsing.one_of(Availability), flags.availability, "--availability", None)
-    role = reading.parse_or_default(parsing.one_of(Role), flags.role, "--role", None)
+    availability = reading.parse_or_default(parsing.make_enum_parser(Availability), flags.availability, "--availability", None)
+    role = reading.parse_or_default(parsing.make_enum_parser(Role), flags.role, "--role", None)
     reading.raise_if_errors()
 
     def apply_flags_to_spec(spec: NodeSpec) -> NodeSpec:
@@ -181,7 +181,7 @@ def _add_drain_arguments(parser: CommandParser) -> None:
 async def _drain_nodes(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.subcommands.drain_wait import wait_until_drained, warn_of_backups  # noqa: PLC0415 - loaded only for a drain
 
-    timeout_s = None if flags.timeout is None else parsing.duration_s(flags.timeout, "--timeout")
+    timeout_s = None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
     if flags.move_volumes:
         from swarmbus.cli.subcommands.volume import print_move_result  # noqa: PLC0415 - loaded only to move volumes
         from swarmbus.operations.volume_migration.migrate import move_volumes_off  # noqa: PLC0415 - loaded only to move volumes

@@ -38,7 +38,7 @@ def _add_arguments(parser: CommandParser) -> None:
 
 
 async def _forward_ports(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    wanted = [_port(text) for text in flags.ports]
+    wanted = [_parse_port_mapping(text) for text in flags.ports]
     task = (await find_task(context, flags.task)).task.id
     context.output.on_interrupt = "stopped forwarding"
     await lazy_event_loop.ensure_started()
@@ -59,7 +59,7 @@ async def _forward_ports(context: Context, flags: argparse.Namespace) -> Command
         raise await owner.failed()
 
 
-def _port(text: str) -> tuple[int, str]:
+def _parse_port_mapping(text: str) -> tuple[int, str]:
     local, colon, port = text.rpartition(":")
     if not colon:
         local = text if text.isdecimal() else "0"

@@ -24,7 +24,7 @@ from swarmbus.spec.error_collector import ErrorCollector
 UNLIMITED: Final = "unlimited"
 _FLAGS: Final[dict[str, tuple[str, Callable[[str, str], int], str]]] = {
     "nano_cpus": ("CPUS", parsing.nano_cpus, "maximum total CPU reservations, such as 4 or 0.5"),
-    "memory_bytes": ("SIZE", parsing.size_bytes, "maximum total memory reservations, such as 8GiB"),
+    "memory_bytes": ("SIZE", parsing.parse_size_bytes, "maximum total memory reservations, such as 8GiB"),
     "tasks": ("N", parsing.parse_int, "maximum number of tasks"),
     "services": ("N", parsing.parse_int, "maximum number of services"),
     "secrets": ("N", parsing.parse_int, "maximum number of secrets"),

@@ -49,7 +49,7 @@ async def _rebalance_tasks(context: Context, flags: argparse.Namespace) -> None:
         raise UsageError("--json is supported only for a rebalance plan", "add --plan")
     reading = ErrorCollector()
     parallelism = reading.parse_or_default(parsing.parse_int, flags.parallelism, "--parallelism", 0)
-    delay_s = reading.parse_or_default(parsing.duration_s, flags.delay, "--delay", 0.0)
+    delay_s = reading.parse_or_default(parsing.parse_duration_s, flags.delay, "--delay", 0.0)
     reading.raise_if_errors()
     reply = await context.client.rebalance(*flags.services, plan=flags.plan, parallelism=parallelism)
     if flags.json:

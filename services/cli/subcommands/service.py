@@ -53,7 +53,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
 
 
-def _service(parser: CommandParser) -> None:
+def _add_service_argument(parser: CommandParser) -> None:
     parser.add_argument("service", metavar="SERVICE", help="service ID, name, or ID prefix")
 
 
@@ -86,7 +86,7 @@ async def _create_service(context: Context, flags: argparse.Namespace) -> Comman
 def _add_update_arguments(parser: CommandParser) -> None:
     from swarmbus.cli.subcommands.service_flags import add_service_update_flags  # noqa: PLC0415 - slow to import
 
-    _service(parser)
+    _add_service_argument(parser)
     add_service_update_flags(parser)
 
 
@@ -119,7 +119,7 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
 
 
 def _add_rollback_arguments(parser: CommandParser) -> None:
-    _service(parser)
+    _add_service_argument(parser)
     add_convergence_wait_flags(parser)
 
 
@@ -200,7 +200,7 @@ async def print_tasks(
 
 
 def _add_inspect_arguments(parser: CommandParser) -> None:
-    _service(parser)
+    _add_service_argument(parser)
     add_boolean_flag(parser, "-a", "--all", help="include stopped tasks")
     add_inspect_flags(parser)
     add_no_resolve_flag(parser)

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack, aclosing
 
-from swarmbus.cli.formatting.json_view import plain, serialize_json_for_stdout
+from swarmbus.cli.formatting.json_view import to_json_value, serialize_json_for_stdout
 from swarmbus.cli.formatting.output import Row
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
@@ -59,7 +59,7 @@ async def _stream_task_stats(context: Context, flags: argparse.Namespace) -> Com
                     continue
                 if flags.json:
                     context.output.print_line(
-                        serialize_json_for_stdout({"task": task, "name": names[task], **plain(measured)})
+                        serialize_json_for_stdout({"task": task, "name": names[task], **to_json_value(measured)})
                     )
                 elif task in before:
                     rows.append(_build_stats_row(names[task], before[task], measured))

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmbus import VERSION
-from swarmbus.cli.formatting.json_view import plain
+from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.groups import Command
@@ -79,7 +79,7 @@ async def _collect_diagnostics(context: Context) -> dict[str, Any]:
 
 async def _fetch_redacted(query: Callable[[], Awaitable[object]]) -> Any:
     try:
-        return redact_secrets(plain(await query()))
+        return redact_secrets(to_json_value(await query()))
     except SwarmError as error:
         return {"error": str(error)}
 

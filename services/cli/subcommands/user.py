@@ -65,7 +65,7 @@ def check_writable(file: Path) -> None:
 
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
-    ttl_s = reading.parse_or_default(parsing.duration_s, flags.expires, "--expires", 1.0)
+    ttl_s = reading.parse_or_default(parsing.parse_duration_s, flags.expires, "--expires", 1.0)
     if ttl_s <= 0:
         reading.add_error("--expires", "must be greater than 0", flags.expires, "use a duration such as 90d")
     reading.raise_if_errors()

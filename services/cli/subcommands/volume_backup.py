@@ -218,7 +218,7 @@ async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> N
         at=flags.at,
         service_ref=flags.service,
         check=flags.check,
-        timeout_s=parsing.duration_s(flags.timeout, "--timeout"),
+        timeout_s=parsing.parse_duration_s(flags.timeout, "--timeout"),
         read_all=flags.read_all,
         force=flags.force,
     )

@@ -93,9 +93,9 @@ def _add_send_arguments(parser: CommandParser) -> None:
 
 
 async def _send_volume_data(_: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.addons.volume_migration.entry_points import send  # noqa: PLC0415 - loaded only for this subcommand
+    from swarmbus.addons.volume_migration.entry_points import run_sender_task  # noqa: PLC0415 - loaded only for this subcommand
 
-    send(flags.port, is_last=flags.last)
+    run_sender_task(flags.port, is_last=flags.last)
 
 
 def _add_receive_arguments(parser: CommandParser) -> None:

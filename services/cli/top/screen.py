@@ -136,15 +136,15 @@ class TopApp(App[str]):
         state = self._state
         if not state:
             return
-        head, text = self.query_one("#head", Static), _text(format_cluster_headline(state))
+        head, text = self.query_one("#head", Static), _segments_to_rich_text(format_cluster_headline(state))
         band = _BANDS.get(state["verdict"]["standing"])
         head.update(Text(text.plain, "bold white") if band else text)
         head.styles.background = band or "transparent"
         width = max(40, self.size.width - 2)
-        grid = [_text(format_node_line(state, node, width=width)) for node in state["nodes"]]
+        grid = [_segments_to_rich_text(format_node_line(state, node, width=width)) for node in state["nodes"]]
         self.query_one("#grid", Static).update(Text("\n").join(grid))
         lines = [
-            _text(
+            _segments_to_rich_text(
                 [
                     StyledTextSegment(f"{format_time_of_day(line['at'])}  ", "faint"),
                     StyledTextSegment(line["text"], line["standing"]),
@@ -161,7 +161,7 @@ class TopApp(App[str]):
         table.clear()
         services = filter_and_sort_services(self._state, self._filter, self._sort)
         for found, row in zip(services, build_service_rows(self._state, services), strict=True):
-            table.add_row(*(_text([segment]) for segment in row), key=found["id"])
+            table.add_row(*(_segments_to_rich_text([segment]) for segment in row), key=found["id"])
         ids = [found["id"] for found in services]
         if ids:
             table.move_cursor(
@@ -266,7 +266,7 @@ class TopApp(App[str]):
         yield text
 
 
-def _text(segments: Iterable[StyledTextSegment]) -> Text:
+def _segments_to_rich_text(segments: Iterable[StyledTextSegment]) -> Text:
     return Text.assemble(
         *((replace_control_chars(segment.text), _STYLES[segment.style]) for segment in segments), no_wrap=True
     )

@@ -100,7 +100,7 @@ class AgentStreamCallbacks(Protocol):
     def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
         """Return the requests to send immediately to a node that has opened a session."""
 
-    def left(self, node: NodeId) -> None:
+    def on_node_disconnected(self, node: NodeId) -> None:
         """Handle a node's session closing."""
 
     def record_clock_skew(self, node: NodeId, ahead_s: float) -> None:
@@ -186,7 +186,7 @@ class AgentStreams:
             self.wake_ups.remove(stream.wake_up)
             if self._sessions.get(node) is stream:
                 del self._sessions[node]
-                self._watcher.left(node)
+                self._watcher.on_node_disconnected(node)
 
     async def _report_duplicate_identity(self, node: NodeId, addr: str) -> None:
         """Report to users and to both hosts that two hosts share one node identity."""
@@ -253,7 +253,7 @@ class AgentStreams:
         for stream in self._sessions.values():
             stream.wake_up.notify()
 
-    def ended(self, node: NodeId) -> None:
+    def on_session_closed(self, node: NodeId) -> None:
         """Close a node's streams after its session expired or the node closed it."""
         stream = self._sessions.get(node)
         self._close_node_streams(node, invalid_session_error(SessionId("") if stream is None else stream.session))
@@ -307,7 +307,7 @@ class AgentStreams:
         stream = self._sessions.pop(node, None)
         if stream is not None:
             stream.wake_up.fail(error)
-            self._watcher.left(node)
+            self._watcher.on_node_disconnected(node)
         for wake_up in self._builders.pop(node, {}):
             wake_up.fail(error)
 
@@ -328,7 +328,7 @@ def _agent_visible_fields(node: Node) -> tuple[object, ...]:
 
 async def _get_node_address(request: SessionRequest, context: Context) -> str:
     """Return the address at which other nodes reach a registering node."""
-    seen = _host(context.caller.addr)
+    seen = _parse_caller_host(context.caller.addr)
     return address_of_node(await _resolve_address(request.addr, seen), seen)
 
 
@@ -347,6 +347,6 @@ async def _resolve_address(host: str, seen: str) -> str:
     return str(found[0][4][0])
 
 
-def _host(addr: str) -> str:
+def _parse_caller_host(addr: str) -> str:
     """Return the host that a caller connected from, or an empty string for a local socket."""
     return "" if addr.startswith("uid:") else addr

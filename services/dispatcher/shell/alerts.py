@@ -11,7 +11,7 @@ import asyncio
 from swarmbus.dispatcher.core.control.alerts import find_alert, find_destination
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.bus.reconnect import SharedConnection, local, send_on_change
+from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer, send_on_change
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages.alerts import DESTINATION, SEND_TEST, TRY, TryAlertReply, TryAlertRequest
 from swarmbus.kit.messages.supervise import NodeReport
@@ -23,7 +23,7 @@ from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
 class AlertsBridge:
     def __init__(self, requests: RequestProcessor, replica: StoreReplica, alerts_socket: str) -> None:
         self._requests = requests
-        self._process = SharedConnection(local(requests.runtime.bus, alerts_socket))
+        self._process = SharedConnection(make_local_dialer(requests.runtime.bus, alerts_socket))
         self._resources_changed = asyncio.Event()
         replica.add_listener(self._on_store_changes)
         requests.read(DESTINATION, lambda request: find_destination(requests.state, request.ref))

@@ -40,7 +40,7 @@ from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Context, Listener
 from swarmbus.kit.bus.input_limits import InputLimitingMethodTable
-from swarmbus.kit.bus.reconnect import local
+from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import Details, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import exec as exec_messages
@@ -87,7 +87,7 @@ class DispatcherApp:
         runtime = self._runtime = replace(runtime, clock=self._clock)
         self._log = Log("dispatcher")
         self._tasks = TaskOwner("dispatcher")
-        dial = local(runtime.bus, settings.socket("raft"))
+        dial = make_local_dialer(runtime.bus, settings.socket("raft"))
         self._store = StoreClient(
             dial=dial, client_id=runtime.ids.new("client"), clock=runtime.clock, actor=LOOPS_ACTOR
         )
@@ -210,7 +210,7 @@ class DispatcherApp:
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""
-        return {} if self._term is None else self._term.planning.rejections.at(self._clock.wall())
+        return {} if self._term is None else self._term.planning.rejections.get_unexpired(self._clock.wall())
 
     def disks(self) -> Mapping[NodeId, Sequence[session.DiskUsage]]:
         """Return the nodes' disk space. Only the leader has it."""

@@ -414,7 +414,7 @@ class ControlApi:
     # -- history and diagnosis
 
     async def _get_object_history(self, context: Context, request: diagnosis.HistoryRequest) -> diagnosis.HistoryReply:
-        object_id = await self._find(request.ref)
+        object_id = await self._resolve_object_id(request.ref)
 
         def is_relevant_event(event: ObjectChangeEvent) -> bool:
             obj = event.object
@@ -452,7 +452,7 @@ class ControlApi:
             )
         )
 
-    async def _find(self, ref: str) -> str:
+    async def _resolve_object_id(self, ref: str) -> str:
         """Return the ID of the object of any type that ``ref`` names. Deleted objects are looked up in the history."""
         refs.check_reference_length("object", ref)
         finders: tuple[Callable[[], Object], ...] = (

@@ -171,7 +171,7 @@ class ExecStreams:
         pipes.outputs.put(output)
         return Empty()
 
-    def left(self, node: NodeId) -> None:
+    def on_node_disconnected(self, node: NodeId) -> None:
         for exec_id in self._rules.close_node_sessions(node):
             self._pipes[exec_id].outputs.put(ExecOutput(conversation_id=exec_id, done=True, error=NODE_GONE))
 

@@ -75,7 +75,7 @@ class FailureMonitor:
         self._replica = replica
         self._clock = clock
         self._log = Log("monitor")
-        self.failures = filter_recent_failures(self._read(), clock.wall())
+        self.failures = filter_recent_failures(self._load_failures(), clock.wall())
         self._pending: DispatcherFailure | None = None
         """The provisional failure that is written to the file, in case the process is killed now."""
         self._pending_until = 0.0
@@ -220,7 +220,7 @@ class FailureMonitor:
             else:
                 self._path.unlink(missing_ok=True)
 
-    def _read(self) -> tuple[DispatcherFailure, ...]:
+    def _load_failures(self) -> tuple[DispatcherFailure, ...]:
         with suppress(OSError, msgspec.DecodeError):
             if self._path is not None:
                 return msgspec.json.decode(self._path.read_bytes(), type=tuple[DispatcherFailure, ...])

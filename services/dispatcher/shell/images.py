@@ -61,7 +61,7 @@ class ImageLookupBroker:
             reply_future.set_result(reply)
         return Empty()
 
-    def left(self, node: NodeId) -> None:
+    def on_node_disconnected(self, node: NodeId) -> None:
         self._fail_pending(FailedPrecondition(f"node {node} lost its session"), node)
 
     def close(self, error: SwarmError) -> None:

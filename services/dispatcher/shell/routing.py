@@ -104,9 +104,9 @@ class RoutingTablePublisher:
         self._routes.flush(self._state, loop_now)
         self._overlays.flush(self._state, loop_now)
         if not self._routes.builder.is_stale:
-            self._gateways.published(self._routes.builder.epoch)
+            self._gateways.on_route_table_published(self._routes.builder.epoch)
         if not self._overlays.builder.is_stale:
-            self._overlay_nodes.published(self._overlays.builder.epoch)
+            self._overlay_nodes.on_route_table_published(self._overlays.builder.epoch)
             for node, epoch in self._overlays.acknowledged_epochs():
                 self._overlay_nodes.record_route_table_ack(node, AckRoutes(epoch=epoch))
         for task_id in (*self._gateways.release_drained_tasks(now), *self._overlay_nodes.release_drained_tasks(now)):
@@ -170,7 +170,7 @@ class RoutingTablePublisher:
                     ):
                         yield part
         finally:
-            self._gateways.left(node, self._clock.wall())
+            self._gateways.on_gateway_disconnected(node, self._clock.wall())
             self._wake()
 
     async def acknowledge_routes(self, context: Context, ack: AckRoutes) -> Empty:
@@ -195,7 +195,7 @@ class RoutingTablePublisher:
                     for part in split_stream_message(table) if request.in_parts else (table,):
                         yield part
         finally:
-            self._overlay_nodes.left(node, self._clock.wall())
+            self._overlay_nodes.on_gateway_disconnected(node, self._clock.wall())
             self._wake()
 
     async def acknowledge_overlays(self, context: Context, ack: AckOverlays) -> Empty:

@@ -36,7 +36,7 @@ from swarmbus.dispatcher.shell.reads import ReadBarrier
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.bus.reconnect import local
+from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Empty
@@ -111,7 +111,7 @@ class LeaderTerm:
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
         self.volumes = VolumeOperationRunner(state, store, reads, volume_drivers, on_lost=self.fail)
         self.members = RaftMemberRemover(
-            local(runtime.bus, settings.socket("raft")), self.roles, state, node_id, self._schedule_role_reconciliation
+            make_local_dialer(runtime.bus, settings.socket("raft")), self.roles, state, node_id, self._schedule_role_reconciliation
         )
         self._apply_heartbeat_period(state.cluster)
 
@@ -198,7 +198,7 @@ class LeaderTerm:
 
     async def store_node_update(self, node: NodeId, node_update: NodeUpdate) -> None:
         if self._apply_node_update(node, node_update):
-            await self._stored(self._node_waiters, [node])
+            await self._wait_until_stored(self._node_waiters, [node])
 
     def _apply_node_update(self, node: NodeId, node_update: NodeUpdate) -> bool:
         if not self.presence.queue_node_update(self.state, node, node_update):
@@ -220,16 +220,16 @@ class LeaderTerm:
         tasks = self.statuses.queue_status_updates(self.planning.pending, node, request.updates)
         self.planning.enqueue_keys(self.statuses, tasks)
         self._wake.set()
-        await self._stored(self._task_waiters, tasks)
+        await self._wait_until_stored(self._task_waiters, tasks)
         return Empty()
 
     async def handle_node_shutdown_notice(self, context: Context, notice: AwayNotice) -> Empty:
         """Process a node's shutdown notice. Return when gateways have switched to other backends, where any exist."""
         node = NodeId(context.caller.node_id)
-        until = self.sessions.end(node, notice.session_id, notice.back_within_s, self.runtime.clock.wall())
+        until = self.sessions.close_session(node, notice.session_id, notice.back_within_s, self.runtime.clock.wall())
         self._log.info("node is stopping", stopping=node, back_within_s=notice.back_within_s)
-        self.agents.ended(node)
-        self.left(node)
+        self.agents.on_session_closed(node)
+        self.on_node_disconnected(node)
         message = format_restarting_message(until) if notice.back_within_s else STOPPED
         await self.store_node_update(node, NodeUpdate(state=NodeState.DISCONNECTED, message=message))
         await self.routing.wait_for_gateways(node)
@@ -260,9 +260,9 @@ class LeaderTerm:
     def get_task_for_agent(self, task: Task) -> Task:
         return self.routing.get_task_for_agent(task)
 
-    def left(self, node: NodeId) -> None:
-        self.exec_streams.left(node)
-        self.images.left(node)
+    def on_node_disconnected(self, node: NodeId) -> None:
+        self.exec_streams.on_node_disconnected(node)
+        self.images.on_node_disconnected(node)
 
     def on_deadline_changed(self) -> None:
         self._wake.set()
@@ -341,9 +341,9 @@ class LeaderTerm:
             known = self.state.nodes.get(node)
             why = NOT_BACK if known is not None and expected_by(known) else HEARTBEAT_FAILURE
             self._apply_node_update(node, NodeUpdate(state=NodeState.DOWN, message=why))
-            self.agents.ended(node)
+            self.agents.on_session_closed(node)
             self.routing.remove_node(node)
-            self.left(node)
+            self.on_node_disconnected(node)
 
     async def _run_volume_operations(self) -> None:
         self.volumes.start()
@@ -408,7 +408,7 @@ class LeaderTerm:
 
     # -- waiting for the store
 
-    async def _stored(self, waiters: dict[KeyT, list[_WriteWaiter]], keys: Sequence[KeyT]) -> None:
+    async def _wait_until_stored(self, waiters: dict[KeyT, list[_WriteWaiter]], keys: Sequence[KeyT]) -> None:
         if not keys:
             return
         waiter = _WriteWaiter(len(keys))

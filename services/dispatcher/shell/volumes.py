@@ -139,24 +139,24 @@ class VolumeOperationRunner:
                 await self._update_stored_volume(volume.id, lambda each: steps.mark_volume_created(each, found))
             case steps.Attach(node):
                 context = (
-                    truncate_to_size_limit(await driver.run_operation("attach", self._request(volume, node))).context
+                    truncate_to_size_limit(await driver.run_operation("attach", self._build_driver_request(volume, node))).context
                     if info.attaches
                     else {}
                 )
                 await self._update_stored_volume(volume.id, lambda v: steps.mark_volume_attached(v, node, context))
             case steps.Detach(node):
                 if info.attaches:
-                    await driver.run_operation("detach", self._request(volume, node))
+                    await driver.run_operation("detach", self._build_driver_request(volume, node))
                 await self._update_stored_volume(volume.id, lambda v: steps.mark_volume_detached(v, node))
             case steps.Delete():
                 if info.controller and volume.info is not None:
-                    await driver.run_operation("delete", self._request(volume))
+                    await driver.run_operation("delete", self._build_driver_request(volume))
                 await self._propose(volume.id, lambda each: build_remove_op(each) if each.pending_delete else None)
 
     async def _create_volume(self, driver: VolumeDriver, info: DriverInfo, volume: Volume) -> VolumeInfo:
         if not info.controller:
             return VolumeInfo(volume_id=volume.name)
-        result = truncate_to_size_limit(await driver.run_operation("create", self._request(volume)))
+        result = truncate_to_size_limit(await driver.run_operation("create", self._build_driver_request(volume)))
         return VolumeInfo(
             volume_id=result.volume_id or volume.name,
             capacity_bytes=result.capacity_bytes,
@@ -164,7 +164,7 @@ class VolumeOperationRunner:
             accessible_topology=result.accessible_topology,
         )
 
-    def _request(self, volume: Volume, node: NodeId | None = None) -> VolumeDriverRequest:
+    def _build_driver_request(self, volume: Volume, node: NodeId | None = None) -> VolumeDriverRequest:
         spec, info = volume.spec, volume.info
         publication = next((each for each in volume.publications if each.node_id == node), None)
         return VolumeDriverRequest(
@@ -191,11 +191,11 @@ class VolumeOperationRunner:
     # -- cluster store access
 
     async def _update_stored_volume(self, volume_id: VolumeId, change: Callable[[Volume], Volume | None]) -> None:
-        def build_update_op(volume: Volume) -> Op | None:
+        def build_op_if_changed(volume: Volume) -> Op | None:
             fresh = change(volume)
             return None if fresh is None or fresh == volume else build_update_op(fresh)
 
-        await self._propose(volume_id, build_update_op)
+        await self._propose(volume_id, build_op_if_changed)
 
     async def _propose(self, volume_id: VolumeId, build_op: Callable[[Volume], Op | None]) -> None:
         """Write a change to the current version of a volume, and rebuild it after a conflict."""

@@ -33,7 +33,7 @@ def render_prometheus_targets(routes: Iterable[Route]) -> bytes:
                 "__meta_swarmbus_published_port": str(route.published_port),
             },
         }
-        for route in _sorted(routes)
+        for route in _sort_routes(routes)
         if route.protocol is Protocol.TCP
     ]
     return _encode_yaml_safe_json(groups)
@@ -115,7 +115,7 @@ def _iter_histogram_samples(
     yield MetricSample(suffix="_count", labels=labels, value=below)
 
 
-def _sorted(routes: Iterable[Route]) -> list[Route]:
+def _sort_routes(routes: Iterable[Route]) -> list[Route]:
     return sorted(routes, key=lambda route: (route.service_name, route.published_port, route.protocol))
 
 

@@ -271,7 +271,7 @@ class HttpMessageParser:
         return offset
 
     def _parse_chunk_size(self, data: bytes, offset: int) -> int:
-        end = self._find(b"\r\n", data, offset)
+        end = self._find_delimiter(b"\r\n", data, offset)
         if end < 0:
             return offset
         match = _CHUNK_SIZE.fullmatch(data, offset, end)
@@ -284,7 +284,7 @@ class HttpMessageParser:
 
     def _skip_trailers(self, data: bytes, offset: int) -> int:
         """Skip the trailers, which a proxy may drop (RFC 9110, section 6.5.1)."""
-        end = self._find(b"\r\n\r\n", data, offset)
+        end = self._find_delimiter(b"\r\n\r\n", data, offset)
         if end < 0:
             return offset
         if _REQUEST_HEADERS.fullmatch(data, offset, end) is None:
@@ -292,7 +292,7 @@ class HttpMessageParser:
         self.is_complete = True
         return end + 4
 
-    def _find(self, wanted: bytes, data: bytes, offset: int) -> int:
+    def _find_delimiter(self, wanted: bytes, data: bytes, offset: int) -> int:
         end = data.find(wanted, offset)
         if (end if end >= 0 else len(data)) - offset > self._head_bytes_max:
             raise MalformedMessage("line in chunked body is too long")

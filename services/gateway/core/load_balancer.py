@@ -54,14 +54,14 @@ class RandomSource:
     def __init__(self, seed: int) -> None:
         self._state = seed & _MASK
 
-    def below(self, bound: int) -> int:
+    def random_int_below(self, bound: int) -> int:
         """Return a number from 0 to bound - 1."""
         self._state = (self._state * _MULTIPLIER + _INCREMENT) & _MASK
         return (self._state >> 33) % bound
 
     def random_fraction(self) -> float:
         """Return a number in the range [0, 1)."""
-        return self.below(1 << 30) / (1 << 30)
+        return self.random_int_below(1 << 30) / (1 << 30)
 
 
 class LoadBalancingPolicy(NamedTuple):
@@ -248,8 +248,8 @@ class BackendPool:
             chosen = usable[0] if count else None
         elif now >= self._fast_path_from:
             rng = self._random
-            first = rng.below(count)
-            second = rng.below(count - 1)
+            first = rng.random_int_below(count)
+            second = rng.random_int_below(count - 1)
             one, other = usable[first], usable[second + (second >= first)]
             chosen = one if one.open <= other.open else other
         else:
@@ -284,7 +284,7 @@ class BackendPool:
                 return
             self._ejected += 1
             target.ejections += 1
-        jitter = 100 - EJECTION_JITTER_PERCENT + self._random.below(2 * EJECTION_JITTER_PERCENT + 1)
+        jitter = 100 - EJECTION_JITTER_PERCENT + self._random.random_int_below(2 * EJECTION_JITTER_PERCENT + 1)
         seconds = min(EJECTION_MAX_S, EJECTION_FIRST_S * (1 << target.level)) * jitter / 100
         target.level = min(target.level + 1, 5)
         target.ejected_until = now + seconds
@@ -350,7 +350,7 @@ class BackendPool:
         load = [target.open / self._effective_weight(target, now) for target in usable]
         least = min(load)
         tied = [target for target, busy in zip(usable, load, strict=True) if busy == least]
-        return tied[self._random.below(len(tied))]
+        return tied[self._random.random_int_below(len(tied))]
 
     def _next_in_turn(self, usable: list[BackendTarget], now: float) -> BackendTarget:
         """Return the next task by smooth weighted round robin."""

@@ -54,7 +54,7 @@ def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresse
     rules = [
         rule
         for route in filter_nftables_routes(routes)
-        for rule in _rules(route, node_id, listen_addresses.get(route.port_key, ()))
+        for rule in _build_route_rules(route, node_id, listen_addresses.get(route.port_key, ()))
     ]
     lines = [f"table inet {name}", f"delete table inet {name}"]
     if rules:
@@ -69,7 +69,7 @@ def build_nftables_script(routes: Iterable[Route], node_id: str, listen_addresse
     return "\n".join(lines) + "\n"
 
 
-def _rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iterator[str]:
+def _build_route_rules(route: Route, node_id: str, hosts: Sequence[str]) -> Iterator[str]:
     """Yield a rule for each address family that has both a listener and tasks."""
     open_tasks = [backend for backend in local_backends(route, node_id) if not backend.draining]
     for version, family in ((_V4, "ip"), (_V6, "ip6")):

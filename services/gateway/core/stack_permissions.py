@@ -104,7 +104,7 @@ def _make_reference_resolver(noun: str, kind: str) -> Callable[[StackScope, cont
     return resolve_reference
 
 
-def _task(bounds: StackScope, ref: str) -> Task:
+def _find_own_task(bounds: StackScope, ref: str) -> Task:
     """Find one of the user's tasks by ID, name (``service.slot`` or ``service.slot.id``), or ID prefix."""
     tasks = bounds.inventory.tasks
     name, _, rest = ref.partition(".")
@@ -129,7 +129,7 @@ def _task(bounds: StackScope, ref: str) -> Task:
 
 
 def _authorize_get_task(bounds: StackScope, request: control.GetRequest) -> control.GetRequest:
-    return replace(request, ref=_task(bounds, request.ref).id)
+    return replace(request, ref=_find_own_task(bounds, request.ref).id)
 
 
 def _restrict_task_list_request(bounds: StackScope, request: control.ListRequest) -> control.ListRequest:
@@ -156,7 +156,7 @@ def _authorize_log_subscription(bounds: StackScope, request: logs.SubscribeLogs)
             hint="specify services or tasks",
         )
     services = (bounds.find("service", bounds.inventory.services, each).id for each in selector.service_ids)
-    tasks = (_task(bounds, each).id for each in selector.task_ids)
+    tasks = (_find_own_task(bounds, each).id for each in selector.task_ids)
     return replace(request, selector=logs.LogSelector(service_ids=tuple(services), task_ids=tuple(tasks)))
 
 
@@ -168,7 +168,7 @@ def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> d
     for service in bounds.own_services.values():
         if request.ref in {service.id, service.name}:
             return replace(request, ref=service.id)
-    return replace(request, ref=_task(bounds, request.ref).id)
+    return replace(request, ref=_find_own_task(bounds, request.ref).id)
 
 
 def _filter_issues(bounds: StackScope, reply: issues.NeedsReply) -> issues.NeedsReply:
@@ -246,11 +246,11 @@ def _find_own_service(bounds: StackScope, ref: str) -> Service:
 
 
 def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskRequest) -> control.RemoveTaskRequest:
-    return replace(request, task_id=_task(bounds, request.task_id).id)
+    return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
 
 
 def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
-    return replace(request, task_id=_task(bounds, request.task_id).id)
+    return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
 
 
 def _authorize_create_object(bounds: StackScope, request: Any) -> Any:

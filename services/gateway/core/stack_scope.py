@@ -193,7 +193,7 @@ class StackScope:
     def _filter_stack_object(self, obj: Any) -> object | None:
         match obj:
             case Service():
-                return self._service(obj) if self.owns(obj) else None
+                return self._hide_foreign_previous_spec(obj) if self.owns(obj) else None
             case Secret() | Config() | Network() | Volume():
                 return obj if self.can_see(obj) else None
             case SpecVersion():
@@ -220,7 +220,7 @@ class StackScope:
         service = self.own_services.get(version.service_id)
         return service is not None and service.spec.task == version.task
 
-    def _service(self, service: Service) -> Service:
+    def _hide_foreign_previous_spec(self, service: Service) -> Service:
         """Return the service, without its previous spec if that spec belongs to a stack outside the user's scope."""
         before = service.previous_spec
         if before is None or matches_any_stack(_get_stack_name(before.annotations.labels), self.user.stacks):

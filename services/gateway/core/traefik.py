@@ -124,7 +124,7 @@ def build_traefik_config(routes: Iterable[Route]) -> Tree:
     http: dict[str, Tree] = {kind: {} for kind in KINDS}
     for ports in services.values():
         try:
-            wanted = _service(ports)
+            wanted = _build_service_config(ports)
         except InvalidLabel:
             continue
         for kind, tree in wanted.items():
@@ -133,7 +133,7 @@ def build_traefik_config(routes: Iterable[Route]) -> Tree:
     return {"http": filled} if filled else {}
 
 
-def _service(ports: Sequence[Route]) -> dict[str, Tree]:
+def _build_service_config(ports: Sequence[Route]) -> dict[str, Tree]:
     """Return the Traefik configuration for one service. Raises InvalidLabel."""
     wanted: dict[str, Tree] = {kind: {} for kind in KINDS}
     for label, value in sorted(ports[0].labels.items()):

@@ -177,7 +177,7 @@ class BackendDialer(ABC):
         target = self._target
         assert target is not None, "an attempt has a task"
         if target.via:
-            self._connections.mesh.peer(target).mark_unresponsive()
+            self._connections.mesh.get_peer_pool(target).mark_unresponsive()
         if self._via_namespace:
             self._fall_back_from_overlay(is_lost=True)
         else:
@@ -193,7 +193,7 @@ class BackendDialer(ABC):
                 return
         if target.via:
             self._is_transparent = False
-            self._connections.mesh.peer(target).acquire(self)
+            self._connections.mesh.get_peer_pool(target).acquire(self)
             return
         upstream = self._upstream = new_socket(self._host)
         if not target.local:
@@ -274,7 +274,7 @@ class BackendDialer(ABC):
         self._connections.cancel_connect_timeout(self)
         self._connections.loop.close_later(tls)
         self._upstream = None
-        self._connections.mesh.peer(target).acquire(self)
+        self._connections.mesh.get_peer_pool(target).acquire(self)
 
     def _on_connect_error(self) -> None:
         """Handle a refused connection by trying the other address of the task's node, if there is one."""
@@ -340,7 +340,7 @@ class BackendDialer(ABC):
         if self._target is not None:
             self._target.open -= 1
             if self._target.via:
-                self._connections.mesh.peer(self._target).cancel_acquire(self)
+                self._connections.mesh.get_peer_pool(self._target).cancel_acquire(self)
             self._target = None
             self._connections.remove_connect_attempt(self)
         self._close_upstream()

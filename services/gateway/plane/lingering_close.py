@@ -42,7 +42,7 @@ class LingeringClose:
         except OSError:
             self.abort()
         else:
-            self._read()
+            self._discard_input()
 
     def abort(self) -> None:
         self._timer.cancel()
@@ -51,9 +51,9 @@ class LingeringClose:
 
     def _on_event(self, events: int) -> None:
         del events
-        self._read()
+        self._discard_input()
 
-    def _read(self) -> None:
+    def _discard_input(self) -> None:
         if self._timer.cancelled:
             return
         try:
@@ -66,4 +66,4 @@ class LingeringClose:
         except OSError:
             self.abort()
             return
-        self._shared.loop.call_soon(self._read)
+        self._shared.loop.call_soon(self._discard_input)

@@ -91,7 +91,7 @@ class GatewayMesh:
         for peer in list(self._peers.values()):
             peer.discard_idle_connections()
 
-    def peer(self, target: BackendTarget) -> PeerConnectionPool:
+    def get_peer_pool(self, target: BackendTarget) -> PeerConnectionPool:
         key = target.via, target.node_id
         peer = self._peers.get(key)
         if peer is None:

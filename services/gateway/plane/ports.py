@@ -118,21 +118,21 @@ class PublishedPortTable:
                 self._loop.run_catching_errors(listener.close)
         self.listeners.clear()
 
-    def draining(self) -> dict[str, int]:
+    def count_draining_connections(self) -> dict[str, int]:
         """Return the number of open connections of each draining task."""
         self._removed_targets = [target for target in self._removed_targets if target.open]
         counts: dict[str, int] = {}
-        for target in self.targets():
+        for target in self.list_backends():
             if target.draining:
                 counts[target.task_id] = counts.get(target.task_id, 0) + target.open
         return counts
 
-    def unserved(self) -> dict[str, str]:
+    def get_failure_reasons_by_route(self) -> dict[str, str]:
         """Return the reason that recent clients weren't served, by route key."""
         now = self._loop.now
         return {key: port.unserved for key, port in self._ports.items() if port.unserved and port.unserved_until > now}
 
-    def targets(self) -> list[BackendTarget]:
+    def list_backends(self) -> list[BackendTarget]:
         """Return every task that is in a route or still has connections."""
         return [
             target for port in self._ports.values() for target in port.pool.targets.values()

@@ -160,7 +160,7 @@ class DataPlaneWorker:
             case WorkerCountersRequest():
                 self._send_to_gateway(self._collect_counters())
             case HealthRequest():
-                self._send_to_gateway(WorkerHealthReport(self._loop.faults, self._ports.unserved()))
+                self._send_to_gateway(WorkerHealthReport(self._loop.faults, self._ports.get_failure_reasons_by_route()))
             case KeepRunningCommand() | DrainCommand() | RetireWorkerCommand():
                 self._handle_shutdown(message)
             case _:
@@ -202,7 +202,7 @@ class DataPlaneWorker:
             self._loop.run_catching_errors(ports.unroute, key)
         for route in table.routes:
             self._loop.run_catching_errors(
-                ports.route, route.key, [_target(end) for end in route.endpoints], route.settings
+                ports.route, route.key, [_build_backend_target(end) for end in route.endpoints], route.settings
             )
         if table.full or table.removed_nodes:
             for transport in (self._connections.mesh, self._connections.namespaces):
@@ -220,7 +220,7 @@ class DataPlaneWorker:
 
     def _report_applied_table(self) -> None:
         """Report the applied route table, and keep reporting while draining tasks have connections."""
-        counts = self._ports.draining()
+        counts = self._ports.count_draining_connections()
         self._reported = counts
         self._send_to_gateway(RouteTableApplied(self._serial, counts))
         if not self._reporting and any(counts.values()):
@@ -229,7 +229,7 @@ class DataPlaneWorker:
 
     def _report_draining_changes(self) -> None:
         self._reporting = False
-        counts = self._ports.draining()
+        counts = self._ports.count_draining_connections()
         if counts != self._reported:
             self._report_applied_table()
         elif any(counts.values()):
@@ -241,7 +241,7 @@ class DataPlaneWorker:
         tasks: dict[str, dict[str, int]] = {}
         connects: dict[str, LatencyHistogram] = {}
         responses: dict[str, LatencyHistogram] = {}
-        for target in ports.targets():
+        for target in ports.list_backends():
             name = f"{target.task_id}@{target.port_key}"
             connects.setdefault(name, LatencyHistogram()).add(target.connect_latency.sum_and_bucket_counts)
             if any(target.response_latency.counts):
@@ -372,7 +372,7 @@ class DataPlaneWorker:
             self._loop.stop()
 
 
-def _target(end: BackendEndpoint) -> BackendTarget:
+def _build_backend_target(end: BackendEndpoint) -> BackendTarget:
     return BackendTarget(
         end.task_id,
         end.addr,

@@ -69,7 +69,7 @@ class DataPlaneInterface(Protocol):
     def apply(self, change: RouteTableChange) -> None:
         """Apply a route table change."""
 
-    async def counts(self) -> list[WorkerCounters]:
+    async def collect_counters(self) -> list[WorkerCounters]:
         """Return the counters of every worker that responds in time."""
 
     async def drain(self, within_s: float) -> None:
@@ -150,7 +150,7 @@ class IngressController:
 
     async def status(self) -> IngressStatus:
         assert self._plane is not None, "the data plane is set before any request arrives"
-        counts = await self._plane.counts()
+        counts = await self._plane.collect_counters()
         tasks: dict[str, dict[str, int]] = {}
         for each in counts:
             for name, numbers in each.tasks.items():

@@ -62,7 +62,7 @@ class NftablesDataPlane:
             self._newest, self._routes, self._listen_addresses = serial, tuple(routes), listen_addresses
             self._changed.set()
 
-    def draining(self) -> dict[str, int]:
+    def get_draining_tasks(self) -> dict[str, int]:
         """Return the draining tasks that may still have connections forwarded by the kernel.
 
         The gateway doesn't count these connections, so it reports 1 for each task.

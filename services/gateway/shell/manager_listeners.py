@@ -24,7 +24,7 @@ from swarmbus.gateway.shell.users import UserAccountCache
 from swarmbus.kit.bus.api import Caller, Listener
 from swarmbus.kit.bus.identity import ROOTS_FILE
 from swarmbus.kit.bus.join_endpoint import JoinEndpoint, open_join_endpoint
-from swarmbus.kit.bus.reconnect import SharedConnection, local
+from swarmbus.kit.bus.reconnect import SharedConnection, make_local_dialer
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.control import VERSION
@@ -43,7 +43,7 @@ class ManagerListeners:
         self._runtime = runtime
         self._revoked: frozenset[bytes] = frozenset()
         self._processes = {
-            owner: SharedConnection(local(runtime.bus, settings.socket(owner.value)))
+            owner: SharedConnection(make_local_dialer(runtime.bus, settings.socket(owner.value)))
             for owner in sorted(FORWARDED_OWNERS)
         }
         self._leadership = RaftLeaderTracker(self._processes[Owner.RAFT], lambda: runtime.node.facts.managers)

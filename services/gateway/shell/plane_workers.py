@@ -223,7 +223,7 @@ class DataPlaneWorkerPool:
         for link in self._links:
             link.send(identity)
 
-    async def counts(self) -> list[WorkerCounters]:
+    async def collect_counters(self) -> list[WorkerCounters]:
         if not self._is_running:
             return []
         futures = []
@@ -327,7 +327,7 @@ class DataPlaneWorkerPool:
         current = [applied.draining for applied in self._applied.values() if applied.serial == self._serial]
         workers = len(self._links) if self._is_running else 0
         if len(current) == workers and self._kernel.serial == self._serial and self._routes is not None:
-            self._confirmed(self._epoch, _sum_counters([*current, self._kernel.draining()]))
+            self._confirmed(self._epoch, _sum_counters([*current, self._kernel.get_draining_tasks()]))
 
     @property
     def nftables_data_plane(self) -> NftablesDataPlane:

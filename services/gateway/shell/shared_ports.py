@@ -20,7 +20,7 @@ from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
-from swarmbus.kit.runtime.host.port_owners import listeners
+from swarmbus.kit.runtime.host.port_owners import list_listening_sockets
 from swarmbus.kit.runtime.host.processes import has_our_privileges, list_open_files
 
 _PROTOCOLS: Final = (Protocol.TCP, Protocol.UDP)
@@ -68,7 +68,7 @@ def find_shared_ports(cluster_id: str) -> frozenset[str]:
     ours: set[str] = set()
     others: set[str] = set()
     for protocol in _PROTOCOLS:
-        for port, socket in listeners(protocol.value):
+        for port, socket in list_listening_sockets(protocol.value):
             (ours if socket in opened else others).add(f"{port}/{protocol.value}")
     return frozenset(ours - others)
 

@@ -124,7 +124,7 @@ async def add_local_routing(mark: int) -> None:
     Safe to call more than once. Raises ProgramFailed.
     """
     for family in _supported_ip_family_flags():
-        if not await _rules(family, mark):
+        if not await _list_fwmark_ip_rules(family, mark):
             await system_commands.run("ip", family, "rule", "add", "fwmark", hex(mark), "lookup", str(mark))
         await system_commands.run("ip", family, "route", "replace", "local", "default", "dev", "lo", "table", str(mark))
 
@@ -132,14 +132,14 @@ async def add_local_routing(mark: int) -> None:
 async def remove_local_routing(mark: int) -> None:
     """Undo ``add_local_routing``. Idempotent. Raises ProgramFailed."""
     for family in _supported_ip_family_flags():
-        if await _rules(family, mark):
+        if await _list_fwmark_ip_rules(family, mark):
             await system_commands.run("ip", family, "rule", "del", "fwmark", hex(mark), "lookup", str(mark))
             await system_commands.run("ip", family, "route", "flush", "table", str(mark))
 
 
 async def list_local_routing(mark: int) -> str:
     """Return the listing of the rules and routes from ``add_local_routing``. Raises ProgramFailed if some are missing."""
-    listings = [await _rules(family, mark) for family in _supported_ip_family_flags()]
+    listings = [await _list_fwmark_ip_rules(family, mark) for family in _supported_ip_family_flags()]
     listings += [
         await system_commands.run("ip", family, "route", "show", "table", str(mark))
         for family in _supported_ip_family_flags()
@@ -147,7 +147,7 @@ async def list_local_routing(mark: int) -> str:
     return "".join(listings)
 
 
-async def _rules(family: str, mark: int) -> str:
+async def _list_fwmark_ip_rules(family: str, mark: int) -> str:
     return await system_commands.run("ip", family, "rule", "list", "fwmark", hex(mark))
 
 

@@ -203,7 +203,7 @@ class Connection(Channel):
         timeout_s: float | None = None,
     ) -> AsyncIterator[Inbox[DecodedT]]:
         window = self.limits.window_bytes
-        call = self._request(name, body, meta, timeout_s=timeout_s, window=window)
+        call = self._send_request(name, body, meta, timeout_s=timeout_s, window=window)
 
         def send_flow_control_credit(credit: int) -> None:
             self._send(frames.Credit(call, credit))
@@ -221,7 +221,7 @@ class Connection(Channel):
         self, name: str, body: bytes, on_result: ResultCallback[bytes], *, timeout_s: float | None, meta: Meta | None
     ) -> int:
         """Send a call and return its ID."""
-        call = self._request(name, body, meta, timeout_s=timeout_s, window=0)
+        call = self._send_request(name, body, meta, timeout_s=timeout_s, window=0)
         timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._on_call_timeout, call, name)
         self._calls[call] = (on_result, timer)
         return call
@@ -245,7 +245,7 @@ class Connection(Channel):
             self._send(frames.Goaway(0, "closed"))
             self._close_transport(Unavailable("the connection was closed locally"))
 
-    def _request(self, name: str, body: bytes, meta: Meta | None, *, timeout_s: float | None, window: int) -> int:
+    def _send_request(self, name: str, body: bytes, meta: Meta | None, *, timeout_s: float | None, window: int) -> int:
         """Send a request and return its ID.
 
         Raises without sending if the connection is lost, the request is too large, the send queue is full, or the

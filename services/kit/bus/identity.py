@@ -174,16 +174,16 @@ def load_identity(directory: Path | str, *, secret: bytes = b"", unlock_keys: tu
     """
     directory = Path(directory)
     key = derive_key_pair(secret) if secret else _load_key(directory / KEY_FILE, unlock_keys)
-    roots = _read(directory / ROOTS_FILE)
+    roots = _read_required_file(directory / ROOTS_FILE)
     temporary = directory / f".{CERTIFICATE_FILE}"
     if temporary.exists():
         try:
-            fresh = Identity(key, _read(temporary), roots)
+            fresh = Identity(key, _read_required_file(temporary), roots)
         except (DataLoss, NotFound):
-            return Identity(key, _read(directory / CERTIFICATE_FILE), roots)
+            return Identity(key, _read_required_file(directory / CERTIFICATE_FILE), roots)
         _finish_certificate_swap(temporary, directory / CERTIFICATE_FILE)
         return fresh
-    return Identity(key, _read(directory / CERTIFICATE_FILE), roots)
+    return Identity(key, _read_required_file(directory / CERTIFICATE_FILE), roots)
 
 
 def look_at_identity(directory: Path) -> Identity:
@@ -194,12 +194,12 @@ def look_at_identity(directory: Path) -> Identity:
     Don't rename this function: ``swarmctl node add`` from other releases calls it on the target host.
     """
     path = directory / CERTIFICATE_FILE
-    certificate = _read(path if path.exists() else directory / f".{CERTIFICATE_FILE}")
+    certificate = _read_required_file(path if path.exists() else directory / f".{CERTIFICATE_FILE}")
     try:
         public = Identity.key_in(certificate)
     except Unauthenticated as error:
         raise DataLoss(f"{path}: {error}") from None
-    return Identity(NodeKey(b"", public), certificate, _read(directory / ROOTS_FILE))
+    return Identity(NodeKey(b"", public), certificate, _read_required_file(directory / ROOTS_FILE))
 
 
 def save_root_certificates(directory: Path, roots: bytes) -> None:
@@ -235,7 +235,7 @@ def _load_key(path: Path, unlock_keys: tuple[bytes, ...]) -> NodeKey:
         raise NotFound(f"the node identity file {path} is missing") from None
 
 
-def _read(path: Path) -> bytes:
+def _read_required_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:

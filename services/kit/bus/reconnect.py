@@ -23,7 +23,7 @@ BACK_OFF_FIRST_S = 0.02
 BACK_OFF_MAX_S = 1.0
 
 
-def local(bus: Bus, path: str) -> Dial:
+def make_local_dialer(bus: Bus, path: str) -> Dial:
     async def dial() -> Connection:
         return await bus.dial(LocalAddress(path=path))
 

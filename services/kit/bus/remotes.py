@@ -45,7 +45,7 @@ class WeightedManagerSelector:
             smoothed = self._weights[node_id] * (1 - SMOOTHING) + observation * SMOOTHING
             self._weights[node_id] = max(-WEIGHT_MAX, min(smoothed, WEIGHT_MAX))
 
-    def weight(self, node_id: NodeId) -> float:
+    def get_weight(self, node_id: NodeId) -> float:
         """Return a manager's weight, or 0 if the manager is unknown."""
         return self._weights.get(node_id, 0.0)
 

@@ -101,14 +101,14 @@ def _clamp_struct(value: Any, name: str, walk: _ClampState) -> Any:
     return replace(value, **changes) if changes else value
 
 
-def _text(value: str, name: str, walk: _ClampState) -> str:
+def _clamp_text(value: str, name: str, walk: _ClampState) -> str:
     if len(value) <= TEXT_MAX and value.isprintable():
         return value
     fit = value[:TEXT_MAX].translate(_CONTROL_CHARACTERS)
     return value if fit == value else fit
 
 
-def _number(value: int, name: str, walk: _ClampState) -> int:
+def _clamp_int(value: int, name: str, walk: _ClampState) -> int:
     if name.endswith("port"):
         return value if 0 < value <= PORT_MAX else 0
     return value if -NUMBER_MAX <= value <= NUMBER_MAX else int(math.copysign(NUMBER_MAX, value))
@@ -148,7 +148,7 @@ class _ClampFunctionsByType(dict[type, Fit | None]):
 
 
 _FITS = _ClampFunctionsByType(
-    {str: _text, int: _number, float: _clamp_float, tuple: _clamp_list, dict: _clamp_dict, LogLine: None}
+    {str: _clamp_text, int: _clamp_int, float: _clamp_float, tuple: _clamp_list, dict: _clamp_dict, LogLine: None}
 )
 """The clamping function for each type.
 

@@ -57,7 +57,7 @@ def to_overlay_network(network: Network, *, encrypted: bool = True) -> OverlayNe
         id=network.id,
         name=network.name,
         subnets=tuple(
-            SubnetPlan(subnet=each.subnet, gateway=each.gateway, router=each.reserved.get(ROUTER) or _last(each.subnet))
+            SubnetPlan(subnet=each.subnet, gateway=each.gateway, router=each.reserved.get(ROUTER) or _get_last_host_address(each.subnet))
             for each in network.ipam
         ),
         internal=network.spec.internal,
@@ -66,7 +66,7 @@ def to_overlay_network(network: Network, *, encrypted: bool = True) -> OverlayNe
     )
 
 
-def _last(subnet: str) -> str:
+def _get_last_host_address(subnet: str) -> str:
     whole = ip_network(subnet)
     return format_ip_address(whole.version, int(whole.broadcast_address) - 1)
 

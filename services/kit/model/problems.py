@@ -24,7 +24,7 @@ class Problems:
         text = text if len(text) <= _VALUE_LENGTH_MAX else text[: _VALUE_LENGTH_MAX - 1] + "…"
         self.found.append(Problem(path=path, reason=reason, value=text, hint=hint))
 
-    def at_least(self, path: str, value: float, least: float, hint: str = "") -> None:
+    def check_minimum(self, path: str, value: float, least: float, hint: str = "") -> None:
         if not value >= least:  # The comparison is negated so that NaN fails the check.
             self.add(path, f"must be at least {least:g}", value, hint)
 

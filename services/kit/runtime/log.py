@@ -53,7 +53,7 @@ class _LogConfig:
         self.process = "-"
         self.node = "-"
         self.levels = frozenset(_ORDER)
-        self.line: Callable[[Record], str] = _text
+        self.line: Callable[[Record], str] = _format_as_text
         self.sink: Callable[[LogEvent], None] | None = None
         """If set, receives events instead of loguru."""
 
@@ -134,7 +134,7 @@ def _write_to_stderr(message: Message) -> None:
 # -- line formats
 
 
-def _text(record: Record) -> str:
+def _format_as_text(record: Record) -> str:
     fields: dict[str, Field] = record["extra"]["fields"]
     formatted = "".join(f" {name}={_quote_if_needed(value)}" for name, value in fields.items())
     head = f"{_format_record_time(record)} {record['level'].name:<8} {_output.process} {_output.node} {record['extra']['part']}"
@@ -160,7 +160,7 @@ def _format_as_json(record: Record) -> str:
 def _format_for_journald(record: Record) -> str:
     """Prefix each line with its priority, which ``journalctl -p`` filters by."""
     priority = f"<{_PRIORITIES[record['level'].name]}>"
-    return "".join(priority + line for line in _text(record).splitlines(keepends=True))
+    return "".join(priority + line for line in _format_as_text(record).splitlines(keepends=True))
 
 
 def _format_record_time(record: Record) -> str:
@@ -181,7 +181,7 @@ def _quote_if_needed(value: Field) -> str:
 
 
 _LINES: dict[Format, Callable[[Record], str]] = {
-    "text": _text,
+    "text": _format_as_text,
     "json": _format_as_json,
     "journal": _format_for_journald,
 }

@@ -48,7 +48,7 @@ class AddressIndex:
                 if not held:
                     del self._holders[network]
 
-    def holders(self, network: NetworkId) -> frozenset[str]:
+    def get_address_owner_ids(self, network: NetworkId) -> frozenset[str]:
         return frozenset(self._holders.get(network, {}).values())
 
     def orphaned_addresses(self, networks: Container[str]) -> Iterator[str]:

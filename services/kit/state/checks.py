@@ -36,7 +36,7 @@ def check_operation(state: IndexedView, op: Op, old: Object | None, new: Object 
         problem = (
             _check_removable(state, old)
             if new is None
-            else _check_name_unique(state, op, new) or _rules(state, old, new)
+            else _check_name_unique(state, op, new) or _check_object_type_rules(state, old, new)
         )
     if problem is None:
         return None
@@ -75,7 +75,7 @@ def _check_name_unique(state: IndexedView, op: Op, new: Object) -> Problem | Non
     return None
 
 
-def _rules(state: IndexedView, old: Object | None, new: Object) -> Problem | None:
+def _check_object_type_rules(state: IndexedView, old: Object | None, new: Object) -> Problem | None:
     rules = _RULES.get(type(new))
     return None if rules is None else rules(state, old, new)
 
@@ -138,7 +138,7 @@ def _check_network_unused(state: IndexedView, network: Network) -> Problem | Non
     for service in state.services.values():
         if network.id in get_service_network_ids(service):
             return ConflictReason.REFERENCE, f"service {service.name!r} uses the network"
-    for holder in sorted(state.addresses.holders(network.id)):
+    for holder in sorted(state.addresses.get_address_owner_ids(network.id)):
         task = state.get(Table.TASK, holder)
         if isinstance(task, Task) and blocks_network_removal(state, task):
             return ConflictReason.REFERENCE, f"task {task.id} is still attached to the network"

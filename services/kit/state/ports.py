@@ -17,7 +17,7 @@ from swarmbus.kit.model.states import Protocol
 Key = tuple[int, Protocol]
 
 
-def published(service: Service) -> Iterator[PortConfig]:
+def get_published_ports(service: Service) -> Iterator[PortConfig]:
     """Yield the ports that have a published number, whether it's allocated or set in the spec."""
     seen: set[Key] = set()
     allocated = () if service.endpoint is None else service.endpoint.ports
@@ -33,11 +33,11 @@ class PortIndex:
         self._holders: dict[Key, dict[str, PortConfig]] = {}
 
     def add(self, service: Service) -> None:
-        for port in published(service):
+        for port in get_published_ports(service):
             self._holders.setdefault((port.published_port, port.protocol), {})[service.id] = port
 
     def discard(self, service: Service) -> None:
-        for port in published(service):
+        for port in get_published_ports(service):
             key = (port.published_port, port.protocol)
             holders = self._holders.get(key)
             if holders is not None:
@@ -45,12 +45,12 @@ class PortIndex:
                 if not holders:
                     del self._holders[key]
 
-    def taken(self, port: int, protocol: Protocol) -> bool:
+    def is_port_taken(self, port: int, protocol: Protocol) -> bool:
         return (port, protocol) in self._holders
 
     def find_conflict(self, service: Service) -> tuple[PortConfig, str, str] | None:
         """Return a service's first port that conflicts with another service, with that service's ID and the reason."""
-        for port in published(service):
+        for port in get_published_ports(service):
             for holder, held in self._holders.get((port.published_port, port.protocol), {}).items():
                 reason = "" if holder == service.id else find_port_sharing_conflict(held, port)
                 if reason:

@@ -29,7 +29,7 @@ def intern_spec_parts(item: Object, view: StoreView) -> Object:
     return item if interner is None else interner(item, view)
 
 
-def _service(new: Service, view: StoreView) -> Service:
+def _intern_service(new: Service, view: StoreView) -> Service:
     old = view.services.get(new.id)
     known = () if old is None else _current_and_previous_specs(old)
     spec, previous = _reuse_equal_fields(new.spec, known), new.previous_spec
@@ -63,6 +63,6 @@ def _reuse_equal_fields(spec: SpecT, known: Sequence[ServiceSpec]) -> SpecT:
 
 
 _INTERNERS: Mapping[type[Object], Callable[[Any, StoreView], Object]] = {
-    Service: _service,
+    Service: _intern_service,
     SpecVersion: _intern_task_template,
 }

@@ -99,7 +99,7 @@ class StateSnapshot(Struct, frozen=True, kw_only=True):
     tables: tuple[tuple[Table, Collection[Object]], ...]
     sessions: tuple[ClientSession, ...]
 
-    def changes(self) -> Iterator[StoredObjectChange]:
+    def iter_objects_as_creates(self) -> Iterator[StoredObjectChange]:
         """Yield every object as a create, in an order that ``State.apply_committed_changes`` accepts."""
         for table, objects in self.tables:
             for item in objects:
@@ -231,7 +231,7 @@ class StoreState:
         return events
 
     def iter_objects_as_creates(self) -> Iterator[StoredObjectChange]:
-        return self.take_snapshot().changes()
+        return self.take_snapshot().iter_objects_as_creates()
 
     def take_snapshot(self) -> StateSnapshot:
         """Return the current state, for a snapshot that is written concurrently. Objects are shared, not copied."""

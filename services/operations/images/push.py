@@ -123,7 +123,7 @@ async def upload_image(
     the whole image. Raises a SwarmError.
     """
     service, tasks = await _get_image_store_tasks(context)
-    port = _port(service, ENGINES)
+    port = _get_published_port(service, ENGINES)
     local = _find_local_image_store(context.client.socket, tasks)
     # Try the nodes in a stable order, local node first, because the nodes used last time have the unchanged layers.
     candidates = sorted(tasks, key=lambda each: (local is None or each is not local[0], each.node_id or ""))
@@ -138,7 +138,7 @@ async def upload_image(
                 raise
             name = await _get_task_node_name(context, task)
             context.output.print_to_stderr(f"warning: upload to {name} failed, trying another node: {error}")
-    await _replicate_image(context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _port(service, NODES), digest)
+    await _replicate_image(context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _get_published_port(service, NODES), digest)
     return port, digest
 
 
@@ -215,7 +215,7 @@ async def _list_running_tasks(context: Context, service: Service) -> Sequence[Ta
     return [task for task in tasks if task.status.state is task.desired_state is TaskState.RUNNING]
 
 
-def _port(service: Service, wanted: PortConfig) -> int:
+def _get_published_port(service: Service, wanted: PortConfig) -> int:
     """Return the published number of one of the service's ports, which may differ from the default."""
     ports = service.spec.endpoint.ports
     found = next((port.published_port for port in ports if port.name == wanted.name), 0)

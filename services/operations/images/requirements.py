@@ -149,7 +149,7 @@ def _read_referenced_files(requirements: bytes, base_dir: Path, directory: Path,
     Raises InvalidArgument for a directory dependency, whose installed copy would either go stale or contain a path on
     this host.
     """
-    for option, reference in _REFERENCE.findall(_text(requirements)):
+    for option, reference in _REFERENCE.findall(_decode_requirements(requirements)):
         is_list = option in _INCLUDE_OPTIONS
         path = ((base_dir if is_list else directory) / reference.partition("[")[0].removeprefix("file://")).resolve()
         if not is_list and reference.startswith((".", "/", "file:")) and path.is_dir():
@@ -196,7 +196,7 @@ def _iter_package_pin_status(file: Path, visited: set[Path]) -> Iterator[tuple[s
     yield from sorted(pinned, key=lambda each: each[1])
 
 
-def _text(requirements: bytes) -> str:
+def _decode_requirements(requirements: bytes) -> str:
     try:
         return decode_text(requirements)
     except UnicodeDecodeError as error:

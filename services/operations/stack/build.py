@@ -240,12 +240,12 @@ async def _prepare_python_runtimes(
         PROGRESS_DELAY_S, context.output.print_to_stderr, "installing Python and the application's packages"
     )
     try:
-        return await asyncio.to_thread(build_python_runtimes, folder, _cache() / "python", context.clock, architectures)
+        return await asyncio.to_thread(build_python_runtimes, folder, _get_cache_dir() / "python", context.clock, architectures)
     finally:
         progress_timer.cancel()
 
 
-def _cache() -> Path:
+def _get_cache_dir() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "swarmbus"
 
 

@@ -56,7 +56,7 @@ def _normalize_env_variable(line: str) -> str | None:
     return line if "=" in line else None
 
 
-def _host(line: str) -> tuple[str, str]:
+def _normalize_hosts_entry(line: str) -> tuple[str, str]:
     """Convert an extra hosts entry, written as ``address name`` or ``name:address``, to a (name, address) pair."""
     if " " in line:
         address, _, name = line.partition(" ")
@@ -82,7 +82,7 @@ def _normalize_network_attachment(use: NetworkAttachmentConfig) -> NetworkAttach
 
 _CONTAINER_NORMALIZERS: Mapping[str, Callable[[Any], Any]] = {
     "env": _normalize_env_variable,
-    "hosts": _host,
+    "hosts": _normalize_hosts_entry,
     "mounts": _normalize_mount,
     "configs": _normalize_config_reference,
     "secrets": _return_unchanged,

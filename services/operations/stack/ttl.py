@@ -49,7 +49,7 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
             return file, None
         remark = f"{file.name} was due to expire on {known.time}; deploying it without --ttl makes it permanent"
         return replace(file, remarks=(*file.remarks, remark)), None
-    ttl_s = parsing.duration_s(ttl, "--ttl")
+    ttl_s = parsing.parse_duration_s(ttl, "--ttl")
     if ttl_s <= 0:
         raise InvalidArgument.at("--ttl", "must be greater than 0", ttl, "use a duration such as 3d")
     services = await context.client.services.list()

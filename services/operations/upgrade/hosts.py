@@ -124,7 +124,7 @@ class NodeUpgrader:
         }
         remote_nodes = [node for node in nodes if node.id not in self._hosts]
         with ThreadPoolExecutor(DISCOVERY_PARALLELISM) as pool:
-            problems = [problem for problem in pool.map(self._find, remote_nodes) if problem]
+            problems = [problem for problem in pool.map(self._locate_node_over_ssh, remote_nodes) if problem]
         found = [(node, self._hosts[node.id][1]) for node in nodes if node.id in self._hosts]
         problems += [
             f"{get_node_name(node)}: {why}"
@@ -201,7 +201,7 @@ class NodeUpgrader:
                 )
         return found
 
-    def _find(self, node: Node) -> str:
+    def _locate_node_over_ssh(self, node: Node) -> str:
         """Find a node over ssh, by address or hostname. Return an error message, or an empty string on success."""
         errors = []
         for address in dict.fromkeys((node.status.addr, node.description.hostname)):

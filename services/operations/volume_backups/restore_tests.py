@@ -249,7 +249,7 @@ def restore_test_spec(
             placement=Placement(constraints=(f"node.id=={node}",)),
             networks=networks,
         ),
-        endpoint=EndpointSpec(ports=() if is_contained else tuple(map(_port, spec.endpoint.ports))),
+        endpoint=EndpointSpec(ports=() if is_contained else tuple(map(_to_loopback_port, spec.endpoint.ports))),
         update=UpdateConfig(),
         rollback=UpdateConfig(),
         depends_on=(),
@@ -270,7 +270,7 @@ def _adapt_mount_for_test(mount: Mount, source: str, volume: str) -> Mount:
             return mount
 
 
-def _port(port: PortConfig) -> PortConfig:
+def _to_loopback_port(port: PortConfig) -> PortConfig:
     """Return a port that is published only on the node's loopback address. The task can still look up its number."""
     return PortConfig(
         name=port.name,

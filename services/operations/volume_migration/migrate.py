@@ -110,7 +110,7 @@ async def run_move(
     try:
         async with mover.run_receiver():
             for line in dict.fromkeys(("", before)):
-                context.output.print_to_stderr(f"{key.name}: {await mover.send(line)}")
+                context.output.print_to_stderr(f"{key.name}: {await mover.copy_while_running(line)}")
             if names and not is_drained:
                 context.output.print_to_stderr(
                     f"{key.name}: {service_names} {_conjugate_verb(names, 'stop')} for the final copy"

@@ -158,7 +158,7 @@ class VolumeMover:
         self._services.append(service)
         return service
 
-    async def send(self, before: str) -> str:
+    async def copy_while_running(self, before: str) -> str:
         """Copy the volume while its tasks run, and return a summary. Raises FailedPrecondition if the copy fails."""
         copied = VolumeCopy(name=self._key.name, engine=self._key.engine, before=before, moves_to=self._target.id)
         spec = self._build_service_spec("-copy", (*VERIFIED_SEND, str(self._port)), copied)

@@ -156,7 +156,7 @@ class ClusterDnsRecords:
         if question.kind == dns.PTR:
             return self._resolve_reverse(question, networks, is_stream=is_stream)
         stack = "" if task is None else self._task_stacks.get(task, "")
-        found = self._find(".".join(question.name), networks, stack)
+        found = self._find_best_match(".".join(question.name), networks, stack)
         if found is None:
             return None
         addresses = [each for each in found.addresses if question.kind in {dns.ANY, _get_record_type(each)}]
@@ -166,7 +166,7 @@ class ClusterDnsRecords:
         ]
         return dns.reply(question, dns.NOERROR, records, zone=question.name, recurses=True, is_stream=is_stream)
 
-    def _find(self, name: str, networks: Sequence[NetworkId], stack: str) -> ResolvedAddresses | None:
+    def _find_best_match(self, name: str, networks: Sequence[NetworkId], stack: str) -> ResolvedAddresses | None:
         """Return the highest-ranking match for a name, for a querying task that is in ``stack`` and on ``networks``."""
         ranked: dict[tuple[int, ...], list[ResolvedAddresses]] = {}
         for position, network in enumerate(networks):

@@ -173,7 +173,7 @@ class KnownNetworks:
         with_tasks = {task.node_id for task in self._tasks.values()}
         return frozenset(node.public_key for node in self._nodes.values() if node.id in with_tasks)
 
-    def counts(self) -> tuple[int, int]:
+    def count_nodes_and_tasks(self) -> tuple[int, int]:
         """Return the numbers of known remote nodes and of known tasks."""
         return len({task.node_id for task in self._tasks.values()} - {self._me}), len(self._tasks)
 

@@ -195,7 +195,7 @@ class OverlayApp:
         await self._kernel.route_from_node([each for each in removed_addresses if each not in taken], remove=True)
 
     async def _handle_status(self, context: Context, request: Empty) -> OverlayStatus:
-        nodes, tasks = self._known.counts()
+        nodes, tasks = self._known.count_nodes_and_tasks()
         return OverlayStatus(
             epoch=self._confirmed,
             carrier=self._kernel.encapsulation,

@@ -201,7 +201,7 @@ class NameServer:
         try:
             while True:
                 async with asyncio.timeout(STREAM_TIMEOUT_S):
-                    query = await _read(reader)
+                    query = await _read_tcp_message(reader)
                     if not dns.is_query(query):
                         return
                     found = self._resolve(query, client, is_stream=True)
@@ -228,7 +228,7 @@ def _release_client_quota(taken: Counter[str], client: str) -> None:
         del taken[client]
 
 
-async def _read(reader: asyncio.StreamReader) -> bytes:
+async def _read_tcp_message(reader: asyncio.StreamReader) -> bytes:
     (size,) = struct.unpack("!H", await reader.readexactly(2))
     return await reader.readexactly(size)
 
@@ -254,7 +254,7 @@ async def _query_tcp(server: str, query: bytes) -> bytes:
         reader, writer = await asyncio.open_connection(server, PORT)
         try:
             writer.write(struct.pack("!H", len(query)) + query)
-            return await _read(reader)
+            return await _read_tcp_message(reader)
         finally:
             writer.close()
 

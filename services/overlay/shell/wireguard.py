@@ -104,7 +104,7 @@ class UserspaceTunnel:
 
     def read(self) -> WireGuardDeviceState:
         found, key = WireGuardDeviceState(), b""
-        for name, _, value in (sock.partition("=") for sock in self._request("get=1\n\n")):
+        for name, _, value in (sock.partition("=") for sock in self._send_control_request("get=1\n\n")):
             match name:
                 case "private_key":
                     found.private_key = bytes.fromhex(value)
@@ -124,7 +124,7 @@ class UserspaceTunnel:
         return found
 
     def configure(self, private_key: bytes, port: int) -> None:
-        self._request(f"set=1\nprivate_key={private_key.hex()}\nlisten_port={port}\n\n")
+        self._send_control_request(f"set=1\nprivate_key={private_key.hex()}\nlisten_port={port}\n\n")
         enlarge_udp_buffers(self._path.stem)
 
     def add(self, ends: Mapping[bytes, Endpoint], allowed: Mapping[str, bytes]) -> None:
@@ -136,14 +136,14 @@ class UserspaceTunnel:
                 lines.append(f"endpoint={f'[{host}]' if ':' in host else host}:{port}")
                 lines.append(f"persistent_keepalive_interval={KEEPALIVE_S}")
             lines += [f"allowed_ip={address}/{ip_address(address).max_prefixlen}" for address in addresses]
-        self._request("\n".join(lines) + "\n\n")
+        self._send_control_request("\n".join(lines) + "\n\n")
         if ends:
             enlarge_udp_buffers(self._path.stem)
 
     def remove_peers(self, keys: Iterable[bytes]) -> None:
-        self._request("set=1\n" + "".join(f"public_key={key.hex()}\nremove=true\n" for key in keys) + "\n")
+        self._send_control_request("set=1\n" + "".join(f"public_key={key.hex()}\nremove=true\n" for key in keys) + "\n")
 
-    def _request(self, request: str) -> list[str]:
+    def _send_control_request(self, request: str) -> list[str]:
         with socket.socket(socket.AF_UNIX) as sock:
             sock.settimeout(TIMEOUT_S)
             sock.connect(str(self._path))

@@ -128,9 +128,9 @@ class MembershipHistory:
     def truncate_from(self, index: int) -> None:
         while self._changes and self._changes[-1][0] >= index:
             self._changes.pop()
-        self._set_latest_configuration(self.at(self.last_index))
+        self._set_latest_configuration(self.get_configuration_at(self.last_index))
 
-    def at(self, index: int) -> MembershipConfiguration:
+    def get_configuration_at(self, index: int) -> MembershipConfiguration:
         """Return the membership configuration at a log index, which must not precede that of the base configuration."""
         configuration = self._base
         for at, change in self._changes:
@@ -147,7 +147,7 @@ class MembershipHistory:
     def compact_through(self, index: int) -> None:
         """Make the configuration at ``index`` the new base, and discard the changes up to it."""
         if index > self._base_index:
-            self._base = self.at(index)
+            self._base = self.get_configuration_at(index)
             self._base_index = index
             self._changes = [(at, change) for at, change in self._changes if at > index]
 

@@ -134,7 +134,7 @@ class SchemaCompatibility:
                 continue
             location = f"{item.table.value} {item.id} in {where}"
             try:
-                reencoded = msgspec.msgpack.encode(_read(item))
+                reencoded = msgspec.msgpack.encode(_decode_stored_object(item))
             except (msgspec.DecodeError, RecursionError) as error:
                 raise make_outdated_version_error(location, str(error)) from None
             for path, value in _find_dropped_fields(
@@ -144,7 +144,7 @@ class SchemaCompatibility:
                     raise make_outdated_version_error(location, f"this release has no field {path}")
 
 
-def _read(item: Op | StoredObjectChange) -> msgspec.Struct:
+def _decode_stored_object(item: Op | StoredObjectChange) -> msgspec.Struct:
     return decode_packed_tasks(item.object) if item.action is Action.TASKS else decode_object(item.table, item.object)
 
 
@@ -176,7 +176,7 @@ def required_schema_names(op: Op) -> Iterator[str]:
     if op.object:
         # Skip a malformed object here. It is rejected when the operation is applied.
         with suppress(msgspec.DecodeError, RecursionError):
-            yield from _iter_value_schema_names(_read(op))
+            yield from _iter_value_schema_names(_decode_stored_object(op))
 
 
 def _iter_value_schema_names(value: object) -> Iterator[str]:

@@ -73,7 +73,7 @@ def encode_parts(head: Head, frozen: StateSnapshot, audit: Iterable[AuditBlock] 
         yield _encoder.encode(AuditPart(block))
     batch: list[StoredObjectChange] = []
     size = objects = 0
-    for change in frozen.changes():
+    for change in frozen.iter_objects_as_creates():
         batch.append(change)
         size += _CHANGE_BYTES + len(change.object)
         objects += 1

@@ -214,7 +214,7 @@ class MemberContext:
         now = self.clock.monotonic()
         return node_id == self.me or self.peers.reachability(node_id, now) is Reachability.REACHABLE
 
-    def counts(self, node_id: NodeId) -> bool:
+    def counts_toward_quorum(self, node_id: NodeId) -> bool:
         """Return whether a member is responding and can acknowledge entries, which requires a current and intact log."""
         is_same = self.peers.is_recorded_member(node_id, self.log.membership.latest)
         is_whole = not (self.peers.has_stale_state(node_id) or self.peers.is_suspected_stale(node_id))

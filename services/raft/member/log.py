@@ -87,7 +87,7 @@ class Log:
         """Bytes written to the newest file, excluding the reserved space after them."""
         self._reserved = 0
         self._is_broken = False
-        recovered = self._read()
+        recovered = self._replay_segments()
         self.is_new = not self._segments
         """Whether no file existed, which means that the log was never synced."""
         self.entries = recovered.entries
@@ -249,7 +249,7 @@ class Log:
 
     # -- recovery
 
-    def _read(self) -> records.Recovered:
+    def _replay_segments(self) -> records.Recovered:
         for unfinished in self._directory.glob(f"*{_NEW}"):
             self._disk.remove(unfinished)
         recovered = records.Recovered()

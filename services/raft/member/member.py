@@ -321,7 +321,7 @@ class Member(MemberContext):
         index = self.machine.applied_index
         term = self.log.entries.term_at(index)
         assert term is not None
-        return Head(index, term, self.machine.state.version, self.log.membership.at(index))
+        return Head(index, term, self.machine.state.version, self.log.membership.get_configuration_at(index))
 
     def install(self, assembly: SnapshotAssembler) -> bool:
         """Install a snapshot's state.

@@ -116,7 +116,7 @@ class MemberRegistration:
         lists are gone.
         """
         member = self._member
-        known = member.log.membership.at(member.commit_index).members.get(member.me)
+        known = member.log.membership.get_configuration_at(member.commit_index).members.get(member.me)
         return known == member.record and member.state_name in {"leader", "follower"}
 
     async def _wait_until_registered(self) -> None:

@@ -223,7 +223,7 @@ def iter_full_state_watch_items(frozen: StateSnapshot, tables: frozenset[StoreTa
     size = 0
     first = True
     wanted = replace(frozen, tables=tuple(held for held in frozen.tables if held[0] in tables))
-    for change in wanted.changes():
+    for change in wanted.iter_objects_as_creates():
         if size >= ITEM_BYTES:
             yield store.WatchItem(version=frozen.version, changes=tuple(batch), reset=first, synced=False)
             batch, size, first = [], 0, False

@@ -71,7 +71,7 @@ def parse_service_spec(value: object, old: ServiceSpec | None, *, registry_auth:
         spec = replace(
             base,
             annotations=annotations,
-            task=_task(body.get_object("TaskTemplate"), base.task, networks, registry_auth),
+            task=_parse_task_template(body.get_object("TaskTemplate"), base.task, networks, registry_auth),
             mode=_parse_service_mode(body.get_object("Mode"), base.mode),
             update=_parse_update_config(body.get_object("UpdateConfig"), base.update),
             rollback=_parse_update_config(body.get_object("RollbackConfig"), base.rollback),
@@ -90,7 +90,7 @@ def _has_field_at_path(body: JsonObjectReader, path: str) -> bool:
     return body.has(name)
 
 
-def _task(body: JsonObjectReader, old: TaskSpec, legacy: list[JsonObjectReader], registry_auth: str) -> TaskSpec:
+def _parse_task_template(body: JsonObjectReader, old: TaskSpec, legacy: list[JsonObjectReader], registry_auth: str) -> TaskSpec:
     """Parse a task template. ``legacy`` has the networks from the deprecated top-level ``Networks`` field."""
     # ``Runtime`` selects the task driver. If it is omitted, the service keeps its current driver.
     runtime = body.get_str("Runtime")
@@ -185,7 +185,7 @@ def _parse_privileges(body: JsonObjectReader, old: Privileges) -> Privileges:
         selinux_type=selinux.get_str("Type"),
         selinux_level=selinux.get_str("Level"),
         seccomp_mode=seccomp.get_str("Mode") or "default",
-        seccomp_profile=seccomp.data("Profile").decode(errors="replace"),
+        seccomp_profile=seccomp.get_base64_bytes("Profile").decode(errors="replace"),
         apparmor_mode=apparmor.get_str("Mode") or "default",
         no_new_privileges=body.get_bool("NoNewPrivileges"),
     )
@@ -342,11 +342,11 @@ def _parse_cron_schedule(body: JsonObjectReader, old: CronSchedule | None) -> Cr
 
 def _parse_endpoint_spec(body: JsonObjectReader, old: EndpointSpec) -> EndpointSpec:
     mode = _parse_enum_value(EndpointMode, body.get_str("Mode") or "vip", "EndpointSpec.Mode")
-    ports = [_port(each) for each in body.get_object_list("Ports")]
+    ports = [_parse_port_config(each) for each in body.get_object_list("Ports")]
     return replace(old, mode=mode, ports=tuple(_with_previous_options(port, ports, old.ports) for port in ports))
 
 
-def _port(body: JsonObjectReader) -> PortConfig:
+def _parse_port_config(body: JsonObjectReader) -> PortConfig:
     return PortConfig(
         name=body.get_str("Name"),
         protocol=_parse_enum_value(Protocol, body.get_str("Protocol") or "tcp", "Ports.Protocol"),

@@ -49,7 +49,7 @@ def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse
             spec.annotations, labels=_apply_key_value_flags(reading, spec.annotations.labels, flags, "label")
         ),
         endpoint=replace(spec.endpoint, ports=(*remaining, *dict.fromkeys(ports))),
-        task=_task(reading, spec.task, flags),
+        task=_apply_task_list_flags(reading, spec.task, flags),
     )
 
 
@@ -58,7 +58,7 @@ def _port_identity_key(port: PortConfig) -> tuple[int, int, Protocol, PublishMod
     return port.published_port, port.target_port, port.protocol, port.publish_mode
 
 
-def _task(reading: ErrorCollector, task: TaskSpec, flags: argparse.Namespace) -> TaskSpec:
+def _apply_task_list_flags(reading: ErrorCollector, task: TaskSpec, flags: argparse.Namespace) -> TaskSpec:
     placement = task.placement
     reserved = task.resources.reservations
     return replace(

@@ -29,7 +29,7 @@ def apply_scalar_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argpar
     """Return the spec with the single-value flags applied."""
     task = spec.task
     mode = reading.parse_or_default(
-        parsing.one_of(EndpointMode), flags.endpoint_mode, "--endpoint-mode", spec.endpoint.mode
+        parsing.make_enum_parser(EndpointMode), flags.endpoint_mode, "--endpoint-mode", spec.endpoint.mode
     )
     return replace(
         spec,

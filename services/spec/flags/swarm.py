@@ -86,7 +86,7 @@ def _parse_dependency(value: str, path: str) -> Dependency:
     service, _, condition = value.partition(":")
     if not condition:
         return Dependency(service=service)
-    return Dependency(service=service, condition=parsing.choice(DependencyCondition, condition, path))
+    return Dependency(service=service, condition=parsing.parse_enum(DependencyCondition, condition, path))
 
 
 def _apply_schedule_flags(reading: ErrorCollector, mode: ServiceMode, flags: argparse.Namespace) -> ServiceMode:
@@ -104,10 +104,10 @@ def _apply_schedule_flags(reading: ErrorCollector, mode: ServiceMode, flags: arg
         cron=old.cron if flags.schedule is None else flags.schedule,
         time_zone=old.time_zone if flags.schedule_time_zone is None else flags.schedule_time_zone,
         overlap=reading.parse_or_default(
-            parsing.one_of(Overlap), flags.schedule_overlap, "--schedule-overlap", old.overlap
+            parsing.make_enum_parser(Overlap), flags.schedule_overlap, "--schedule-overlap", old.overlap
         ),
         missed_window_s=reading.parse_or_default(
-            parsing.duration_s, flags.schedule_missed_window, "--schedule-missed-window", old.missed_window_s
+            parsing.parse_duration_s, flags.schedule_missed_window, "--schedule-missed-window", old.missed_window_s
         ),
         keep_last=reading.parse_or_default(parsing.parse_int, flags.schedule_keep, "--schedule-keep", old.keep_last),
     )

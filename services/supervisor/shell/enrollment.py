@@ -79,7 +79,7 @@ class NodeEnrollment:
 
     def scan_identity_files(self, *, has_store: bool) -> ExistingStateFiles:
         """Report which identity files exist. A certificate whose replacement was interrupted counts as present."""
-        roots = self._read(ROOTS_FILE)
+        roots = self._read_file_or_empty(ROOTS_FILE)
         key = self._file_exists(KEY_FILE)
         return ExistingStateFiles(
             root_certificate=bool(roots),
@@ -88,7 +88,7 @@ class NodeEnrollment:
             node_key=key,
             store=has_store,
             root_digest=compute_root_ca_digest(roots) if roots else "",
-            former_digests=frozenset(self._read(FORMER_ROOTS_FILE).decode(errors="replace").split()),
+            former_digests=frozenset(self._read_file_or_empty(FORMER_ROOTS_FILE).decode(errors="replace").split()),
         )
 
     def load_public_identity(self) -> Identity:
@@ -187,7 +187,7 @@ class NodeEnrollment:
 
         issued = await self._try_each_manager(managers, send_renewal_request, (*_UNREACHABLE_ERRORS, Unauthenticated))
         return self._store_identity(
-            current.key, issued, _select_root_certificates(current.key, self._read(ROOTS_FILE), issued)
+            current.key, issued, _select_root_certificates(current.key, self._read_file_or_empty(ROOTS_FILE), issued)
         )
 
     async def report_installed_certificate(
@@ -281,9 +281,9 @@ class NodeEnrollment:
 
     def store_roots(self, roots: bytes) -> None:
         """Save these roots as trusted. The previous roots' digest is retained, because old join tokens refer to it."""
-        before = self._read(ROOTS_FILE)
+        before = self._read_file_or_empty(ROOTS_FILE)
         if before and before != roots:
-            digests = [*self._read(FORMER_ROOTS_FILE).decode(errors="replace").split(), compute_root_ca_digest(before)]
+            digests = [*self._read_file_or_empty(FORMER_ROOTS_FILE).decode(errors="replace").split(), compute_root_ca_digest(before)]
             text = "".join(f"{digest}\n" for digest in digests[-FORMER_ROOTS_MAX:])
             write_atomic(self._directory / FORMER_ROOTS_FILE, text.encode(), mode=0o644)
         save_root_certificates(self._directory, roots)
@@ -291,7 +291,7 @@ class NodeEnrollment:
     def _file_exists(self, name: str) -> bool:
         return (self._directory / name).exists()
 
-    def _read(self, name: str) -> bytes:
+    def _read_file_or_empty(self, name: str) -> bytes:
         path = self._directory / name
         return path.read_bytes() if path.exists() else b""
 

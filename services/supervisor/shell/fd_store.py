@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.kit.bus.local_socket import PATH_BYTES_MAX
-from swarmbus.supervisor.shell.systemd import VARIABLE, send
+from swarmbus.supervisor.shell.systemd import VARIABLE, send_sd_notify
 
 _FIRST_PASSED = 3
 """The first file descriptor that systemd passes."""
@@ -78,7 +78,7 @@ class SocketStore:
     def _send_to_systemd(self, text: str, *descriptors: int) -> None:
         if self._systemd:
             with suppress(OSError):
-                send(self._systemd, text, *descriptors)
+                send_sd_notify(self._systemd, text, *descriptors)
 
 
 def _get_inode(path: str) -> int:

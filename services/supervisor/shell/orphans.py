@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.runtime.host.processes import holders
+from swarmbus.kit.runtime.host.processes import find_pids_with_open_files
 
 ORPHAN_EXIT_TIMEOUT_S = 15.0
 """How long to wait for the children of an earlier supervisor to exit. It is longer than their own shutdown timeout.
@@ -72,4 +72,4 @@ class ChildProcessFileLock:
         return False
 
     def _find_orphan_pids(self) -> list[int]:
-        return [pid for pid in holders({os.readlink(f"/proc/self/fd/{self.descriptor}")}) if pid != os.getpid()]
+        return [pid for pid in find_pids_with_open_files({os.readlink(f"/proc/self/fd/{self.descriptor}")}) if pid != os.getpid()]

@@ -43,16 +43,16 @@ class SystemdNotifier:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._start_timeout_s):
                 while self._status().state not in {"ready", "locked"}:
-                    self._send(self._state())
+                    self._send(self._format_status_line())
                     await self._changes.wait()
         while True:
-            self._send("READY=1", self._state())
+            self._send("READY=1", self._format_status_line())
             await self._changes.wait()
 
     def notify_stopping(self) -> None:
         self._send("STOPPING=1", "STATUS=stopping")
 
-    def _state(self) -> str:
+    def _format_status_line(self) -> str:
         status = self._status()
         return (
             f"STATUS=waiting for {status.waits_for}" if status.waits_for else f"STATUS=ready as a {status.role.value}"
@@ -63,13 +63,13 @@ class SystemdNotifier:
         if not self._address or text == self._last_message:
             return
         try:
-            send(self._address, text)
+            send_sd_notify(self._address, text)
             self._last_message = text
         except OSError as error:
             self._log.warning("failed to notify systemd", addr=self._address, cause=str(error))
 
 
-def send(address: str, text: str, *descriptors: int) -> None:
+def send_sd_notify(address: str, text: str, *descriptors: int) -> None:
     """Send an sd_notify(3) message to a socket. Raises OSError if there is no receiver."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
         connection.settimeout(_SEND_S)

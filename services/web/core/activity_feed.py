@@ -52,7 +52,7 @@ class _FeedEntry:
         return {"at": self.at, "standing": self.health, "text": text + (f": {self.why}" if self.why else "")}
 
 
-def _state(task: Json) -> str:
+def _get_displayed_task_state(task: Json) -> str:
     """Return a task's state, or an empty string for a task that is running only briefly between failures."""
     return "" if task["state"] == "running" and task["standing"] == BAD else str(task["state"])
 
@@ -79,9 +79,9 @@ class ActivityFeed:
         return [line.to_json(subject) for (subject, _, _), line in reversed(lines)]
 
     def _record_state_changes(self, before: Json, state: Json, now: float) -> None:
-        states = {task["id"]: _state(task) for task in before["tasks"]}
+        states = {task["id"]: _get_displayed_task_state(task) for task in before["tasks"]}
         for task in state["tasks"]:
-            if states.get(task["id"]) != _state(task):
+            if states.get(task["id"]) != _get_displayed_task_state(task):
                 self._add_task_event(task, now)
         nodes = {node["id"]: node for node in before["nodes"]}
         for node in state["nodes"]:
@@ -102,7 +102,7 @@ class ActivityFeed:
             )
 
     def _add_task_event(self, task: Json, at: float) -> None:
-        phrases = _STATE_PHRASES.get(_state(task))
+        phrases = _STATE_PHRASES.get(_get_displayed_task_state(task))
         if phrases is not None:
             line = self._add_or_merge_entry(task["service"], at, phrases, task["name"])
             if task["state"] == "failed":

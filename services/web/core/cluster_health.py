@@ -28,8 +28,8 @@ def summarize_cluster_health(
     idle = sum(not each["waits"] for each in data)
     errors = [
         *(["no leader: tasks keep running, but changes are blocked"] if not leader else []),
-        *([_share(health_counts[BAD], len(services), "service", "failing")] if health_counts[BAD] else []),
-        *([_share(down, len(present), "node", "down")] if down else []),
+        *([_format_n_of_total(health_counts[BAD], len(services), "service", "failing")] if health_counts[BAD] else []),
+        *([_format_n_of_total(down, len(present), "node", "down")] if down else []),
     ]
     warnings = [
         *(
@@ -70,5 +70,5 @@ def _format_all_healthy_message(services: int) -> str:
     return "the service is healthy" if services == 1 else f"all {services} services are healthy"
 
 
-def _share(some: int, every: int, noun: str, how: str) -> str:
+def _format_n_of_total(some: int, every: int, noun: str, how: str) -> str:
     return f"{some} of {format_count(every, noun)} {'is' if some == 1 else 'are'} {how}"

@@ -57,7 +57,7 @@ def build_dashboard_state(
     del visible[TASKS_MAX:]
     errors = health_summary.latest_errors_by_slot(visible)
     rows = [
-        _task(task, owners, names, health_summary.get_task_failure_reason(task, errors, now), now) for task in visible
+        _task_to_json(task, owners, names, health_summary.get_task_failure_reason(task, errors, now), now) for task in visible
     ]
     of_service: defaultdict[ServiceId, list[tuple[Task, Json]]] = defaultdict(list)
     for task, each in zip(visible, rows, strict=True):
@@ -71,7 +71,7 @@ def build_dashboard_state(
         "reachable": sum(_is_reachable_manager(node) for node in managers),
         "nodes": _sort_unhealthy_first(_node_to_json(node, names[node.id], reserved[node.id]) for node in all_nodes),
         "services": _sort_unhealthy_first(
-            _service(
+            _service_to_json(
                 service,
                 counts.get(service.id, ServiceStatus(service_id=service.id, desired=0, running=0)),
                 of_service[service.id],
@@ -159,7 +159,7 @@ def _node_to_json(node: Node, name: str, reserved: Mapping[str, int]) -> Json:
     }
 
 
-def _service(
+def _service_to_json(
     service: Service,
     status: ServiceStatus,
     tasks: Sequence[tuple[Task, Json]],
@@ -214,7 +214,7 @@ def _build_http_port_urls(ports: Iterable[PortConfig], labels: Mapping[str, str]
     return found
 
 
-def _task(task: Task, services: Mapping[ServiceId, Service], names: Mapping[NodeId, str], why: str, now: float) -> Json:
+def _task_to_json(task: Task, services: Mapping[ServiceId, Service], names: Mapping[NodeId, str], why: str, now: float) -> Json:
     service = services.get(task.service_id)
     owner = task.service_id if service is None else service.spec.annotations.name
     node_name = names.get(task.node_id, "") if task.node_id else ""

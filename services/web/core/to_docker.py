@@ -123,7 +123,7 @@ def service_to_json(
         "Endpoint": {
             "Spec": to_docker.endpoint_spec_to_json(found.spec.endpoint),
             **omit_empty_values(
-                {"Ports": [*map(to_docker.port, dict.fromkeys((*ports, *host_ports)))], "VirtualIPs": virtual}
+                {"Ports": [*map(to_docker.port_config_to_json, dict.fromkeys((*ports, *host_ports)))], "VirtualIPs": virtual}
             ),
         },
     }
@@ -163,7 +163,7 @@ def get_host_mode_ports(spec: SpecVersion | None) -> frozenset[tuple[int, str]]:
     return frozenset((each.target_port, each.protocol.value) for each in ports if each.publish_mode is PublishMode.HOST)
 
 
-def task(
+def task_to_json(
     found: Task, template: Json, networks: NetworkAddressFormatter, published: Container[tuple[int, str]] = ()
 ) -> Json:
     """Convert a task. Empty fields are omitted, because a list can have many thousands of tasks."""

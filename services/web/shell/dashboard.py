@@ -66,7 +66,7 @@ class DashboardHandlers:
             ("GET", "/ui/me", self.get_current_user),
             ("GET", "/ui/why/{ref}", self.why),
             ("GET", "/ui/versions/{ref}", self.list_service_versions),
-            ("GET", "/ui/settings/{ref}", self.settings),
+            ("GET", "/ui/settings/{ref}", self.get_service_settings),
             ("POST", "/ui/plan", self.preview_service_change),
             ("POST", "/ui/stack/plan", self._stacks.preview_deploy),
             ("POST", "/ui/stack/deploy", self._stacks.deploy),
@@ -197,7 +197,7 @@ class DashboardHandlers:
         command = "`swarmctl cluster update --acme-directory URL --acme-contact ADDRESS`"
         return (f"No ACME server is configured for the cluster yet. Set one with {command}.",)
 
-    async def settings(self, request: web.Request) -> web.StreamResponse:
+    async def get_service_settings(self, request: web.Request) -> web.StreamResponse:
         """Return a service's non-default settings, in the same format as plans and versions."""
         self._context.require_write_access(request, "settings of a service")
         service = await get_by_ref("service", request.match_info["ref"], self._context.client.services.get)

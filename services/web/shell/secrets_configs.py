@@ -77,11 +77,11 @@ class SecretOrConfigHandlers(Generic[PayloadT, SpecT]):
         return json_response({"ID": created.id}, status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        return json_response(self._to_json(await self._find(request)))
+        return json_response(self._to_json(await self._get_requested_object(request)))
 
     async def update(self, request: web.Request) -> web.StreamResponse:
         """Update the labels. All other fields must be unchanged."""
-        payload = await self._find(request)
+        payload = await self._get_requested_object(request)
         requested = self._read(await read_json_body(request))
         version = parse_object_version(request)
 
@@ -97,14 +97,14 @@ class SecretOrConfigHandlers(Generic[PayloadT, SpecT]):
         return empty_response()
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        payload = await self._find(request)
+        payload = await self._get_requested_object(request)
         try:
             await self._objects.remove(payload.id)
         except InvalidArgument as error:
             raise errors.make_in_use_error(self._noun, payload.spec.annotations.name, error) from None
         return empty_response(204)
 
-    async def _find(self, request: web.Request) -> PayloadT:
+    async def _get_requested_object(self, request: web.Request) -> PayloadT:
         return await get_by_ref(self._noun, request.match_info["ref"], self._objects.get)
 
 
@@ -141,7 +141,7 @@ def _parse_secret_spec(value: object) -> SecretSpec:
         driver = body.get_object("Driver")
         return SecretSpec(
             annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
-            data=body.data("Data"),
+            data=body.get_base64_bytes("Data"),
             templating=body.get_object("Templating").get_str("Name"),
             driver=DriverConfig(name=driver.get_str("Name"), options=driver.get_str_map("Options")),
         )
@@ -151,7 +151,7 @@ def _parse_config_spec(value: object) -> ConfigSpec:
     with read_object_strictly(value) as body:
         return ConfigSpec(
             annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
-            data=body.data("Data"),
+            data=body.get_base64_bytes("Data"),
             templating=body.get_object("Templating").get_str("Name"),
         )
 

@@ -192,13 +192,13 @@ class TaskHandlers:
                 version = build_spec_version_id(task.service_id, task.spec_version)
                 if _matches_task_filters(wanted, task, owner, specs.get(version)):
                     ports = published.get(version, ())
-                    results.append(to_docker.task(task, templates.get(version, {}), networks, ports))
+                    results.append(to_docker.task_to_json(task, templates.get(version, {}), networks, ports))
         return json_response([*map(to_docker.with_zero_based_slot, results)] if UP_TO_DATE in wanted else results)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         reply = await get_by_ref("task", request.match_info["ref"], self._context.client.tasks.get)
         template, published = to_docker.template(reply.spec), to_docker.get_host_mode_ports(reply.spec)
-        return json_response(to_docker.task(reply.task, template, await self._context.networks(), published))
+        return json_response(to_docker.task_to_json(reply.task, template, await self._context.networks(), published))
 
     async def _resolve_filters(self, wanted: Wanted) -> Filters:
         """Return the services and nodes that the filters name. Raises NotFound with Docker's wording."""

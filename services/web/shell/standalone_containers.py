@@ -7,7 +7,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.reconnect import BackOff, SharedConnection, local
+from swarmbus.kit.bus.reconnect import BackOff, SharedConnection, make_local_dialer
 from swarmbus.kit.bus.session import ManagerLink
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.lifecycle.app import AppDependencies
@@ -34,7 +34,7 @@ class ContainerAttachmentClient:
     def __init__(self, runtime: AppDependencies, control_socket: str) -> None:
         self._runtime = runtime
         self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng)
-        self._local = SharedConnection(local(runtime.bus, control_socket))
+        self._local = SharedConnection(make_local_dialer(runtime.bus, control_socket))
 
     async def request_attachments(self, attachment: AttachContainer) -> AttachContainerReply:
         """Request network attachments for a container, and return them once this node has set them up.

@@ -112,7 +112,7 @@ class NodeHandlers:
         )
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        node = await self._find(request.match_info["ref"])
+        node = await self._get_node(request.match_info["ref"])
         self._spec_cache.record(node)
         return json_response(to_docker.node_to_json(node, await self._fetch_root_ca()))
 
@@ -123,12 +123,12 @@ class NodeHandlers:
             await self._context.client.nodes.put(node.id, version, parse_node_spec(body, node.spec))
 
         await self._spec_cache.write(
-            lambda: self._find(request.match_info["ref"]), parse_object_version(request), write_node_spec
+            lambda: self._get_node(request.match_info["ref"]), parse_object_version(request), write_node_spec
         )
         return empty_response()
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        node = await self._find(request.match_info["ref"])
+        node = await self._get_node(request.match_info["ref"])
         try:
             await self._context.client.nodes.remove(node.id, force=parse_bool_query_param(request, "force"))
         except FailedPrecondition:
@@ -143,5 +143,5 @@ class NodeHandlers:
     async def _fetch_root_ca(self) -> RootCa:
         return (await self._context.client.clusters.get()).root_ca
 
-    async def _find(self, ref: str) -> Node:
+    async def _get_node(self, ref: str) -> Node:
         return await get_by_ref("node", ref, self._context.client.nodes.get)

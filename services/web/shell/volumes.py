@@ -62,11 +62,11 @@ class VolumeHandlers:
         return json_response(volume_to_json(created), status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
-        found = await self._find(request)
+        found = await self._find_or_forward_to_engine(request)
         return json_response(volume_to_json(found)) if isinstance(found, Volume) else found
 
     async def update(self, request: web.Request) -> web.StreamResponse:
-        found = await self._find(request)
+        found = await self._find_or_forward_to_engine(request)
         if not isinstance(found, Volume):
             return found
         if found.meta.version != parse_object_version(request):
@@ -76,7 +76,7 @@ class VolumeHandlers:
         return empty_response()
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
-        found = await self._find(request)
+        found = await self._find_or_forward_to_engine(request)
         if not isinstance(found, Volume):
             return found
         try:
@@ -89,7 +89,7 @@ class VolumeHandlers:
         """Prune the engine's unused volumes. Cluster volumes can only be removed individually."""
         return await require_engine(self._context.get_engine_if_permitted(request), request).forward_request(request)
 
-    async def _find(self, request: web.Request) -> Volume | web.Response:
+    async def _find_or_forward_to_engine(self, request: web.Request) -> Volume | web.Response:
         """Return the requested cluster volume, or the engine's response if the cluster has no such volume."""
         engine = self._context.get_engine_if_permitted(request)
         if engine is not None and not self._context.is_manager:

@@ -427,7 +427,7 @@ def test_log_frames_become_lines_for_any_chunk_size(size: int) -> None:
     )
     reader = LogReader()
     lines = [line for at in range(0, len(data), size) for line in reader.feed(data[at : at + size])] + list(
-        reader.end()
+        reader.flush_partial_lines()
     )
     assert [(line.stream, line.data, line.timestamp) for line in lines] == [
         (LogStream.STDOUT, b"one", 1.0),
@@ -454,7 +454,7 @@ def test_long_tty_line_has_one_timestamp(length: int, size: int) -> None:
     assert b"".join(line.data for line in lines) == text[:-2]
     assert [line.unfinished for line in lines] == [True] * (len(lines) - 1) + [False]
     assert {line.timestamp for line in lines} == {0.0}
-    assert [line.data for line in reader.end()] == [b"$ "], "a prompt without a newline must be delivered"
+    assert [line.data for line in reader.flush_partial_lines()] == [b"$ "], "a prompt without a newline must be delivered"
 
 
 @pytest.mark.parametrize(("default_driver", "known"), [("json-file", True), ("local", True), ("journald", False)])

@@ -43,7 +43,7 @@ def test_all_limits_use_cgroup_v2_when_it_has_controllers(tmp_path: Path) -> Non
     mounts = (make_v2(tmp_path / "v2", controllers="cpu memory pids"), make_v1(tmp_path, "memory"))
     cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", mounts)
     assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == ((), "cgroup")
-    group = cgroups.group("task")
+    group = cgroups.get_task_cgroups("task")
     group.make(SPEC)
     assert group.paths == (str(tmp_path / "v2/swarmbus-test/task"),)
     assert contents(Path(group.paths[0])) == {
@@ -59,7 +59,7 @@ def test_hybrid_host_limits_with_v1_and_kills_with_v2(tmp_path: Path) -> None:
     v1 = tuple(make_v1(tmp_path, name) for name in ("cpu", "memory", "pids", "freezer", "blkio"))
     cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", (*v1, make_v2(tmp_path / "v2", controllers="")))
     assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == ((), "cgroup")
-    group = cgroups.group("task")
+    group = cgroups.get_task_cgroups("task")
     group.make(SPEC)
     assert {path.removeprefix(str(tmp_path)).split("/")[1] for path in group.paths} == {"v2", "cpu", "memory", "pids"}
     assert contents(tmp_path / "cpu/swarmbus-test/task") == {
@@ -86,7 +86,7 @@ def test_all_limits_are_unenforced_without_cgroups(tmp_path: Path) -> None:
         "swarmbus-test", (Mount(str(blocked), str(blocked), 1, frozenset({"memory"})),)
     )
     assert (cgroups.unenforced_limits, cgroups.kill_mechanism) == (("cpu", "memory", "pids"), "process-group")
-    assert not cgroups.group("task").exists
+    assert not cgroups.get_task_cgroups("task").exists
 
 
 def test_undelegated_controllers_are_found_in_ancestor_group(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_undelegated_controllers_are_found_in_ancestor_group(tmp_path: Path) -> 
     (inner / "cgroup.subtree_control").mkdir()
     cgroups = NodeCgroups.create_parent_cgroups("swarmbus-test", (Mount(str(top), str(inner), 2, frozenset()),))
     assert cgroups.unenforced_limits == ("pids",)
-    assert cgroups.group("t").paths == (str(top / "swarmbus-test/t"),)
+    assert cgroups.get_task_cgroups("t").paths == (str(top / "swarmbus-test/t"),)
     assert not (inner / "swarmbus-test").exists()
 
 
@@ -110,10 +110,10 @@ def test_task_keeps_its_cgroups_when_new_taskd_would_choose_others(tmp_path: Pat
     after = NodeCgroups.create_parent_cgroups(
         "swarmbus-test", (Mount(mount, f"{mount}/elsewhere", 1, frozenset({"memory"})),)
     )
-    made = before.group("task")
+    made = before.get_task_cgroups("task")
     made.make(TaskSpec("task", ("true",)))
     found = after.group_from_json(json.loads(json.dumps(made.to_json())), "task")
-    assert found.paths == made.paths != after.group("task").paths
+    assert found.paths == made.paths != after.get_task_cgroups("task").paths
     found.remove()
     assert not (tmp_path / "memory" / "swarmbus-test").exists(), "the old cgroup must be removed"
 
@@ -122,7 +122,7 @@ def test_task_without_limits_writes_no_cgroup_files(tmp_path: Path) -> None:
     cgroups = NodeCgroups.create_parent_cgroups(
         "swarmbus-test", (make_v2(tmp_path / "v2", controllers="cpu memory pids"),)
     )
-    group = cgroups.group("task")
+    group = cgroups.get_task_cgroups("task")
     group.make(TaskSpec("task", ("true",)))
     assert contents(Path(group.paths[0])) == {}
 
@@ -134,7 +134,7 @@ def test_oom_kills_are_read_from_both_cgroup_versions(tmp_path: Path) -> None:
             (make_v1(tmp_path, "memory"), "memory.oom_control"),
         )
     ):
-        group = NodeCgroups.create_parent_cgroups("swarmbus-test", (mount,)).group(f"t{number}")
+        group = NodeCgroups.create_parent_cgroups("swarmbus-test", (mount,)).get_task_cgroups(f"t{number}")
         group.make(SPEC)
         assert group.count_oom_kills() == 0
         (Path(group.paths[0]) / name).write_text("oom_kill_disable 0\nunder_oom 0\noom_kill 2\n")

@@ -122,7 +122,7 @@ def test_header_with_excessive_cost_is_rejected() -> None:
 
 def test_backup_contents_are_counted() -> None:
     content = assemble_backup_content(parts(a_secret(), a_service()))
-    assert content.counts == {"secret": 1, "service": 1}
+    assert content.object_counts_by_type == {"secret": 1, "service": 1}
     assert content.version == 7
 
 

@@ -49,7 +49,7 @@ def test_help_example_is_accepted_by_its_command(command: str, example: str) -> 
     found = next(verb for verb in verbs if verb.name in arguments[:2])
     own = command.removeprefix("swarmctl ").split()
     assert arguments[: len(own)] == own
-    read = swarmctl._read(build_command_parser(group, found), found.tail, arguments[len(own) :])
+    read = swarmctl._parse_arguments(build_command_parser(group, found), found.tail, arguments[len(own) :])
     assert read.words or read.dashed if found.tail is TrailingArgumentsMode.ARGUMENTS else read
 
 

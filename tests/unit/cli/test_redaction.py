@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swarmbus.cli.formatting.json_view import plain
+from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.ids import NetworkId, VolumeId
@@ -58,6 +58,6 @@ NAMED = Annotations(name="web")
     ids=lambda value: type(value).__name__,
 )
 def test_support_bundle_redacts_possible_passwords_and_keeps_names(value: object) -> None:
-    output = json.dumps(redact_secrets(plain(value)))
+    output = json.dumps(redact_secrets(to_json_value(value)))
     assert "hush" not in output
     assert '"web"' in output

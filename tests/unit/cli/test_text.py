@@ -19,12 +19,12 @@ from swarmbus.kit.model.states import BalanceAlgorithm, MountType, Protocol, Pub
     [("0", 0), ("10", 10), ("500ms", 0.5), ("1m30s", 90), ("1h", 3600), ("2d", 172800), ("1.5s", 1.5), ("1h 2m", 3720)],
 )
 def test_durations(written: str, seconds: float) -> None:
-    assert parsing.duration_s(written, "x") == pytest.approx(seconds)
+    assert parsing.parse_duration_s(written, "x") == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("written", ["9999999999d", "9" * 400])
 def test_huge_duration_is_capped_within_date_range(written: str) -> None:
-    assert format_timestamp(time.time() + parsing.duration_s(written, "x")) > "2300"
+    assert format_timestamp(time.time() + parsing.parse_duration_s(written, "x")) > "2300"
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def test_invalid_time_is_rejected(written: str) -> None:
 
 @pytest.mark.parametrize(("written", "count"), [("64m", 64 << 20), ("1.5GiB", 3 << 29), ("4096", 4096), ("1kb", 1024)])
 def test_sizes(written: str, count: int) -> None:
-    assert parsing.size_bytes(written, "x") == count
+    assert parsing.parse_size_bytes(written, "x") == count
 
 
 @pytest.mark.parametrize(
@@ -181,20 +181,20 @@ def test_mounts(written: str, mount: Mount) -> None:
 @pytest.mark.parametrize(
     ("parse", "written"),
     [
-        (parsing.duration_s, "soon"),
-        (parsing.duration_s, ""),
-        (parsing.duration_s, "-5s"),
-        (parsing.duration_s, "5s later"),
-        (parsing.size_bytes, "big"),
-        (parsing.size_bytes, "-1"),
+        (parsing.parse_duration_s, "soon"),
+        (parsing.parse_duration_s, ""),
+        (parsing.parse_duration_s, "-5s"),
+        (parsing.parse_duration_s, "5s later"),
+        (parsing.parse_size_bytes, "big"),
+        (parsing.parse_size_bytes, "-1"),
         (parsing.nano_cpus, "two"),
         (parsing.nano_cpus, "nan"),
         (parsing.parse_int, "-1"),
         (parsing.parse_int, "1.5"),
         (parsing.parse_int, "9" * 20),
         (parsing.parse_int, "9" * 5000),
-        (parsing.size_bytes, f"{'9' * 12}t"),
-        (parsing.size_bytes, "9" * 400),
+        (parsing.parse_size_bytes, f"{'9' * 12}t"),
+        (parsing.parse_size_bytes, "9" * 400),
         (parsing.nano_cpus, "9" * 400),
         (parsing.ratio, "1.5"),
         (parsing.pair, "=x"),
@@ -246,8 +246,8 @@ def test_ages(seconds: float, expected: str) -> None:
 
 @pytest.mark.parametrize("written", ["500ms", "10s", "1m30s", "2h", "1h1m1s", "90d", "0s"])
 def test_formatted_duration_round_trips(written: str) -> None:
-    assert format_duration(parsing.duration_s(written, "x")) == written
+    assert format_duration(parsing.parse_duration_s(written, "x")) == written
 
 
 def test_formatted_size_round_trips() -> None:
-    assert parsing.size_bytes(size(64 << 20), "x") == 64 << 20
+    assert parsing.parse_size_bytes(size(64 << 20), "x") == 64 << 20

@@ -138,7 +138,7 @@ def test_old_copy_is_retained_until_new_copy_is_complete(tmp_path: Path, replace
                 continue
             sender.perform_handshake(SECRET, is_last=is_last)
             assert (target_dir / "a").read_text() == "old"
-            sender.send(is_last=is_last)
+            sender.send_pass(is_last=is_last)
         finally:
             connection.close()
     receiver.remove_staging_and_old_copy()
@@ -171,7 +171,7 @@ def test_copy_matches_source_after_random_writes_between_passes(
             for _ in range(rng.randrange(1, 4)):
                 for _ in range(rng.randrange(12)):
                     mutate_randomly(rng, source)
-                sender.send(is_last=False)
+                sender.send_pass(is_last=False)
         finally:
             connection.close()
     for _ in range(rng.randrange(12)):
@@ -180,7 +180,7 @@ def test_copy_matches_source_after_random_writes_between_passes(
     try:
         sender = VolumeSender(str(source), connection.stream)
         sender.perform_handshake(SECRET, is_last=True)
-        sender.send(is_last=True)
+        sender.send_pass(is_last=True)
     finally:
         connection.close()
     assert target.is_done
@@ -195,18 +195,18 @@ def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: VolumeRece
     try:
         sender = VolumeSender(str(source), connection.stream)
         sender.perform_handshake(SECRET, is_last=False)
-        assert sender.send(is_last=False).sent_bytes == 100 * BLOCK_BYTES
+        assert sender.send_pass(is_last=False).sent_bytes == 100 * BLOCK_BYTES
         with (source / "table").open("r+b") as file:
             file.seek(50 * BLOCK_BYTES)
             file.write(b"x")
-        assert sender.send(is_last=False).sent_bytes == BLOCK_BYTES
+        assert sender.send_pass(is_last=False).sent_bytes == BLOCK_BYTES
     finally:
         connection.close()
     connection = Connection(target)
     try:
         sender = VolumeSender(str(source), connection.stream)
         sender.perform_handshake(SECRET, is_last=True)
-        assert sender.send(is_last=True).sent_bytes == 0, "a new sender must skip data that the receiver already has"
+        assert sender.send_pass(is_last=True).sent_bytes == 0, "a new sender must skip data that the receiver already has"
     finally:
         connection.close()
 
@@ -343,7 +343,7 @@ def test_move_fails_when_source_changes_during_last_pass(
     sender.perform_handshake(SECRET, is_last=True)
     stream.on_flush = lambda: (source / "a").write_text("a late write")
     with pytest.raises(FailedPrecondition, match="the volume changed after its tasks stopped"):
-        sender.send(is_last=True)
+        sender.send_pass(is_last=True)
     connection.close()
     assert not destination.exists()
 
@@ -461,10 +461,10 @@ def test_renamed_file_is_not_sent_again(source: Path, target: VolumeReceiver) ->
 def test_deleted_file_is_dropped_in_next_pass(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "temporary").write_text("x")
     with sending(source, target, is_last=False) as sender:
-        sender.send(is_last=False)
+        sender.send_pass(is_last=False)
         staged = staged_file(destination)
         (source / "temporary").unlink()
-        sender.send(is_last=False)
+        sender.send_pass(is_last=False)
     assert not staged.exists()
 
 

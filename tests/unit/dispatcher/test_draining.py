@@ -28,7 +28,7 @@ def stopping_task(task: TaskId = TASK) -> Task:
 def test_held_task_is_released_by_last_acknowledgment() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
     assert draining.release_drained_tasks(10.1) == ()
     draining.record_route_table_ack(TWO, AckRoutes(epoch=2))
@@ -41,7 +41,7 @@ def test_acknowledgment_of_earlier_table_releases_nothing() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     assert draining.release_drained_tasks(10.0) == (), "no acknowledged table marks the task as draining yet"
-    draining.published(3)
+    draining.on_route_table_published(3)
     for node in (ONE, TWO):
         draining.record_route_table_ack(node, AckRoutes(epoch=2))
     assert draining.release_drained_tasks(10.1) == ()
@@ -50,12 +50,12 @@ def test_acknowledgment_of_earlier_table_releases_nothing() -> None:
 def test_task_held_later_waits_for_later_table() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     draining.defer_task_shutdown(OTHER, 10.1)
     for node in (ONE, TWO):
         draining.record_route_table_ack(node, AckRoutes(epoch=2))
     assert draining.release_drained_tasks(10.2) == (TASK,)
-    draining.published(3)
+    draining.on_route_table_published(3)
     for node in (ONE, TWO):
         draining.record_route_table_ack(node, AckRoutes(epoch=3))
     assert draining.release_drained_tasks(10.3) == (OTHER,)
@@ -64,7 +64,7 @@ def test_task_held_later_waits_for_later_table() -> None:
 def test_unresponsive_gateway_delays_release_until_timeout() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
     assert draining.next_release_time() == 10.0 + ACK_TIMEOUT_S
     assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S - 0.01) == ()
@@ -75,15 +75,15 @@ def test_unresponsive_gateway_delays_release_until_timeout() -> None:
 def test_task_is_released_immediately_without_gateways() -> None:
     draining = ConnectionDraining()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(1)
+    draining.on_route_table_published(1)
     assert draining.release_drained_tasks(10.0) == (TASK,)
 
 
 def test_recently_disconnected_gateway_still_delays_release() -> None:
     draining = two_gateways()
-    draining.left(TWO, 9.0)
+    draining.on_gateway_disconnected(TWO, 9.0)
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
     assert draining.release_drained_tasks(10.0) == ()
     assert draining.next_release_time() == 9.0 + ACK_TIMEOUT_S
@@ -94,13 +94,13 @@ def test_recently_disconnected_gateway_still_delays_release() -> None:
 def test_reconnected_gateway_must_acknowledge_again() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     for node in (ONE, TWO):
         draining.record_route_table_ack(node, AckRoutes(epoch=2))
     draining.on_gateway_connected(TWO)
-    draining.left(TWO, 10.1)
+    draining.on_gateway_disconnected(TWO, 10.1)
     draining.defer_task_shutdown(OTHER, 10.2)
-    draining.published(2)
+    draining.on_route_table_published(2)
     assert OTHER not in draining.release_drained_tasks(10.2)
     draining.record_route_table_ack(TWO, AckRoutes(epoch=2))
     assert OTHER in {*draining.release_drained_tasks(10.3)}
@@ -109,7 +109,7 @@ def test_reconnected_gateway_must_acknowledge_again() -> None:
 def test_down_node_does_not_delay_release() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     draining.record_route_table_ack(ONE, AckRoutes(epoch=2))
     draining.remove_gateway(TWO)
     assert draining.release_drained_tasks(10.0) == (TASK,)
@@ -119,7 +119,7 @@ def test_new_leader_waits_for_gateways_of_known_nodes() -> None:
     draining = ConnectionDraining()
     draining.expect_gateways((ONE, TWO), 10.0)
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(0)
+    draining.on_route_table_published(0)
     draining.on_gateway_connected(ONE)
     draining.record_route_table_ack(ONE, AckRoutes(epoch=0))
     assert draining.release_drained_tasks(10.0 + ACK_TIMEOUT_S) == (), (
@@ -134,18 +134,18 @@ def test_new_leader_stops_waiting_for_gateway_that_never_connects() -> None:
     draining = ConnectionDraining()
     draining.defer_task_shutdown(TASK, 10.0)  # a leader loads tasks before nodes
     draining.expect_gateways((ONE,), 10.0)
-    draining.published(0)
+    draining.on_route_table_published(0)
     assert draining.next_release_time() == 10.0 + LEADER_DISCOVERY_S
     assert draining.release_drained_tasks(10.0 + LEADER_DISCOVERY_S) == (TASK,)
     draining.defer_task_shutdown(OTHER, 11.0 + LEADER_DISCOVERY_S)
-    draining.published(1)
+    draining.on_route_table_published(1)
     assert draining.release_drained_tasks(11.0 + LEADER_DISCOVERY_S) == (OTHER,)
 
 
 def test_open_connections_get_port_drain_time() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0, drain_s=5.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     for node, count in ((ONE, 0), (TWO, 3)):
         draining.record_route_table_ack(node, AckRoutes(epoch=2, connections={TASK: count}))
     assert draining.release_drained_tasks(10.5) == ()
@@ -157,7 +157,7 @@ def test_open_connections_get_port_drain_time() -> None:
 def test_task_is_released_after_drain_time_despite_open_connections() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0, drain_s=5.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     for node in (ONE, TWO):
         draining.record_route_table_ack(node, AckRoutes(epoch=2, connections={TASK: 3}))
     assert draining.release_drained_tasks(10.0) == ()
@@ -167,7 +167,7 @@ def test_task_is_released_after_drain_time_despite_open_connections() -> None:
 def test_open_connections_do_not_delay_release_without_drain_time() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
-    draining.published(2)
+    draining.on_route_table_published(2)
     for node in (ONE, TWO):
         draining.record_route_table_ack(node, AckRoutes(epoch=2, connections={TASK: 3}))
     assert draining.release_drained_tasks(10.0) == (TASK,)
@@ -178,7 +178,7 @@ def test_held_task_appears_running_until_released() -> None:
     draining.defer_task_shutdown(TASK, 10.0)
     assert draining.get_task_for_agent(stopping_task()).desired_state is TaskState.RUNNING
     assert draining.get_task_for_agent(stopping_task(OTHER)).desired_state is TaskState.SHUTDOWN
-    draining.published(1)
+    draining.on_route_table_published(1)
     draining.release_drained_tasks(10.0)
     assert draining.get_task_for_agent(stopping_task()).desired_state is TaskState.SHUTDOWN
 

@@ -169,6 +169,6 @@ def test_without_payload_strips_resource_payload(state: StoreState) -> None:
 
 def test_replica_loads_extensions_and_resources_from_full_state(state: StoreState) -> None:
     replica = StoreState()
-    replica.apply_committed_changes(state.version, tuple(state.take_snapshot().changes()), 0.0)
+    replica.apply_committed_changes(state.version, tuple(state.take_snapshot().iter_objects_as_creates()), 0.0)
     assert list(replica.iter_objects_as_creates()) == list(state.iter_objects_as_creates())
     assert isinstance(replica.extensions[ExtensionId("e1")], Extension)

@@ -337,7 +337,7 @@ def test_released_addresses_are_not_reused_immediately() -> None:
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.advance_time(10)
     assert [task.networks[0].addresses for task in swarm.running()] == [("10.0.0.4",)]
-    assert not swarm.state.addresses.holders(NetworkId("id-back")) & {
+    assert not swarm.state.addresses.get_address_owner_ids(NetworkId("id-back")) & {
         task.id for task in swarm.tasks() if task.status.state.terminal
     }
 

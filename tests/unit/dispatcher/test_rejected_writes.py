@@ -87,7 +87,7 @@ def test_write_rejected_twice_for_same_reason_does_not_block_others(reason: Conf
     assert harness.managers == ["w2"]
     assert harness.rejected == 2, "the write must be retried once, in case of a concurrent write"
     assert [
-        rejection.id for rejection in harness.planning.rejections.at(PERSISTENT_REJECTION_RETRY_S / 2).values()
+        rejection.id for rejection in harness.planning.rejections.get_unexpired(PERSISTENT_REJECTION_RETRY_S / 2).values()
     ] == ["w1"], "`why` must name the affected object"
     harness.reason = None
     harness.run(2 * PERSISTENT_REJECTION_RETRY_S)
@@ -217,7 +217,7 @@ def test_why_reports_full_store_until_write_succeeds() -> None:
     swarm.create_service()
 
     def explanations() -> list[str]:
-        rejections = swarm.planning.rejections.at(swarm.now)
+        rejections = swarm.planning.rejections.get_unexpired(swarm.now)
         findings = why(swarm.planning.pending, "web", swarm.now, rejections=rejections).findings
         return [finding.waits_for for finding in findings if finding.state == "cannot be written"]
 

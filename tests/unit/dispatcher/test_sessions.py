@@ -137,7 +137,7 @@ def test_leader_stall_extends_deadline_once_per_missed_heartbeat() -> None:
     alive, restarts = NodeId("alive"), NodeId("restarts")
     for node in (N, alive, restarts):
         registry.register(node, NO_SESSION, SessionId(node), 0)
-    registry.end(restarts, SessionId(restarts), 300, 0)
+    registry.close_session(restarts, SessionId(restarts), 300, 0)
     assert not registry.detect_leader_pause(0)
     assert registry.detect_leader_pause(20)
     assert registry.close_expired_sessions(20) == []
@@ -161,7 +161,7 @@ def test_sessions_expire_in_order_and_heartbeats_postpone_expiry() -> None:
 def test_announced_restart_extends_deadline_by_requested_time() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
-    assert registry.end(N, SessionId("a"), 300, 1) == 301
+    assert registry.close_session(N, SessionId("a"), 300, 1) == 301
     assert registry.get_connected_nodes() == set()
     with pytest.raises(InvalidArgument, match="session invalid"):
         registry.record_heartbeat(N, SessionId("a"), 2)
@@ -171,7 +171,7 @@ def test_announced_restart_extends_deadline_by_requested_time() -> None:
 def test_returned_node_gets_normal_heartbeat_timeout() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
-    registry.end(N, SessionId("a"), 300, 0)
+    registry.close_session(N, SessionId("a"), 300, 0)
     registry.register(N, NO_SESSION, SessionId("b"), 10)
     assert (registry.close_expired_sessions(12.9), registry.close_expired_sessions(13)) == ([], [N])
     assert registry.next_heartbeat_deadline() is None
@@ -181,15 +181,15 @@ def test_ending_session_requires_matching_id_and_works_after_expiry() -> None:
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     with pytest.raises(InvalidArgument, match="session invalid"):
-        registry.end(N, SessionId("older"), 300, 0)
+        registry.close_session(N, SessionId("older"), 300, 0)
     registry.close_expired_sessions(100)
-    assert registry.end(N, SessionId("a"), 300, 100) == 400
+    assert registry.close_session(N, SessionId("a"), 300, 100) == 400
 
 
 def test_restart_grace_period_is_clamped_between_heartbeat_timeout_and_maximum() -> None:
     registry = make_sessions(1.0)
-    assert registry.end(N, NO_SESSION, 1e9, 0) == RESTART_GRACE_S_MAX
-    assert registry.end(N, NO_SESSION, 0, 0) == 3
+    assert registry.close_session(N, NO_SESSION, 1e9, 0) == RESTART_GRACE_S_MAX
+    assert registry.close_session(N, NO_SESSION, 0, 0) == 3
 
 
 def test_new_leader_honors_restart_deadline_of_previous_leader() -> None:
@@ -210,6 +210,6 @@ def test_repeated_reconnects_leave_one_queue_entry() -> None:
     registry = make_sessions(1.0)
     for day in range(1000):
         registry.register(N, NO_SESSION, SessionId(str(day)), day * 100)
-        registry.end(N, SessionId(str(day)), 3600, day * 100 + 10)
+        registry.close_session(N, SessionId(str(day)), 3600, day * 100 + 10)
     assert registry.close_expired_sessions(1e9) == [N]
     assert registry.next_heartbeat_deadline() is None

@@ -44,7 +44,7 @@ def test_row_is_reset_and_reused_only_after_last_task_ends() -> None:
     assert NodeId("old") not in fleet.row_of
     fleet.add_or_update_node(a_node("new", cpus=4))
     assert fleet.row_of[NodeId("new")] == row
-    assert fleet.failures.penalties(WEB.key, 0.0) == {}
+    assert fleet.failures.failure_counts_by_node(WEB.key, 0.0) == {}
     fleets.check(fleet)
 
 

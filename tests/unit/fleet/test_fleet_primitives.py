@@ -96,10 +96,10 @@ def test_failures_expire_after_five_minutes() -> None:
     failures = RecentTaskFailures()
     for _ in range(FAILURES_MAX):
         failures.add(GROUP, 3, 100.0)
-    assert failures.penalties(GROUP, 100.0 + WINDOW_S - 1) == {3: FAILURES_MAX}
-    assert failures.penalties(GROUP, 100.0 + WINDOW_S) == {}
+    assert failures.failure_counts_by_node(GROUP, 100.0 + WINDOW_S - 1) == {3: FAILURES_MAX}
+    assert failures.failure_counts_by_node(GROUP, 100.0 + WINDOW_S) == {}
     failures.remove_node(3)
-    assert failures.penalties(GROUP, 100.0) == {}
+    assert failures.failure_counts_by_node(GROUP, 100.0) == {}
 
 
 def test_held_devices_are_not_reassigned_when_node_offer_changes() -> None:

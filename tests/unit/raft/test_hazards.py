@@ -136,7 +136,7 @@ def test_h2_log_after_snapshot_survives_restart(tmp_path: Path) -> None:
 def _head(machine: object, log: Log, index: int):  # type: ignore[no-untyped-def]
     from swarmbus.raft.core.snapshot import Head
 
-    return Head(index, log.entries.term_at(index) or 0, index - 1, log.membership.at(index))
+    return Head(index, log.entries.term_at(index) or 0, index - 1, log.membership.get_configuration_at(index))
 
 
 # -- H4

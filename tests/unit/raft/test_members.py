@@ -36,7 +36,7 @@ def test_configuration_at_index_ignores_later_changes() -> None:
     membership = MembershipHistory(MembershipConfiguration(), 0)
     for index, name in enumerate("abc", start=2):
         membership.append(index, change(MembershipChangeKind.ADD, name))
-    assert membership.at(3).ids == ids("a", "b")
+    assert membership.get_configuration_at(3).ids == ids("a", "b")
 
 
 def test_compaction_preserves_membership() -> None:

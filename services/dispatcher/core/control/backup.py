@@ -51,7 +51,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
         obj
         for table in tables
         if table not in _WITH_SERVICE | _RESTORED_LAST | _EXCLUDED_TABLES
-        for obj in _sorted(tables[table])
+        for obj in _sort_by_id(tables[table])
     ]
     old: dict[str, Object] = {
         obj.id: obj for obj in first if isinstance(obj, Secret | Config) and obj.superseded_by is not None
@@ -59,7 +59,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
     groups: list[tuple[Object, ...]] = [
         (obj,) for obj in first if obj.id not in old and not _is_ingress_network(obj) and not is_user_resource(obj)
     ]
-    for service in _sorted(tables[Table.SERVICE]):
+    for service in _sort_by_id(tables[Table.SERVICE]):
         assert isinstance(service, Service)
         if is_standalone(service.spec.task):
             continue
@@ -67,7 +67,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
         references = (object_id for spec in specs for object_id in iter_secret_and_config_ids(spec.task.container))
         used = [old.pop(object_id) for object_id in references if object_id in old]
         groups.append((*used, *_completed_job_tasks(state, service), service))
-    groups += [(obj,) for obj in _sorted(tables[Table.NODE])]
+    groups += [(obj,) for obj in _sort_by_id(tables[Table.NODE])]
     return groups + [(_strip_cluster_credentials(obj),) for obj in tables[Table.CLUSTER] if isinstance(obj, Cluster)]
 
 
@@ -130,7 +130,7 @@ def _build_restore_operations(state: StoreState, cluster: Cluster, obj: Object) 
             yield create(with_meta(obj, Meta()))
 
 
-def _sorted(objects: Iterable[Object]) -> list[Object]:
+def _sort_by_id(objects: Iterable[Object]) -> list[Object]:
     return sorted(objects, key=lambda obj: obj.id)
 
 
@@ -150,7 +150,7 @@ def _completed_job_tasks(state: StoreState, service: Service) -> Iterator[Object
     iteration = get_job_iteration(service)
     done = [
         task
-        for task in _sorted(state.tasks_of_service(service.id).values())
+        for task in _sort_by_id(state.tasks_of_service(service.id).values())
         if isinstance(task, Task) and task.status.state is TaskState.COMPLETE and task.job_iteration == iteration
     ]
     for version in sorted({task.spec_version for task in done}):

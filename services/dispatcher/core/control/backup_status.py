@@ -122,7 +122,7 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     if outage is not None:
         description = f"the backups of {name} at {backup.destination[0]} are unreachable: {outage.cause}"
         return build_problem(BACKUP_UNREACHABLE, description, outage.remedy, outage.since)
-    attempts = _attempts(view, job)
+    attempts = _list_backup_attempts(view, job)
     failures = list(takewhile(lambda task: task.status.state is not TaskState.COMPLETE, attempts))
     rerun = f"fix the cause, then run `swarmctl volume backup {ref}`"
     if failures:
@@ -165,7 +165,7 @@ def _find_missing_store_outage(view: StoreView, backup: Backup, ref: str) -> Out
     return Outage(cause="the service that served them was removed", remedy=remedy)
 
 
-def _attempts(view: StoreView, job: Service) -> list[Task]:
+def _list_backup_attempts(view: StoreView, job: Service) -> list[Task]:
     """Return the finished attempts to back up to the job's current repository, the newest first.
 
     A task that was shut down counts only if nothing has replaced it.

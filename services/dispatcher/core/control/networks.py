@@ -64,7 +64,7 @@ def remove_network(state: StoreState, request: RemoveNetworkRequest) -> RequestR
     users = [service.name for service in state.services.values() if network.id in get_service_network_ids(service)]
     if users:
         raise FailedPrecondition(f"network {name!r} is used by: {format_name_list(users)}")
-    holders = (state.tasks.get(TaskId(holder)) for holder in state.addresses.holders(network.id))
+    holders = (state.tasks.get(TaskId(holder)) for holder in state.addresses.get_address_owner_ids(network.id))
     left = sum(task is not None and blocks_network_removal(state, task) for task in holders)
     if left:
         raise FailedPrecondition(f"network {name!r} still has {left} tasks of an earlier version of their service")

@@ -115,7 +115,7 @@ def is_subject_to_quota(view: StoreView, result: RequestResult) -> bool:
     item = result.obj
     if not isinstance(item, Counted) or not _find_stack_quotas(view, get_stack_name(item)):
         return False
-    if isinstance(item, Secret | Config) and item.number > 1 and _stored(view, item) is None:
+    if isinstance(item, Secret | Config) and item.number > 1 and _find_stored_object(view, item) is None:
         # This write rotates a secret or config. All versions of a name count as one object, so usage doesn't change.
         return False
     return any(op.id == item.id and op.action is not Action.REMOVE for op in result.ops)
@@ -125,7 +125,7 @@ def check_write_within_quota(view: StoreView, result: RequestResult) -> None:
     """Raise FailedPrecondition if a write exceeds a quota. Call this only if ``is_subject_to_quota`` is true."""
     new = result.obj
     assert isinstance(new, Counted), "the write is subject to a quota"
-    old, meter = _stored(view, new), _QuotaUsageMeter(view)
+    old, meter = _find_stored_object(view, new), _QuotaUsageMeter(view)
     excess: list[str] = []
     for quota in _find_stack_quotas(view, get_stack_name(new)):
         before = old if old is not None and matches_any_stack(get_stack_name(old), (quota.stack,)) else None
@@ -346,7 +346,7 @@ def _allows_overlapping_runs(spec: ServiceSpec) -> bool:
     return schedule is not None and schedule.overlap is Overlap.ALLOW
 
 
-def _stored(view: StoreView, item: Counted) -> Counted | None:
+def _find_stored_object(view: StoreView, item: Counted) -> Counted | None:
     match item:
         case Service():
             return view.services.get(item.id)

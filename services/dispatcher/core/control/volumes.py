@@ -118,7 +118,7 @@ def _check_access_mode(problems: Problems, mode: AccessMode) -> None:
 
 
 def _check_capacity(problems: Problems, capacity: CapacityRange) -> None:
-    problems.at_least("capacity.required_bytes", capacity.required_bytes, 0)
-    problems.at_least("capacity.limit_bytes", capacity.limit_bytes, 0)
+    problems.check_minimum("capacity.required_bytes", capacity.required_bytes, 0)
+    problems.check_minimum("capacity.limit_bytes", capacity.limit_bytes, 0)
     if 0 < capacity.limit_bytes < capacity.required_bytes:
         problems.add("capacity.required_bytes", "is more than the limit", capacity.required_bytes)

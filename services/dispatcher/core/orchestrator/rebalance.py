@@ -162,7 +162,7 @@ def find_best_task_moves(
     The search simulates the moves in the scheduler's node index, and reverts them afterward.
     """
     keys = [(service.id, service.spec_version) for service in services if not is_update_in_progress(service)]
-    groups = [group for key in keys if (group := scheduler.group(view, key)) is not None]
+    groups = [group for key in keys if (group := scheduler.get_task_group(view, key)) is not None]
     improved = scheduler.fleet.improved
     found = rebalance(scheduler.fleet, groups, limit, now)
     revert_moves(scheduler.fleet, found)

@@ -161,7 +161,7 @@ class RollingUpdateLoop:
         needs_stop_first = progress.is_blocked_on_placement and not can_run_extra_task(view, service)
         unplaced = progress.old_tasks_of_unscheduled_slot() if needs_stop_first else []
         is_held = needs_stop_first and not trial.can_replace(
-            _target(view, service, get_slot_key(unplaced[0])), unplaced
+            _get_pinned_node_or_slot(view, service, get_slot_key(unplaced[0])), unplaced
         )
         if needs_stop_first and not is_held and status.message != STOP_FIRST_FALLBACK_MESSAGE:
             return ReconcilePlan(steps=(_status_message_step(service, STOP_FIRST_FALLBACK_MESSAGE),))
@@ -242,7 +242,7 @@ class RollingUpdateLoop:
         for slot, old in progress.iter_slots_to_update():
             if free_capacity <= 0:
                 break
-            target = _target(view, service, slot)
+            target = _get_pinned_node_or_slot(view, service, slot)
             if config.order is UpdateOrder.START_FIRST and old and not (slot != target and isinstance(target, str)):
                 start_steps.append(
                     AtomicWriteStep(key=service.id, puts=(new_task(view, service, slot, self._new_id(), now),))
@@ -269,7 +269,7 @@ class RollingUpdateLoop:
             yield _compute_completion_time(service, progress)
 
 
-def _target(view: PlannerView, service: Service, slot: SlotKey) -> SlotKey:
+def _get_pinned_node_or_slot(view: PlannerView, service: Service, slot: SlotKey) -> SlotKey:
     """Return the node that a slot's new task is pinned to, or the slot if it isn't pinned."""
     return find_pinned_node(view, service, slot) or slot
 

@@ -247,15 +247,15 @@ class Progress:
                     seen, best, old, is_from_this_update=best in update_tasks, is_retried=has_failed
                 )
             if best not in update_tasks:
-                return replace(seen, finish=_ids(old))
+                return replace(seen, finish=_get_task_ids(old))
             done = _clamp_timestamp(best.status.applied_at or now, now)
             delay_s = 0.0 if has_failed else config.delay_s
-            return replace(seen, finish=_ids(old), delayed_until=done + delay_s, done_at=seen.done_at or done)
+            return replace(seen, finish=_get_task_ids(old), delayed_until=done + delay_s, done_at=seen.done_at or done)
         if not live and not self._stopped_on_old_version(tasks[-1]):
             return seen
         if update_tasks:
             return replace(seen, retry_at=self._compute_retry_time(tasks, update_tasks[-1], now))
-        return replace(seen, is_todo=True, old=_ids(old))
+        return replace(seen, is_todo=True, old=_get_task_ids(old))
 
     def _without_full_nodes(self, update_tasks: list[Task], tasks: list[Task], now: float) -> list[Task]:
         """Return the update's tasks in a slot, except those that failed because their node was out of disk space.
@@ -277,7 +277,7 @@ class Progress:
         """Return the state of a slot whose pinned node is unavailable. Only its unassigned tasks can be replaced."""
         waiting = [task for task in tasks if is_task_active(task) and task.status.state < TaskState.ASSIGNED]
         old = [task for task in waiting if not self._spec_match.matches(task)]
-        return SlotProgress(is_todo=True, old=_ids(old)) if old else _NO_PROGRESS
+        return SlotProgress(is_todo=True, old=_get_task_ids(old)) if old else _NO_PROGRESS
 
     def _stopped_on_old_version(self, last: Task) -> bool:
         """Return whether the last task of a slot with no active task was shut down with an outdated spec."""
@@ -318,8 +318,8 @@ def _in_progress_state(
         is_half_done=bool(old),
         is_retried=is_retried,
         is_unplaced=is_unplaced,
-        old=_ids(old) if is_unplaced else (),
-        finish=_ids(_find_superseded_tasks(old)),
+        old=_get_task_ids(old) if is_unplaced else (),
+        finish=_get_task_ids(_find_superseded_tasks(old)),
     )
 
 
@@ -327,7 +327,7 @@ def _slot_sort_key(slot: SlotKey) -> _SortKey:
     return isinstance(slot, str), slot
 
 
-def _ids(tasks: Iterable[Task]) -> tuple[TaskId, ...]:
+def _get_task_ids(tasks: Iterable[Task]) -> tuple[TaskId, ...]:
     return tuple(task.id for task in tasks)
 
 

@@ -13,7 +13,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
-from swarmbus.kit.state.ports import published
+from swarmbus.kit.state.ports import get_published_ports
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
 from swarmbus.kit.state.transaction import Action
@@ -170,7 +170,7 @@ class ViewWithPendingChanges:
         if not changes:
             return below
         if self._changed_by_node is None:
-            self._changed_by_node = _by_node(changes.values())
+            self._changed_by_node = _group_tasks_by_node(changes.values())
         changed_tasks = {task.id: task for task in self._changed_by_node.get(node, ())}
         return {
             each: task for each, task in below.items() if each not in changes or each in changed_tasks
@@ -194,13 +194,13 @@ class ViewWithPendingChanges:
 
     def port_is_taken(self, port: int, protocol: Protocol) -> bool:
         """Return whether any service publishes this port, in the stored state or in a pending write."""
-        if self.state.ports.taken(port, protocol):
+        if self.state.ports.is_port_taken(port, protocol):
             return True
         return any(
             (held.published_port, held.protocol) == (port, protocol)
             for service in self.services.changes.values()
             if service is not None
-            for held in published(service)
+            for held in get_published_ports(service)
         )
 
     def with_cached_tasks(self, work: Slices[None]) -> Slices[None]:
@@ -267,7 +267,7 @@ def get_change_action(old: Object | None, new: Object | None) -> Action:
     return Action.REMOVE if new is None else Action.UPDATE
 
 
-def _by_node(tasks: Iterable[Task | None]) -> dict[NodeId, list[Task]]:
+def _group_tasks_by_node(tasks: Iterable[Task | None]) -> dict[NodeId, list[Task]]:
     found: dict[NodeId, list[Task]] = {}
     for task in tasks:
         if task is not None and task.node_id is not None:

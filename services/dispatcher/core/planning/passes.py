@@ -83,7 +83,7 @@ class ControlLoopRunner:
             for table in sorted(loop.tables - {Table.TASK}):
                 self._watchers[table].append((index, loop))
             if Table.TASK in loop.tables:
-                self._task_watchers.append((index, cast("TaskLoop", loop)))
+                self._task_watchers.append((index, cast("TaskWatchingLoop", loop)))
         self._due = [LoopWorkQueue() for _ in self._loops]
         self._wakes: list[tuple[float, int, int, Key]] = []
         self._wake_at: dict[Tag, float] = {}

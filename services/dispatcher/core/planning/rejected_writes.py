@@ -60,7 +60,7 @@ class RejectedWriteTracker:
             for key in keys:
                 self._found.pop(key, None)
 
-    def at(self, now: float) -> Mapping[Key, RejectedWrite]:
+    def get_unexpired(self, now: float) -> Mapping[Key, RejectedWrite]:
         """Return the rejections that haven't expired."""
         return {key: rejection for key, (at, rejection) in self._found.items() if now < at + REJECTION_TTL_S}
 

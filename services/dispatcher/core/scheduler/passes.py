@@ -82,7 +82,7 @@ class SchedulingPass:
                 by_group.setdefault(group_key(task), []).append((task_id, node))
                 self._left -= 1
         for key, pairs in by_group.items():
-            group = self._scheduler.group(self._view, key)
+            group = self._scheduler.get_task_group(self._view, key)
             if group is not None:
                 yield from self._schedule_preassigned_group(group, pairs)
 

@@ -38,7 +38,7 @@ def find_evictions(
 
     return (
         yield from select_evictions(
-            fleet, fleet.usage, group, wanted, iter_preemptible_tasks, budget, within=~scheduler.evictions.rows()
+            fleet, fleet.usage, group, wanted, iter_preemptible_tasks, budget, within=~scheduler.evictions.nodes_being_freed()
         )
     )
 

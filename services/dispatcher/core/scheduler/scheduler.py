@@ -109,7 +109,7 @@ class Scheduler:
                 self._enqueue(view, tasks[0])
             for key, by_node in placed.items():
                 yield
-                group = self.state.group(view, key)
+                group = self.state.get_task_group(view, key)
                 if group is not None:
                     self.state.reservations.reserve_for_tasks(group, by_node)
             for task in others:
@@ -133,7 +133,7 @@ class Scheduler:
                 victims.setdefault((task.reason.removeprefix(_PREEMPTED_PREFIX), task.node_id), []).append(task.id)
         for (name, node), ids in victims.items():
             service = view.find_service_by_name(name)
-            group = None if service is None else self.state.group(view, (service.id, service.spec_version))
+            group = None if service is None else self.state.get_task_group(view, (service.id, service.spec_version))
             if group is not None:
                 self.state.evictions.add(group, self.state.fleet.get_or_assign_position(node), ids)
 
@@ -186,7 +186,7 @@ class Scheduler:
 
     def _apply_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> None:
         if new is None or task.status.state.terminal:
-            self.state.evictions.ended(task.id)
+            self.state.evictions.remove_victim(task.id)
         if new is None:
             self._remove_pending(task)
             self.state.reservations.release(task.id)
@@ -211,7 +211,7 @@ class Scheduler:
         if task.node_id is None or not _holds_resources(task):
             self.state.reservations.release(task.id)
             return
-        group = self.state.group(view, group_key(task))
+        group = self.state.get_task_group(view, group_key(task))
         if group is not None:
             counted = task.desired_state <= TaskState.COMPLETE
             placement = Placement(task.node_id, task.generic, task.volumes)
@@ -222,7 +222,7 @@ class Scheduler:
             return
         key = group_key(task)
         if not self.state.queue.is_ready(key):
-            group = self.state.group(view, key)
+            group = self.state.get_task_group(view, key)
             if group is None:
                 return
             self.state.queue.ready(group)
@@ -276,7 +276,7 @@ class Scheduler:
                 self.state.reservations.release(TaskId(key))
                 self.state.waiting.retry_preassigned_task(TaskId(key))
             return
-        group = self.state.group(view, (ServiceId(key[0]), int(key[1])))
+        group = self.state.get_task_group(view, (ServiceId(key[0]), int(key[1])))
         if group is None:
             return
         for slot in view.get_tasks_by_slot(group.service).values():
@@ -288,7 +288,7 @@ class Scheduler:
         if self.state.waiting.count(group.key):
             for victim in self.state.evictions.list_victims(group):
                 if victim not in view.tasks or is_task_active(view.tasks[victim]):
-                    self.state.evictions.ended(victim)
+                    self.state.evictions.remove_victim(victim)
             self.state.queue.ready(group)
 
     def _has_unplaced_task(self, group: SchedulingGroup) -> bool:

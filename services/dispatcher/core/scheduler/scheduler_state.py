@@ -53,7 +53,7 @@ class SchedulerState:
         self.created_this_pass: dict[GroupKey, None] = {}
         """The groups with tasks that other loops created in the current pass, and that aren't stored yet."""
 
-    def group(self, view: PlannerView, key: GroupKey) -> SchedulingGroup | None:
+    def get_task_group(self, view: PlannerView, key: GroupKey) -> SchedulingGroup | None:
         """Return a group, which is built from its spec version on first use. Return None if the version was deleted."""
         group = self.groups.get(key)
         if group is None:
@@ -88,7 +88,7 @@ class ActivePreemptions:
         preemption = self._preemptions[row] = _Preemption(group, set(victims))
         self._row_of.update(dict.fromkeys(preemption.victims, row))
 
-    def ended(self, task: TaskId) -> None:
+    def remove_victim(self, task: TaskId) -> None:
         """Record that a victim has exited, or wasn't preempted after all."""
         row = self._row_of.pop(task, None)
         if row is not None:
@@ -107,7 +107,7 @@ class ActivePreemptions:
         """Return the number of a group's tasks that have a preemption in progress."""
         return sum(preemption.group is group for preemption in self._preemptions.values())
 
-    def rows(self) -> Bits:
+    def nodes_being_freed(self) -> Bits:
         """Return the rows that have a preemption in progress."""
         bits = 0
         for row in self._preemptions:

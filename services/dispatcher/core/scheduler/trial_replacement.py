@@ -39,7 +39,7 @@ class TaskReplacementDryRun:
         self._scheduler = scheduler
         self._view = view
         self._now = now
-        self._group = scheduler.group(view, (service.id, service.spec_version))
+        self._group = scheduler.get_task_group(view, (service.id, service.spec_version))
         self._improved = scheduler.fleet.improved
         self._available_rows = ~self._improved if scheduler.queue.has_blocked_groups else ALL
         self._removed: list[tuple[TaskId, NodeId, Reservation]] = []

@@ -258,7 +258,7 @@ def _split_message(message: Assignments, is_full_set: bool) -> Iterator[Assignme
     portions: list[list[Secret | Config | Network]] = [[]]
     size = 0
     for each in used:
-        length = _length(each)
+        length = _encoded_size(each)
         if portions[-1] and size + length > BYTES_MAX:
             portions.append([])
             size = 0
@@ -284,7 +284,7 @@ def _split_message(message: Assignments, is_full_set: bool) -> Iterator[Assignme
     yield replace(message, secrets=(), configs=(), networks=(), volumes=(), removed_volumes=())
 
 
-def _length(used: Secret | Config | Network) -> int:
+def _encoded_size(used: Secret | Config | Network) -> int:
     """Return an object's encoded size without copying its data, because this can run for every node."""
     if isinstance(used, Network):
         return len(encode_object(used))

@@ -88,7 +88,7 @@ class ConnectionDraining:
         gateway.epoch = NO_EPOCH
         gateway.expires_at = None
 
-    def left(self, node: NodeId, now: float) -> None:
+    def on_gateway_disconnected(self, node: NodeId, now: float) -> None:
         """Record that a gateway's stream closed."""
         gateway = self._gateways.get(node)
         if gateway is not None:
@@ -123,7 +123,7 @@ class ConnectionDraining:
         """Stop holding a task that has terminated or was deleted."""
         self._held.pop(task, None)
 
-    def published(self, epoch: int) -> None:
+    def on_route_table_published(self, epoch: int) -> None:
         """Record that the route table version ``epoch`` marks all currently held tasks as draining, or omits them."""
         for held in self._held.values():
             if held.epoch is None:

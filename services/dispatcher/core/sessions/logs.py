@@ -58,7 +58,7 @@ class LogBroker:
             if _is_node_unavailable(view.nodes.get(node), request):
                 self._mark_node_unavailable(subscription, node)
         return [
-            (node, self._request(subscription_id, subscription, tasks))
+            (node, self._build_log_request(subscription_id, subscription, tasks))
             for node, tasks in subscription.requested.items()
         ]
 
@@ -94,7 +94,7 @@ class LogBroker:
             tasks = subscription.requested.get(node)
             if tasks and (subscription.request.options.follow or node in subscription.waiting):
                 subscription.waiting[node] = None
-                request = self._request(subscription_id, subscription, tasks)
+                request = self._build_log_request(subscription_id, subscription, tasks)
                 requests.append(
                     replace(request, options=subscription.cursor.build_resume_options(request.options, tasks))
                 )
@@ -124,7 +124,7 @@ class LogBroker:
                 self._add_task(subscription, task)
                 fresh = subscription.requested.get(task.node_id, {})
                 if task.id in fresh and task.node_id in subscription.waiting:
-                    requested.append((task.node_id, self._request(subscription_id, subscription, (task.id,))))
+                    requested.append((task.node_id, self._build_log_request(subscription_id, subscription, (task.id,))))
         return requested
 
     def _on_node_change(self, node_id: NodeId, node: Node | None) -> None:
@@ -158,7 +158,7 @@ class LogBroker:
             subscription.missing[node] = None
             subscription.reported.add(node)
 
-    def _request(
+    def _build_log_request(
         self, subscription_id: SubscriptionId, subscription: _Subscription, tasks: Iterable[TaskId]
     ) -> LogRequest:
         return LogRequest(subscription_id=subscription_id, task_ids=tuple(tasks), options=subscription.request.options)

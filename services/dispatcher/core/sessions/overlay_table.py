@@ -257,7 +257,7 @@ class OverlayTableBuilder:
             public_key=tunnel_endpoint.public_key,
             addr=node.status.addr,
             port=tunnel_endpoint.port,
-            plain_port=0 if _is_encrypted(view.cluster) else tunnel_endpoint.plain_port,
+            plain_port=0 if _is_overlay_encrypted(view.cluster) else tunnel_endpoint.plain_port,
             room=overlay_namespace_address(node_id) if node_id in self._gateway_network_nodes else "",
             is_room_plain=_is_gateway_network_unencrypted(view),
         )
@@ -295,7 +295,7 @@ def _build_network_entry(view: StoreView, network_id: NetworkId) -> _OverlayTabl
     if not _is_overlay_network(view, network_id):
         return None
     return _OverlayTableEntry(
-        frozenset((network_id,)), to_overlay_network(view.networks[network_id], encrypted=_is_encrypted(view.cluster))
+        frozenset((network_id,)), to_overlay_network(view.networks[network_id], encrypted=_is_overlay_encrypted(view.cluster))
     )
 
 
@@ -367,7 +367,7 @@ def _get_service_ports(service: object) -> object:
     return service.endpoint.ports if isinstance(service, Service) and service.endpoint is not None else ()
 
 
-def _is_encrypted(cluster: object) -> bool:
+def _is_overlay_encrypted(cluster: object) -> bool:
     return not isinstance(cluster, Cluster) or cluster.spec.networking.overlay_encrypted
 
 
@@ -377,7 +377,7 @@ def _is_gateway_network_unencrypted(view: StoreView) -> bool:
 
 def _encryption_settings(cluster: object) -> tuple[bool, bool]:
     """Return whether task traffic is encrypted, and whether traffic between gateways is encrypted."""
-    return _is_encrypted(cluster), not isinstance(cluster, Cluster) or cluster.spec.ingress.encrypted
+    return _is_overlay_encrypted(cluster), not isinstance(cluster, Cluster) or cluster.spec.ingress.encrypted
 
 
 def _is_overlay_network(view: StoreView, network_id: NetworkId) -> bool:

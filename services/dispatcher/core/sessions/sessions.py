@@ -1,6 +1,6 @@
 """Tracks the agent sessions and heartbeats of all nodes during one leadership term.
 
-Agents' requests arrive through ``register``, ``record_heartbeat``, and ``end``. To detect missed heartbeats, call
+Agents' requests arrive through ``register``, ``record_heartbeat``, and ``close_session``. To detect missed heartbeats, call
 ``detect_leader_pause`` and then ``expired`` at the time that ``next_heartbeat_deadline`` returns.
 
 Invariants:
@@ -130,7 +130,7 @@ class AgentSessions:
         self._set_heartbeat_deadline(node, self._agents[node], now, period_s * GRACE)
         return period_s
 
-    def end(self, node: NodeId, session: SessionId, back_within_s: float, now: float) -> float:
+    def close_session(self, node: NodeId, session: SessionId, back_within_s: float, now: float) -> float:
         """Close a node's session at its request, and return the deadline for it to reconnect."""
         agent = self._agents.setdefault(node, _AgentSessionState())
         if agent.session is not None and agent.session != session:

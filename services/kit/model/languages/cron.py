@@ -179,22 +179,22 @@ def _parse_field(text: str, name: str, low: int, high: int) -> frozenset[int]:
     values: set[int] = set()
     for part in text.split(","):
         span, _, step_text = part.partition("/")
-        step = _number(step_text, name, 1, high) if step_text else 1
+        step = _parse_field_value(step_text, name, 1, high) if step_text else 1
         if not step_text and part.endswith("/"):
             raise ValueError(f"a step is missing after the slash in the {name} {part!r}")
         if span == "*":
             first, last = low, high
         else:
             start, dash, end = span.partition("-")
-            first = _number(start, name, low, high)
-            last = _number(end, name, low, high) if dash else (high if step_text else first)
+            first = _parse_field_value(start, name, low, high)
+            last = _parse_field_value(end, name, low, high) if dash else (high if step_text else first)
         if last < first:
             raise ValueError(f"the {name} {part!r} is a reversed range")
         values.update(range(first, last + 1, step))
     return frozenset(values)
 
 
-def _number(text: str, name: str, low: int, high: int) -> int:
+def _parse_field_value(text: str, name: str, low: int, high: int) -> int:
     lowered = text.lower()
     if name == "month" and lowered in _MONTHS:
         return _MONTHS.index(lowered) + 1

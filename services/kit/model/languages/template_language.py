@@ -126,7 +126,7 @@ class _TemplateScope(NamedTuple):
     variables: ChainMap[str, Names]
     budget: Budget
 
-    def at(self, names: Names) -> _TemplateScope:
+    def create_nested_scope(self, names: Names) -> _TemplateScope:
         """Return the scope of a nested block in which the dot refers to ``names``."""
         return _TemplateScope(names, self.variables.new_child(), self.budget)
 
@@ -186,24 +186,24 @@ def _assign_variable(action: Action, scope: _TemplateScope) -> None:
 def _render_block(block: Block, scope: _TemplateScope, parts: _TemplateOutputBuffer) -> None:
     value = _evaluate_expression(block.expression, scope, block.place)
     if block.keyword == "if" and not block.variables:
-        _render_nodes(block.then if value else block.otherwise, scope.at(scope.names), parts)
+        _render_nodes(block.then if value else block.otherwise, scope.create_nested_scope(scope.names), parts)
         return
     held = _bind_dot_to_value(scope, value, block.place)
     if block.keyword != "range":
-        inner = scope.at(held if block.keyword == "with" and value else scope.names)
+        inner = scope.create_nested_scope(held if block.keyword == "with" and value else scope.names)
         inner.variables.update(dict.fromkeys(block.variables, held))
         _render_nodes(block.then if value else block.otherwise, inner, parts)
         return
-    items = _items(value, block.place)
+    items = _get_range_items(value, block.place)
     for key, item in items:
-        inner = scope.at(held.with_dot_value(item))
+        inner = scope.create_nested_scope(held.with_dot_value(item))
         inner.variables.update(zip(reversed(block.variables), (inner.names, held.with_dot_value(key)), strict=False))
         _render_nodes(block.then, inner, parts)
     if not items:
-        _render_nodes(block.otherwise, scope.at(scope.names), parts)
+        _render_nodes(block.otherwise, scope.create_nested_scope(scope.names), parts)
 
 
-def _items(value: object, location: Position) -> list[tuple[object, object]]:
+def _get_range_items(value: object, location: Position) -> list[tuple[object, object]]:
     """Return the items that a range iterates over, each with its key or index."""
     match value:
         case None:

@@ -54,7 +54,7 @@ def _parse_flag_option(text: str, path: str) -> bool:
     return not text or parse_bool(text, path)
 
 
-def _text(text: str, path: str) -> str:
+def _parse_text_option(text: str, path: str) -> str:
     if not text:
         reject_value(path, "requires a value", text)
     return text
@@ -74,7 +74,7 @@ def _parse_tls_auto(text: str, path: str) -> bool:
 
 _SINGLE: Mapping[str, tuple[str, Read]] = {
     "balance": ("algorithm", lambda text, path: parse_enum(BalanceAlgorithm, text, path)),
-    "weight-label": ("weight_label", _text),
+    "weight-label": ("weight_label", _parse_text_option),
     "local-first": ("local_first", _parse_flag_option),
     "slow-start": ("slow_start_s", parse_duration_s),
     "drain": ("drain_s", parse_duration_s),
@@ -82,7 +82,7 @@ _SINGLE: Mapping[str, tuple[str, Read]] = {
     "connections-max": ("connections_max", parse_int),
     "transparent": ("transparent", _parse_flag_option),
     "proxy-to": ("proxy_to", lambda text, path: parse_enum(ProxyVersion, text, path)),
-    "tls-secret": ("tls_secret", _text),
+    "tls-secret": ("tls_secret", _parse_text_option),
     "tls": ("tls_auto", _parse_tls_auto),
     "plane": ("plane", lambda text, path: parse_enum(DataPlane, text, path)),
 }
@@ -139,7 +139,7 @@ def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]
             field, read = _SINGLE[name]
             fields[field] = read(text, where)
         elif name in _LISTS or name in _HTTP_LISTS:
-            lists.setdefault(name, []).append(_text(text, where))
+            lists.setdefault(name, []).append(_parse_text_option(text, where))
         elif name in _HTTP_SINGLE:
             field, read = _HTTP_SINGLE[name]
             http[field] = read(text, where)

@@ -111,7 +111,7 @@ def validate_service_spec(spec: ServiceSpec) -> tuple[Problem, ...]:
         return too_costly
     problems = Problems()
     _check_object_name(problems, "annotations.name", spec.annotations.name)
-    _task(problems, "task", spec.task)
+    _check_task_spec(problems, "task", spec.task)
     _check_service_mode(problems, "mode", spec.mode)
     _check_update_config(problems, "update", spec.update)
     _check_update_config(problems, "rollback", spec.rollback)
@@ -162,25 +162,25 @@ def validate_cluster_spec(spec: ClusterSpec) -> tuple[Problem, ...]:
     problems = Problems()
     if spec.annotations.name != "default":
         problems.add("annotations.name", "the cluster's name cannot change", spec.annotations.name, 'it is "default"')
-    problems.at_least(
+    problems.check_minimum(
         "ca.node_cert_expiry_s",
         spec.ca.node_cert_expiry_s,
         CERT_EXPIRY_MIN_S,
         "certificates must be valid for at least an hour",
     )
-    problems.at_least(
+    problems.check_minimum(
         "dispatcher.heartbeat_period_s",
         spec.dispatcher.heartbeat_period_s,
         HEARTBEAT_PERIOD_MIN_S,
         "this is the interval between agent heartbeats; the default is 5",
     )
     absence = spec.orchestration
-    problems.at_least("orchestration.archive_nodes_after_s", absence.archive_nodes_after_s, 0, "0 means never")
-    problems.at_least("orchestration.ghost_nodes_after_s", absence.ghost_nodes_after_s, 0, "0 means never")
+    problems.check_minimum("orchestration.archive_nodes_after_s", absence.archive_nodes_after_s, 0, "0 means never")
+    problems.check_minimum("orchestration.ghost_nodes_after_s", absence.ghost_nodes_after_s, 0, "0 means never")
     scheduling = spec.scheduling
-    problems.at_least("scheduling.evictions_max", scheduling.evictions_max, 0, "0 means that no task is ever evicted")
-    problems.at_least("scheduling.moves_max", scheduling.moves_max, 0, "0 means that no task is ever moved")
-    problems.at_least("scheduling.moves_interval_s", scheduling.moves_interval_s, 0)
+    problems.check_minimum("scheduling.evictions_max", scheduling.evictions_max, 0, "0 means that no task is ever evicted")
+    problems.check_minimum("scheduling.moves_max", scheduling.moves_max, 0, "0 means that no task is ever moved")
+    problems.check_minimum("scheduling.moves_interval_s", scheduling.moves_interval_s, 0)
     for field, factor in (("cpu", scheduling.cpu_overcommit), ("memory", scheduling.memory_overcommit)):
         if not 0 < factor <= OVERCOMMIT_MAX:
             problems.add(f"scheduling.{field}_overcommit", f"must be more than 0 and at most {OVERCOMMIT_MAX}", factor)
@@ -188,9 +188,9 @@ def validate_cluster_spec(spec: ClusterSpec) -> tuple[Problem, ...]:
     check_external_servers(problems, spec)
     if spec.log_driver.options and not spec.log_driver.name:
         problems.add("log_driver.options", "require a log driver", "", "also specify the log driver")
-    problems.at_least("raft.snapshot_interval", spec.raft.snapshot_interval, 1)
-    problems.at_least("raft.keep_old_snapshots", spec.raft.keep_old_snapshots, 0)
-    problems.at_least("raft.log_entries_for_slow_followers", spec.raft.log_entries_for_slow_followers, 0)
+    problems.check_minimum("raft.snapshot_interval", spec.raft.snapshot_interval, 1)
+    problems.check_minimum("raft.keep_old_snapshots", spec.raft.keep_old_snapshots, 0)
+    problems.check_minimum("raft.log_entries_for_slow_followers", spec.raft.log_entries_for_slow_followers, 0)
     for index, external in enumerate(spec.ca.external_cas):
         if external.protocol != "cfssl":
             problems.add(f"ca.external_cas[{index}].protocol", "is not supported", external.protocol, 'use "cfssl"')
@@ -306,8 +306,8 @@ def _check_cron_schedule(problems: Problems, path: str, schedule: CronSchedule |
         parse_zone(schedule.time_zone)
     except ValueError as error:
         problems.add(f"{path}.time_zone", str(error), schedule.time_zone, "for example Europe/Berlin")
-    problems.at_least(f"{path}.missed_window_s", schedule.missed_window_s, 0)
-    problems.at_least(f"{path}.keep_last", schedule.keep_last, 1)
+    problems.check_minimum(f"{path}.missed_window_s", schedule.missed_window_s, 0)
+    problems.check_minimum(f"{path}.keep_last", schedule.keep_last, 1)
 
 
 def _check_dependencies(problems: Problems, path: str, spec: ServiceSpec) -> None:
@@ -325,7 +325,7 @@ def _check_replica_count(problems: Problems, path: str, count: int) -> None:
         problems.add(path, f"must be between 0 and {REPLICAS_MAX}", count)
 
 
-def _task(problems: Problems, path: str, task: TaskSpec) -> None:
+def _check_task_spec(problems: Problems, path: str, task: TaskSpec) -> None:
     if not _DRIVER.fullmatch(task.driver):
         problems.add(f"{path}.driver", "is not a valid driver name", task.driver, "docker, process, oci or fake")
     _check_container_spec(problems, f"{path}.container", task.container)
@@ -385,9 +385,9 @@ def _check_container_spec(problems: Problems, path: str, container: ContainerSpe
     for index, entry in enumerate(container.env):
         if not _ENV.fullmatch(entry):
             problems.add(f"{path}.env[{index}]", "is not NAME=value", entry)
-    problems.at_least(f"{path}.stop_grace_period_s", container.stop_grace_period_s, 0)
-    problems.at_least(f"{path}.pids_limit", container.pids_limit, -1)
-    problems.at_least(f"{path}.shm_size_bytes", container.shm_size_bytes, 0, "0 means the engine's default")
+    problems.check_minimum(f"{path}.stop_grace_period_s", container.stop_grace_period_s, 0)
+    problems.check_minimum(f"{path}.pids_limit", container.pids_limit, -1)
+    problems.check_minimum(f"{path}.shm_size_bytes", container.shm_size_bytes, 0, "0 means the engine's default")
     problems.check_range(f"{path}.oom_score_adj", container.oom_score_adj, -1000, 1000)
     _check_max_count(problems, f"{path}.mounts", container.mounts, MOUNTS_MAX)
     for index, mount in enumerate(container.mounts):
@@ -435,7 +435,7 @@ def _check_health_check(problems: Problems, path: str, check: HealthCheck) -> No
         value: float = getattr(check, field)
         if value != 0 and value < HEALTH_INTERVAL_MIN_S:
             problems.add(f"{path}.{field}", "must be 0 or at least a millisecond", value)
-    problems.at_least(f"{path}.retries", check.retries, 0)
+    problems.check_minimum(f"{path}.retries", check.retries, 0)
     if check.test and check.test[0] not in HEALTH_TESTS:
         hint = f"start with {', '.join(HEALTH_TESTS)}"
         problems.add(f"{path}.test", "has an unknown health check type", check.test[0], hint)
@@ -471,11 +471,11 @@ def _check_resource_amounts(problems: Problems, path: str, amount: Resources) ->
 
 
 def _check_restart_policy(problems: Problems, path: str, policy: RestartPolicy) -> None:
-    problems.at_least(f"{path}.delay_s", policy.delay_s, 0)
-    problems.at_least(f"{path}.window_s", policy.window_s, 0)
-    problems.at_least(f"{path}.max_attempts", policy.max_attempts, 0, "0 means unlimited")
-    problems.at_least(f"{path}.backoff_factor", policy.backoff_factor, 1, "1 means that the delay stays the same")
-    problems.at_least(f"{path}.delay_max_s", policy.delay_max_s, 0)
+    problems.check_minimum(f"{path}.delay_s", policy.delay_s, 0)
+    problems.check_minimum(f"{path}.window_s", policy.window_s, 0)
+    problems.check_minimum(f"{path}.max_attempts", policy.max_attempts, 0, "0 means unlimited")
+    problems.check_minimum(f"{path}.backoff_factor", policy.backoff_factor, 1, "1 means that the delay stays the same")
+    problems.check_minimum(f"{path}.delay_max_s", policy.delay_max_s, 0)
     if not 0 <= policy.jitter <= 1:
         problems.add(f"{path}.jitter", "must be between 0 and 1", policy.jitter)
 
@@ -488,7 +488,7 @@ def _check_placement(problems: Problems, path: str, placement: Placement) -> Non
     for index, text in enumerate(placement.constraints):
         _check_constraint_syntax(problems, f"{path}.constraints[{index}]", text)
     _check_placement_satisfiable(problems, path, placement)
-    problems.at_least(f"{path}.max_replicas", placement.max_replicas, 0, "0 means unlimited")
+    problems.check_minimum(f"{path}.max_replicas", placement.max_replicas, 0, "0 means unlimited")
     for name in sorted(set(placement.affinity) & set(placement.anti_affinity)):
         problems.add(f"{path}.affinity", "lists a service that is also in anti_affinity", name)
 
@@ -529,9 +529,9 @@ def _check_placement_satisfiable(problems: Problems, path: str, placement: Place
 
 
 def _check_update_config(problems: Problems, path: str, config: UpdateConfig) -> None:
-    problems.at_least(f"{path}.parallelism", config.parallelism, 0, "0 means unlimited")
-    problems.at_least(f"{path}.delay_s", config.delay_s, 0)
-    problems.at_least(f"{path}.monitor_s", config.monitor_s, 0)
+    problems.check_minimum(f"{path}.parallelism", config.parallelism, 0, "0 means unlimited")
+    problems.check_minimum(f"{path}.delay_s", config.delay_s, 0)
+    problems.check_minimum(f"{path}.monitor_s", config.monitor_s, 0)
     if not 0 <= config.max_failure_ratio <= 1:
         problems.add(f"{path}.max_failure_ratio", "must be between 0 and 1", config.max_failure_ratio)
 

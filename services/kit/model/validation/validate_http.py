@@ -24,9 +24,9 @@ def check_http_config(problems: Problems, path: str, http: HttpConfig) -> None:
     if not HEAD_BYTES_MIN <= http.head_bytes_max <= HEAD_BYTES_MAX:
         reason = f"must be between {HEAD_BYTES_MIN} and {HEAD_BYTES_MAX}"
         problems.add(f"{path}.head_bytes_max", reason, http.head_bytes_max)
-    problems.at_least(f"{path}.body_bytes_max", http.body_bytes_max, 0, "0 means unlimited")
+    problems.check_minimum(f"{path}.body_bytes_max", http.body_bytes_max, 0, "0 means unlimited")
     for field in ("rate_per_s", "rate_burst", "answer_timeout_s"):
-        problems.at_least(f"{path}.{field}", getattr(http, field), 0)
+        problems.check_minimum(f"{path}.{field}", getattr(http, field), 0)
     if http.rate_burst > 0 and not http.rate_per_s:
         problems.add(f"{path}.rate_burst", "has no effect without a rate", http.rate_burst, "add rate=10, for example")
     if http.head_timeout_s <= 0:

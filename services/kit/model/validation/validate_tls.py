@@ -16,7 +16,7 @@ _SECRET = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_.-]{0,62}[a-zA-Z0-9])?")
 
 def check_tls_options(problems: Problems, path: str, ingress: IngressConfig) -> None:
     if ingress.http is not None:
-        problems.at_least(f"{path}.http.hsts_s", ingress.http.hsts_s, 0)
+        problems.check_minimum(f"{path}.http.hsts_s", ingress.http.hsts_s, 0)
         if ingress.http.hsts_s > 0 and not is_tls(ingress):
             hint = "remove it, or add tls=auto or tls-secret"
             problems.add(f"{path}.http.hsts_s", "is ignored by browsers without TLS", ingress.http.hsts_s, hint)

@@ -76,7 +76,7 @@ async def run_driver_step(program: Path, step: str, request: bytes, step_s: floa
         async with asyncio.timeout(step_s):
             process.stdin.write(request)
             process.stdin.close()
-            data, stderr = await asyncio.gather(_read(process.stdout), _read(process.stderr))
+            data, stderr = await asyncio.gather(_read_limited_output(process.stdout), _read_limited_output(process.stderr))
             has_exited = await process.wait() is not None
     except TimeoutError:
         raise DeadlineExceeded(f"{program.name} {step} timed out after {step_s:g} s") from None
@@ -98,7 +98,7 @@ async def run_driver_step(program: Path, step: str, request: bytes, step_s: floa
     return data
 
 
-async def _read(output: asyncio.StreamReader) -> bytes:
+async def _read_limited_output(output: asyncio.StreamReader) -> bytes:
     """Read until EOF, and return at most one byte more than the limit."""
     data = bytearray()
     while chunk := await output.read(_READ_BYTES):

@@ -83,7 +83,7 @@ async def wait_for_exit(pid: int, *, timeout_s: float) -> bool:
         release()
 
 
-def holders(opened: AbstractSet[str]) -> Iterator[int]:
+def find_pids_with_open_files(opened: AbstractSet[str]) -> Iterator[int]:
     """Yield the PIDs, among those visible to this user, that have one of these paths or ``socket:[INODE]`` names open."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError), os.scandir(process / "fd") as entries:

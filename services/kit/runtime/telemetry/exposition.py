@@ -17,7 +17,7 @@ def _format_metric_family(family: MetricFamily) -> Iterator[str]:
     yield f"# HELP {family.name} {family.text}."
     yield f"# TYPE {family.name} {family.kind}"
     for sample in family.samples:
-        yield f"{family.name}{sample.suffix}{_format_labels(family, sample)} {_number(sample.value)}"
+        yield f"{family.name}{sample.suffix}{_format_labels(family, sample)} {_format_number(sample.value)}"
 
 
 def _format_labels(family: MetricFamily, sample: MetricSample) -> str:
@@ -28,7 +28,7 @@ def _format_labels(family: MetricFamily, sample: MetricSample) -> str:
     return f"{{{inside}}}" if inside else ""
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     """Format a number with full precision, because counters can have many digits."""
     return str(int(value)) if value == int(value) else repr(float(value))
 

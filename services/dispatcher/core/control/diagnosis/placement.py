@@ -82,7 +82,7 @@ class PlacementAnalyzer:
 
     def _run_scheduler_filters(self, key: GroupKey, node_id: NodeId | None) -> PlacementResult | None:
         scheduler = self._scheduler = self._scheduler or build_scheduler_state(self._view)
-        group = scheduler.group(self._view, key)
+        group = scheduler.get_task_group(self._view, key)
         if group is None:
             return None
         fleet = scheduler.fleet

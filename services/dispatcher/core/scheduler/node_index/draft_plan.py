@@ -92,7 +92,7 @@ class PlacementDraft:
 
     def place_on_node(self, row: int, tasks: int = 1) -> None:
         self.fleet.reserve_task_resources(self.group, row, tasks)
-        self.fleet.count(self.group, row, tasks)
+        self.fleet.increment_task_count(self.group, row, tasks)
         self.taken[row] = self.taken.get(row, 0) + tasks
 
     def place_one_each(self, rows: list[int], bits: Bits, level: int, before: int) -> None:

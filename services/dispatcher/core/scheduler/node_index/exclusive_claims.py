@@ -29,11 +29,11 @@ class ExclusiveClaimIndex(Generic[KeyT]):
     def __init__(self) -> None:
         self._claims: dict[KeyT, _ClaimHolders] = {}
 
-    def rows(self, key: KeyT) -> Bits:
+    def nodes_with_claim(self, key: KeyT) -> Bits:
         claim = self._claims.get(key)
         return 0 if claim is None else claim.bits
 
-    def count(self, key: KeyT, row: int) -> int:
+    def count_holders(self, key: KeyT, row: int) -> int:
         """Return the number of holders of a claim on a row."""
         claim = self._claims.get(key)
         return 0 if claim is None else claim.holders.get(row, 0)
@@ -56,7 +56,7 @@ class ExclusiveClaimIndex(Generic[KeyT]):
         if not claim.holders:
             del self._claims[key]
 
-    def holders(self) -> Mapping[KeyT, Mapping[int, int]]:
+    def holder_counts_by_claim(self) -> Mapping[KeyT, Mapping[int, int]]:
         """Return the holders of all claims, for consistency checks."""
         return {key: claim.holders for key, claim in self._claims.items()}
 

@@ -27,7 +27,7 @@ class RecentTaskFailures:
         recent = [at for at in rows.get(row, ()) if at > now - WINDOW_S]
         rows[row] = [*recent, *(now,) * times][-_RECORDED_MAX:]
 
-    def penalties(self, group: GroupKey, now: float) -> dict[int, int]:
+    def failure_counts_by_node(self, group: GroupKey, now: float) -> dict[int, int]:
         """Return the number of recent failures of each row that counts as failing."""
         rows = self._times.get(group)
         if rows is None:

@@ -89,7 +89,7 @@ def filter_by_platform(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     bits = 0
     for have, posting in fleet.postings.values(PLATFORM).items():
         if any(is_platform_compatible(wanted, have) for wanted in group.platforms):
-            bits |= posting.bits
+            bits |= posting.node_bitset
     return bits
 
 
@@ -97,7 +97,7 @@ def has_ports_free(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     """Return the nodes on which the group's host ports are free."""
     bits = ALL
     for port in group.host_ports:
-        bits &= ~fleet.ports.rows(port)
+        bits &= ~fleet.ports.nodes_with_claim(port)
     return bits
 
 
@@ -106,7 +106,7 @@ def is_below_max(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     if not group.max_replicas:
         return ALL
     account = fleet.accounts.get(group.service)
-    return ALL if account is None else ~account.at_least(group.max_replicas)
+    return ALL if account is None else ~account.nodes_with_min_tasks(group.max_replicas)
 
 
 def filter_by_cluster_volumes(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
@@ -125,7 +125,7 @@ def filter_by_affinity(fleet: NodeIndex, group: SchedulingGroup) -> Bits:
     for name in group.anti_affinity:
         bits &= ~fleet.nodes_running_service(name)
     if group.name in fleet.anti_affinity_claims:
-        bits &= ~fleet.anti_affinity_claims.rows(group.name)
+        bits &= ~fleet.anti_affinity_claims.nodes_with_claim(group.name)
     return bits
 
 

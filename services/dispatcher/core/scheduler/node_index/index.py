@@ -195,7 +195,7 @@ class NodeIndex:
         """Release one task's resources and host ports."""
         self.reserve_task_resources(group, row, -1)
 
-    def count(self, group: SchedulingGroup, row: int, tasks: int = 1) -> None:
+    def increment_task_count(self, group: SchedulingGroup, row: int, tasks: int = 1) -> None:
         """Add tasks to the row's count of active tasks."""
         self.totals.move(row, self.totals.at[row] + tasks)
         account = self.get_service_task_counts(group)
@@ -208,7 +208,7 @@ class NodeIndex:
             self.close_if_empty(group)
 
     def decrement_task_count(self, group: SchedulingGroup, row: int) -> None:
-        self.count(group, row, -1)
+        self.increment_task_count(group, row, -1)
 
     def place_one_each(
         self, group: SchedulingGroup, rows: list[int], bits: Bits, total: int | None, before: int | None

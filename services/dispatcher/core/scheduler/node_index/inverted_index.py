@@ -36,7 +36,7 @@ class PostingList:
         self._bits: Bits = 0
 
     @property
-    def bits(self) -> Bits:
+    def node_bitset(self) -> Bits:
         return self._bits if self._rows is None else indexes_to_bitset(self._rows)
 
     def set_from_blocks(self, blocks: Mapping[int, Bits]) -> None:
@@ -118,7 +118,7 @@ class NodeAttributeIndex:
             return self.names[key].find_nodes_by_name(value)
         bits = 0
         for spelling in self._spellings.get((key, value.lower()), ()):
-            bits |= self._by_value[key][spelling].bits
+            bits |= self._by_value[key][spelling].node_bitset
         return bits
 
     def values(self, key: str) -> Mapping[str, PostingList]:
@@ -129,7 +129,7 @@ class NodeAttributeIndex:
         """Yield all entries, for consistency checks."""
         for key, values in self._by_value.items():
             for value, posting in values.items():
-                yield key, value, posting.bits
+                yield key, value, posting.node_bitset
 
 
 class UnindexedNodes:
@@ -206,7 +206,7 @@ class NodeAddressIndex:
         self._cache.clear()
         if self.unindexed.remove_if_unindexed(row):
             return
-        entry = _entry(address, row)
+        entry = _build_address_entry(address, row)
         if entry is not None:
             del self._sorted[bisect_left(self._sorted, entry)]
 
@@ -218,22 +218,22 @@ class NodeAddressIndex:
         network = _try_parse_network(text)
         if network is None:
             return None
-        self._read()
+        self._index_pending_nodes()
         first = (network.version, int(network.network_address), -1)
         last = (network.version, int(network.broadcast_address) + 1, -1)
         found = self._sorted[bisect_left(self._sorted, first) : bisect_left(self._sorted, last)]
         self._cache[text] = bits = indexes_to_bitset(row for _, _, row in found)
         return bits
 
-    def _read(self) -> None:
+    def _index_pending_nodes(self) -> None:
         """Index the rows that were added since the last query."""
-        fresh = [entry for row, address in self.unindexed.pop_all() if (entry := _entry(address, row)) is not None]
+        fresh = [entry for row, address in self.unindexed.pop_all() if (entry := _build_address_entry(address, row)) is not None]
         if fresh:
             self._sorted += fresh
             self._sorted.sort()
 
 
-def _entry(address: str, row: int) -> tuple[int, int, int] | None:
+def _build_address_entry(address: str, row: int) -> tuple[int, int, int] | None:
     try:
         parsed = ip_address(address)
     except ValueError:

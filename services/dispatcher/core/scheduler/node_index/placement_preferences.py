@@ -94,7 +94,7 @@ class _PreferenceTree:
         by_tasks: dict[int, Bits] = {}
         for value, posting in values.items():
             if value and (tasks := self._tasks.get((*path, value))):
-                by_tasks[tasks] = by_tasks.get(tasks, 0) | posting.bits
+                by_tasks[tasks] = by_tasks.get(tasks, 0) | posting.node_bitset
         if tasks := self._tasks.get((*path, "")):
             by_tasks[tasks] = by_tasks.get(tasks, 0) | _filter_unlabeled_nodes(values, rows)
         least = rows
@@ -104,7 +104,7 @@ class _PreferenceTree:
             least = rows & by_tasks.pop(min(by_tasks))
         _, lowest = self._draft.levels.find_least_loaded(least)
         value = self._path_of(lowest.bit_length() - 1)[len(path)]
-        return (*path, value), rows & values[value].bits if value else _filter_unlabeled_nodes(values, rows)
+        return (*path, value), rows & values[value].node_bitset if value else _filter_unlabeled_nodes(values, rows)
 
     def _distribute_tasks(self, below: list[tuple[Path, Bits]], left: int) -> int:
         """Distribute tasks among branches until none are left or all branches are full."""
@@ -131,7 +131,7 @@ class _PreferenceTree:
         without = rows
         values = self._draft.fleet.postings.values(self._preferences[len(path)])
         for value in sorted(values):
-            inside = values[value].bits & rows
+            inside = values[value].node_bitset & rows
             if inside and value:
                 found.append(((*path, value), inside))
                 without ^= inside
@@ -143,5 +143,5 @@ class _PreferenceTree:
 def _filter_unlabeled_nodes(values: Mapping[str, PostingList], rows: Bits) -> Bits:
     for value, posting in values.items():
         if value:
-            rows &= ~posting.bits
+            rows &= ~posting.node_bitset
     return rows

@@ -44,7 +44,7 @@ def plan_placement(
         rows &= within
     if not rows or wanted <= 0:
         return PlacementPlan(group, {}, max(wanted, 0))
-    draft = PlacementDraft(fleet, group, fleet.failures.penalties(group.key, now))
+    draft = PlacementDraft(fleet, group, fleet.failures.failure_counts_by_node(group.key, now))
     if group.strategy is PlacementStrategy.PACK and group.needs:
         unplaced = binpack_tasks(draft, wanted, rows)
     elif group.preferences:
@@ -57,5 +57,5 @@ def plan_placement(
 
 def undo_placement(fleet: NodeIndex, planned: PlacementPlan) -> None:
     for row, tasks in planned.rows.items():
-        fleet.count(planned.group, row, -tasks)
+        fleet.increment_task_count(planned.group, row, -tasks)
         fleet.reserve_task_resources(planned.group, row, -tasks)

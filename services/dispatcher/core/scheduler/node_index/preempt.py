@@ -64,7 +64,7 @@ def select_evictions(
     """Return up to ``wanted`` evictions, each on a different node in ``within``, that stop at most ``budget`` tasks in
     total.
     """
-    lower = usage.below(group.priority)
+    lower = usage.list_priorities_below(group.priority)
     if not lower or not (group.needs or group.host_ports) or wanted <= 0:
         return []
     ranked: list[tuple[tuple[int, float], int]] = []
@@ -114,7 +114,7 @@ def plan_eviction_on_node(
     wanted = dict(missing)
     victims: list[PreemptionCandidate] = []
     lower = [tenant for tenant in tenants if tenant.group.priority < group.priority]
-    lower.sort(key=lambda tenant: (tenant.group.priority, -_share(tenant.group, wanted), tenant.task))
+    lower.sort(key=lambda tenant: (tenant.group.priority, -_shortfall_fraction_freed(tenant.group, wanted), tenant.task))
     for tenant in lower:
         if all(amount <= 0 for amount in missing.values()):
             break
@@ -142,7 +142,7 @@ def _compute_resource_shortfall(fleet: NodeIndex, group: SchedulingGroup, row: i
 
     For each host port that the task needs, the amount is the number of tasks that hold the port.
     """
-    lacking: dict[ResourceKey, int] = {port: fleet.ports.count(port, row) for port in group.host_ports}
+    lacking: dict[ResourceKey, int] = {port: fleet.ports.count_holders(port, row) for port in group.host_ports}
     for need in group.needs:
         lacking[need.resource] = need.amount - fleet.get_free_resource_index(need.resource).free[row]
     return {resource: amount for resource, amount in lacking.items() if amount > 0}
@@ -153,6 +153,6 @@ def _adjust_shortfall(missing: dict[ResourceKey, int], group: SchedulingGroup, s
         missing[resource] += sign * group.required_amount(resource)
 
 
-def _share(group: SchedulingGroup, wanted: dict[ResourceKey, int]) -> float:
+def _shortfall_fraction_freed(group: SchedulingGroup, wanted: dict[ResourceKey, int]) -> float:
     """Return the fraction of the shortfall that stopping a task would free, summed over resources."""
     return sum(min(group.required_amount(resource) / amount, 1.0) for resource, amount in wanted.items())

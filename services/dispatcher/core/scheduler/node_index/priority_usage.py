@@ -25,7 +25,7 @@ class ResourceUsageByPriority:
             else:
                 rows.pop(row, None)
 
-    def below(self, priority: int) -> list[int]:
+    def list_priorities_below(self, priority: int) -> list[int]:
         """Return the lower priorities that have any usage, lowest first."""
         return sorted(each for each, band in self._used.items() if each < priority and any(band.values()))
 

@@ -50,7 +50,7 @@ def rebalance(fleet: NodeIndex, groups: Sequence[SchedulingGroup], budget: int, 
 def revert_moves(fleet: NodeIndex, moves: Sequence[RebalanceMove]) -> None:
     for move in reversed(moves):
         undo_placement(fleet, PlacementPlan(move.group, {move.target: 1}, 0))
-        fleet.count(move.group, move.source)
+        fleet.increment_task_count(move.group, move.source)
 
 
 def _find_best_move(fleet: NodeIndex, group: SchedulingGroup, now: float) -> RebalanceMove | None:
@@ -60,7 +60,7 @@ def _find_best_move(fleet: NodeIndex, group: SchedulingGroup, now: float) -> Reb
         return None
     source = max(account.tasks, key=lambda row: (_task_counts_for_ranking(fleet, group, row), row))
     before = _task_counts_for_ranking(fleet, group, source)
-    fleet.count(group, source, -1)
+    fleet.increment_task_count(group, source, -1)
     planned = plan_placement(fleet, group, 1, now, within=~(1 << source))
     for target in planned.rows:
         if _move_improves_balance(
@@ -70,7 +70,7 @@ def _find_best_move(fleet: NodeIndex, group: SchedulingGroup, now: float) -> Reb
         ):
             return RebalanceMove(group, source, target)
     undo_placement(fleet, planned)
-    fleet.count(group, source)
+    fleet.increment_task_count(group, source)
     return None
 
 

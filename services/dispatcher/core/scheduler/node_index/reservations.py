@@ -68,7 +68,7 @@ class ResourceReservations:
         entry = self.entries.get(task)
         if entry is not None and entry.group is group and self._matches_placement(entry, placement):
             if entry.counted != counted:
-                self.fleet.count(group, entry.row, 1 if counted else -1)
+                self.fleet.increment_task_count(group, entry.row, 1 if counted else -1)
                 self.entries.put(task, Reservation(group, entry.row, entry.assigned, counted, entry.volumes))
             return
         if entry is not None:
@@ -76,7 +76,7 @@ class ResourceReservations:
         row = self.fleet.get_or_assign_position(placement.node)
         self.fleet.reserve_task_resources(group, row)
         if counted:
-            self.fleet.count(group, row)
+            self.fleet.increment_task_count(group, row)
         for resource in placement.generic:
             self.fleet.get_generic_resource_pool(row, resource.kind).restore_or_release(resource)
             self.fleet.sync_generic_resource(row, resource.kind)
@@ -162,7 +162,7 @@ class ResourceReservations:
                 yield task, None
                 continue
             self.fleet.reserve_task_resources(group, row)
-            self.fleet.count(group, row)
+            self.fleet.increment_task_count(group, row)
             yield task, self._record_reservation(task, group, row)
 
     def _record_reservation(self, task: TaskId, group: SchedulingGroup, row: int) -> Placement:

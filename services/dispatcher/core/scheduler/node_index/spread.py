@@ -55,7 +55,7 @@ def _spread_evenly(draft: PlacementDraft, left: int, rows: Bits) -> int:
         return left
     levels: dict[int, Bits] = {1: taken} if taken else {}
     if account is not None and occupied:
-        for tasks, held in account.levels().items():
+        for tasks, held in account.nodes_by_task_count().items():
             found = held & occupied
             if found:
                 levels[tasks] = levels.get(tasks, 0) | found

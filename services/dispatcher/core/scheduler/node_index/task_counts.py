@@ -1,6 +1,6 @@
 """Counts one service's tasks on each node, which is the first criterion for spreading them.
 
-``levels`` returns the sets of nodes that have one task, two tasks, and so on. These sets are maintained incrementally
+``nodes_by_task_count`` returns the sets of nodes that have one task, two tasks, and so on. These sets are maintained incrementally
 for a service that runs on many nodes, and computed on demand for one that runs on a few.
 
 ``branches`` counts the tasks in each branch of the service's placement preference tree, such as each zone. It is
@@ -17,7 +17,7 @@ from msgspec import Struct, field
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
 
 _CACHE_ROWS_MIN = 16
-"""The minimum number of nodes that a service must run on for ``levels`` to be maintained incrementally."""
+"""The minimum number of nodes that a service must run on for ``nodes_by_task_count`` to be maintained incrementally."""
 
 Path = tuple[str, ...]
 """A node's values for the placement preference labels, in order. It identifies a branch of the preference tree."""
@@ -57,7 +57,7 @@ class ServiceTaskCounts:
         """The set of nodes that have at least one of the service's tasks."""
         return indexes_to_bitset(self.tasks) if self._levels is None else self._occupied
 
-    def levels(self) -> Mapping[int, Bits]:
+    def nodes_by_task_count(self) -> Mapping[int, Bits]:
         """Return the rows by their number of tasks."""
         if self._levels is not None:
             return self._levels
@@ -67,7 +67,7 @@ class ServiceTaskCounts:
 
     @contextmanager
     def caching_nodes_by_count(self) -> Iterator[None]:
-        """Cache the result of ``levels`` for the duration of the context, even for a service on few nodes.
+        """Cache the result of ``nodes_by_task_count`` for the duration of the context, even for a service on few nodes.
 
         This speeds up a plan that examines many subsets of the nodes.
         """
@@ -82,9 +82,9 @@ class ServiceTaskCounts:
             self._levels, self._occupied = self._compute_nodes_by_count(), indexes_to_bitset(self.tasks)
         return self._levels
 
-    def at_least(self, tasks: int) -> Bits:
+    def nodes_with_min_tasks(self, tasks: int) -> Bits:
         bits = 0
-        for count, rows in self.levels().items():
+        for count, rows in self.nodes_by_task_count().items():
             if count >= tasks:
                 bits |= rows
         return bits

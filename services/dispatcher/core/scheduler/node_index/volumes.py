@@ -221,7 +221,7 @@ class ClusterVolumeIndex:
         driver, postings = volume.spec.driver.name, self._postings
         rows: Bits = 0
         for posting in postings.values(VOLUMES + driver).values():
-            rows |= posting.bits
+            rows |= posting.node_bitset
         topologies = () if volume.info is None else volume.info.accessible_topology
         if topologies:
             inside = postings.find_nodes_with_value(NO_TOPOLOGY_PREFIX + driver, "")
@@ -229,7 +229,7 @@ class ClusterVolumeIndex:
                 matching_rows = ALL
                 for segment, value in topology.segments.items():
                     posting_of = postings.values(f"{TOPOLOGY_PREFIX}{driver}/{segment}")
-                    matching_rows &= posting_of[value].bits if value in posting_of else 0
+                    matching_rows &= posting_of[value].node_bitset if value in posting_of else 0
                 inside |= matching_rows
             rows &= inside
         self._reachable[volume.id] = rows
@@ -250,9 +250,9 @@ class ClusterVolumeIndex:
         full: Bits = 0
         for limit, posting in limits.items():
             full |= (
-                posting.bits
+                posting.node_bitset
                 if wanted > limit
-                else posting.bits & indexes_to_bitset(r for r in held if held[r] + wanted > limit)
+                else posting.node_bitset & indexes_to_bitset(r for r in held if held[r] + wanted > limit)
             )
         return full
 
