@@ -357,7 +357,7 @@ def _run_doctor_command(parsed: argparse.Namespace) -> tuple[int, str]:
 
 
 def _node_not_running_result(settings: NodeSettings) -> tuple[int, str]:
-    from swarmbus.cli.node.leftovers import describe_leftover_processes  # noqa: PLC0415 - keeps --help fast
+    from swarmbus.cli.node.leftover_processes import describe_leftover_processes  # noqa: PLC0415 - keeps --help fast
 
     reason = f"no node is running with the state directory {settings.state_dir}"
     return ExitCode.UNREACHABLE, "\n".join([reason, *describe_leftover_processes(settings)])

@@ -16,9 +16,7 @@ from typing import NoReturn
 
 from swarmbus.cli.formatting.output import CommandOutput, run_with_safe_streams
 from swarmbus.cli.framework import lazy_imports as lazy_imports
-from swarmbus.cli.framework.docker_hints import NOUNS, VERBS
-from swarmbus.cli.framework.exit_codes import MEANINGS, CommandExitCode
-from swarmbus.cli.framework.groups import (
+from swarmbus.cli.framework.command_registry import (
     GROUPS,
     NO_RESOLVE,
     Command,
@@ -26,6 +24,8 @@ from swarmbus.cli.framework.groups import (
     TrailingArgumentsMode,
     build_command_parser,
 )
+from swarmbus.cli.framework.docker_hints import NOUNS, VERBS
+from swarmbus.cli.framework.exit_codes import MEANINGS, CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, did_you_mean
 from swarmbus.kit.model.security.credential_text import detect_credential_kind
 

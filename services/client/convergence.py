@@ -141,7 +141,11 @@ class Convergence:
                 key = (task.slot, "" if task.slot else task.node_id or task.id)
                 by_slot.setdefault(key, []).append(task)
         ordered = (tuple(sorted(by_slot[key], key=self._task_sort_key, reverse=True)) for key in sorted(by_slot))
-        return tuple(group for group in ordered if self._is_job or _is_desired_running(group[0]) or self._has_slot_exited_permanently(group))
+        return tuple(
+            group
+            for group in ordered
+            if self._is_job or _is_desired_running(group[0]) or self._has_slot_exited_permanently(group)
+        )
 
     def _task_sort_key(self, task: Task) -> tuple[bool, bool, float, str]:
         return _is_desired_running(task), self._has_current_spec(task), task.meta.created_at, task.id

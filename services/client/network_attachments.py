@@ -10,7 +10,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.objects import Network, NetworkAddresses, Node, Service, Task
-from swarmbus.kit.state.checks import get_service_network_ids
+from swarmbus.kit.state.transaction_checks import get_service_network_ids
 
 
 class Attached(Struct, frozen=True, kw_only=True):

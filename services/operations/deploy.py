@@ -21,7 +21,7 @@ from swarmbus.operations.context import CallbackReporter, Context, ProgressCallb
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
 from swarmbus.operations.stack.apply import list_stack_services, with_failed_jobs
 from swarmbus.operations.stack.deployment import Deployment, DeploymentObserver
-from swarmbus.operations.stack.directory import check_app_name, load_app_directory, roll_back
+from swarmbus.operations.stack.directory_deploy import check_app_name, load_app_directory, roll_back
 from swarmbus.operations.stack.options import DeployOptions, load_stack, read_stack_file
 from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction
 from swarmbus.operations.stack.planner import plan_stack

@@ -50,7 +50,9 @@ def load_registry_auth(image: str, environment: Mapping[str, str] = os.environ) 
     config = _load_docker_config(environment)
     helper = (config.helpers or {}).get(registry) or config.store
     auth = (
-        _run_credential_helper(helper, registry) if helper else _decode_auth_entry(_find_auth_entry(config.auths or {}, registry))
+        _run_credential_helper(helper, registry)
+        if helper
+        else _decode_auth_entry(_find_auth_entry(config.auths or {}, registry))
     )
     if not auth:
         return ""

@@ -104,7 +104,10 @@ SCORE = make_integer_type(minimum=-1000, maximum=1000)
 FACTOR = SettingValueType(parse=_parse_float, show="{:g}".format, read=JsonObjectReader.get_float, write=float)
 RATIO = SettingValueType(parse=parsing.ratio, show="{:g}".format, read=JsonObjectReader.get_float, write=float)
 SECONDS = SettingValueType(
-    parse=parsing.parse_duration_s, show=format_duration, read=JsonObjectReader.get_duration_s, write=seconds_to_nanoseconds
+    parse=parsing.parse_duration_s,
+    show=format_duration,
+    read=JsonObjectReader.get_duration_s,
+    write=seconds_to_nanoseconds,
 )
 BYTES = SettingValueType(parse=parsing.parse_size_bytes, show=size, read=JsonObjectReader.get_int, write=int)
 SWAP = SettingValueType(

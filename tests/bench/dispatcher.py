@@ -21,12 +21,12 @@ from typing import TypeVar
 import msgspec
 
 from swarmbus.dispatcher.core.control.networks import create_network
-from swarmbus.dispatcher.core.loops import create_control_loops
-from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner, load_control_loop_runner
+from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner, load_control_loop_runner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
-from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.session import Assignments, StatusUpdate, UpdateTaskStatus

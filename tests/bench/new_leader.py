@@ -13,17 +13,17 @@ import random
 import time
 from typing import TypeVar
 
-from swarmbus.dispatcher.core.loops import create_control_loops
-from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner
+from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.shell.term import run_in_time_slices
 from swarmbus.kit.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Cluster, Service, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.interpreter import PLANNER, reduce_gc_frequency
-from swarmbus.kit.state.packed import TaskWritePacker
+from swarmbus.kit.state.packed_task_writes import TaskWritePacker
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import OPS_MAX, Op, Transaction, create
 from tests.bench.scheduler import a_node

@@ -29,8 +29,8 @@ from typing import TypeVar
 
 from msgspec import structs
 
-from swarmbus.dispatcher.core.loops import create_control_loops
-from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner, load_control_loop_runner
+from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner, load_control_loop_runner
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.planner import PlacementPlan, plan_placement, undo_placement
@@ -42,7 +42,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
     build_requirements,
 )
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.shell.term import run_in_time_slices
 from swarmbus.kit.messages.session import StatusUpdate
@@ -76,7 +76,7 @@ from swarmbus.kit.model.specs import Placement as PlacementSpec
 from swarmbus.kit.model.states import NodeState, Protocol, TaskState
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.runtime.interpreter import PLANNER, reduce_gc_frequency
-from swarmbus.kit.state.packed import TaskWritePacker
+from swarmbus.kit.state.packed_task_writes import TaskWritePacker
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import OPS_MAX, Op, Transaction, create

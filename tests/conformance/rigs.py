@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Protocol
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers import sandbox
 from swarmbus.agent.drivers.api import Driver, DriverContext
 from swarmbus.agent.drivers.docker_driver import DockerDriver

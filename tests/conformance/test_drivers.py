@@ -9,7 +9,7 @@ import dataclasses
 import msgspec
 import pytest
 
-from swarmbus.agent.core.bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     AlreadyStarted,

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.shell.plane_routes import to_data_plane_route
-from swarmbus.gateway.shell.plane_workers import ASSIGNED
+from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
+from swarmbus.gateway.shell.data_plane_workers import ASSIGNED
 from swarmbus.kit.messages.exec import ForwardPort
 from swarmbus.kit.messages.routes import TASK_PORTS
 from swarmbus.kit.model.specs import ContainerSpec, EndpointSpec, HealthCheck, Mount, PortConfig

@@ -19,7 +19,7 @@ from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.security.unlock_key import format_unlock_key
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.kit.runtime.sealed_key import KEY_BYTES, is_encrypted
+from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES, is_encrypted
 from tests.support.swarm import ROOT, SUPERVISOR, Swarm, SwarmNode, clean_environment, run_supervisor
 from tests.support.waiting import scaled, wait_until
 

@@ -19,7 +19,7 @@ import pytest
 
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import create_root_ca
-from swarmbus.gateway.core.proxy_header import Address, parse
+from swarmbus.gateway.core.proxy_protocol import Address, parse
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED, RelayHeader, encode_relay_header
 from swarmbus.kit.messages.routes import Backend

@@ -15,7 +15,7 @@ import pytest
 
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
-from swarmbus.operations.provision.add import NodeStartResult
+from swarmbus.operations.provision.add_node import NodeStartResult
 from swarmbus.operations.provision.install_archive import SOURCE, build_archive
 from swarmbus.operations.provision.remote_host import RemoteHost
 from tests.support.ports import free_remote_api

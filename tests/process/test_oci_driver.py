@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Command, DriverContext, Failed, Rejected, SupportsStats, Unsupported
 from swarmbus.agent.drivers.oci import OciController, OciDriver
 from swarmbus.agent.shell.health import run_command

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.gateway.core.proxy_header import HEADER_BYTES_MAX, SIGNATURE, Address, encode, parse
-from swarmbus.gateway.shell.plane_workers import TOO_MANY_PORTS
+from swarmbus.gateway.core.proxy_protocol import HEADER_BYTES_MAX, SIGNATURE, Address, encode, parse
+from swarmbus.gateway.shell.data_plane_workers import TOO_MANY_PORTS
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.states import BalanceAlgorithm, Protocol, ProxyVersion

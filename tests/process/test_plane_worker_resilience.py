@@ -34,7 +34,7 @@ from swarmbus.gateway.plane.messages import (
     WorkerHealthReport,
     WorkerHello,
 )
-from swarmbus.gateway.shell import plane_process
+from swarmbus.gateway.shell import data_plane_process
 from swarmbus.gateway.shell.listeners import create_listening_socket
 from swarmbus.kit.messages.routes import TASK_PORTS
 from swarmbus.kit.model.states import Protocol
@@ -68,7 +68,7 @@ class FakeGateway:
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "plane.sock"
-        plane_process.start_worker(self.path, 0, orphan_s=5.0)
+        data_plane_process.start_worker(self.path, 0, orphan_s=5.0)
         self.serial = 0
         self.pid = 0
         self._channel: WorkerControlChannel | None = None
@@ -76,7 +76,7 @@ class FakeGateway:
 
     def call(self) -> None:
         """Connect as a new gateway."""
-        sock = plane_process.connect_to_worker(self.path)
+        sock = data_plane_process.connect_to_worker(self.path)
         assert sock is not None, "the worker is not listening"
         if self._channel is not None:
             self._channel.close()
@@ -196,9 +196,9 @@ def test_no_message_sequence_crashes_worker(tmp_path: Path) -> None:
                 fuzzer.step()
                 if number % CHECK_EVERY_STEPS == 0:
                     assert gateway.health().faults == 0, (
-                        f"TEST_SEED={SEED}: {plane_process.last_log_lines(gateway.path)}"
+                        f"TEST_SEED={SEED}: {data_plane_process.last_log_lines(gateway.path)}"
                     )
-            assert gateway.health().faults == 0, f"TEST_SEED={SEED}: {plane_process.last_log_lines(gateway.path)}"
+            assert gateway.health().faults == 0, f"TEST_SEED={SEED}: {data_plane_process.last_log_lines(gateway.path)}"
             assert gateway.pid == pid
             for sock in (*fuzzer.clients, *fuzzer.listeners.values()):
                 sock.close()
@@ -225,7 +225,7 @@ def test_fault_affects_only_its_own_connection(tmp_path: Path) -> None:
                 assert await visitor.send_line() == "a"
                 await visitor.disconnect()
             assert gateway.health().faults == 1
-            assert "OverflowError" in plane_process.last_log_lines(gateway.path)
+            assert "OverflowError" in data_plane_process.last_log_lines(gateway.path)
 
     run_async(scenario())
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.agent.core.bundle import Payload, PayloadKind
+from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     AlreadyStarted,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.core.bundle import TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.shell.health import run_command

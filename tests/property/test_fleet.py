@@ -9,9 +9,9 @@ from collections.abc import Sequence
 import pytest
 
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.rejection_reasons import REASONS, count_rejections
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, ResourceReservations
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
-from swarmbus.dispatcher.core.scheduler.node_index.why import REASONS, count_rejections
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.states import PlacementStrategy
 from tests.support import fleet_volumes, fleets

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated as Orchestrator
-from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
+from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service, Task

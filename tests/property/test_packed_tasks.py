@@ -11,7 +11,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version
 from swarmbus.kit.model.objects import Node, PortStatus, SavedVolume, SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import Annotations, GenericResource, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.packed import PackedTasks, StatusColumns, TaskWritePacker, is_packable
+from swarmbus.kit.state.packed_task_writes import PackedTasks, StatusColumns, TaskWritePacker, is_packable
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import (

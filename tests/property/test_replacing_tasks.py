@@ -15,8 +15,8 @@ from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.restart import STOP_WAIT_S
-from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
-from swarmbus.dispatcher.core.planning.loop import can_node_keep_tasks
+from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
+from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Task

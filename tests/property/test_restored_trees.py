@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 from swarmbus.addons.volume_backups.restoring import restore_snapshot
-from swarmbus.addons.volume_backups.selection import SnapshotSelector
+from swarmbus.addons.volume_backups.snapshot_selection import SnapshotSelector
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.storage.volume_backups import RESULT
 from tests.shell.test_backup_job import Job, Store

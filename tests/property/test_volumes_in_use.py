@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from swarmbus.agent.core.volumes import RunSetupOrTeardown, VolumeStateMachine
 from swarmbus.agent.core.volumes import SetupOrTeardown as Way
-from swarmbus.dispatcher.core.allocator import volume_steps as steps
+from swarmbus.dispatcher.core.allocator import volume_driver_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import with_node_unpublished
 from swarmbus.dispatcher.core.control.volumes import remove_volume
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder

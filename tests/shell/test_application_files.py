@@ -23,7 +23,7 @@ from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.drivers.api import NoRoom, Rejected, Temporary
 from swarmbus.agent.drivers.app_cache import UNUSED_S, AppCache, CachedAppDirectories
-from swarmbus.agent.drivers.program_checks import APP_LIMITS, Limits
+from swarmbus.agent.drivers.app_unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images import source_files as sender

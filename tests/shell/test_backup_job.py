@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from swarmbus.addons.volume_backups import restic
-from swarmbus.addons.volume_backups.repository import RepositoryServer
+from swarmbus.addons.volume_backups.restic_rest_server import RepositoryServer
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_backups import (

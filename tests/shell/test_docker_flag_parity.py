@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
+from swarmbus.cli.framework.command_registry import GROUPS, Command, build_command_parser
 from swarmbus.cli.framework.docker_hints import VERBS, explain_unsupported_flag
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import GROUPS, Command, build_command_parser
 from swarmbus.cli.swarmctl import main
 
 NOUNS = ("service", "node", "stack", "secret", "config", "network", "volume", "swarm")

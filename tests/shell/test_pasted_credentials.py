@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus import Client, InvalidArgument
 from swarmbus.cli.formatting.output import CommandOutput
-from swarmbus.cli.framework.groups import GROUPS, build_command_parser
+from swarmbus.cli.framework.command_registry import GROUPS, build_command_parser
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.swarmctl import _parse_and_run_command, main
 from swarmbus.client.credential import Credential, encode_credential

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts
+from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.core.worker import AssignmentTracker
 from swarmbus.agent.drivers.api import Temporary
 from swarmbus.agent.shell.secrets import SecretDriverClient
@@ -25,7 +25,7 @@ from swarmbus.kit.model.specs import (
     SecretSpec,
 )
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.runtime.drivers.driver_program import run_driver_step
+from swarmbus.kit.runtime.drivers.driver_executable import run_driver_step
 from tests.support.agents import NODE, make_spec, make_task, one_agent, task_id
 from tests.support.running import run_async
 from tests.support.waiting import eventually, wait_until

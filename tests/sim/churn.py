@@ -287,7 +287,9 @@ class Managers(World):
     async def _propose(self, leader: SimNode, client_id: str, ops: list[Op]) -> TxResult:
         bus = MemoryBus(self.network, host=leader.name, process="dispatcher")
         client = StoreClient(
-            dial=make_local_dialer(bus, str(leader.directory / "run" / "raft.sock")), client_id=client_id, clock=leader.clock
+            dial=make_local_dialer(bus, str(leader.directory / "run" / "raft.sock")),
+            client_id=client_id,
+            clock=leader.clock,
         )
         try:
             return await client.propose(ops, raise_conflict=False, timeout_s=WRITE_WITHIN_S)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.route_table import RouteTableChange
 from swarmbus.gateway.plane.messages import WorkerCounters
-from swarmbus.gateway.shell.plane_workers import Confirmed
+from swarmbus.gateway.shell.data_plane_workers import Confirmed
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.runtime.tasks import TaskOwner
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.core.credentials import Credentials
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Controller, DriverContext
 from swarmbus.agent.drivers.docker_driver import DockerDriver
 from swarmbus.agent.drivers.docker_task import DockerController

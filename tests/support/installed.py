@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from swarmbus.agent.drivers.task_files import TaskFileStore
-from swarmbus.operations.provision.add import build_archive
+from swarmbus.operations.provision.add_node import build_archive
 from tests.support.ports import free_remote_api
 from tests.support.swarm import ROOT, SWARMCTL, clean_environment, processes_of, run_supervisor
 

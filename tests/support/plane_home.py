@@ -17,7 +17,7 @@ from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.ca.shell.crypto import RootCaSigner
 from swarmbus.gateway.core.route_table import RouteTableChange
 from swarmbus.gateway.plane.messages import MeshIdentity
-from swarmbus.gateway.shell.plane_workers import DataPlaneWorkerPool
+from swarmbus.gateway.shell.data_plane_workers import DataPlaneWorkerPool
 from swarmbus.gateway.shell.worker_link import SILENT_S
 from swarmbus.kit.bus.identity import save_key_and_certificate, save_root_certificates
 from swarmbus.kit.messages.routes import Backend, Route

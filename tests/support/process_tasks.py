@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Controller, DriverContext, Line, SupportsLogs
 from swarmbus.agent.drivers.process import ProcessDriver
 from swarmbus.agent.drivers.task_files import TaskFileStore

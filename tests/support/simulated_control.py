@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 from typing import cast
 
 from swarmbus.client.client import Client
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.shell.control import ControlApi
-from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Bus
@@ -117,7 +117,11 @@ def methods_of(swarm: Swarm, bus: Bus) -> Table:
         node=StubSupervisorLink(),
     )
     table = Table(trusted=True)
-    store, reads, watches = cast("StoreClient", _Store(swarm)), cast("ReadBarrier", _Reads()), cast("WatchStreams", None)
+    store, reads, watches = (
+        cast("StoreClient", _Store(swarm)),
+        cast("ReadBarrier", _Reads()),
+        cast("WatchStreams", None),
+    )
     ControlApi(RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm)), watches).serve()
     return table
 

@@ -6,8 +6,8 @@ import argparse
 from collections.abc import Iterable, Iterator
 
 from swarmbus.cli import supervisor
+from swarmbus.cli.framework.command_registry import GROUPS
 from swarmbus.cli.framework.exit_codes import MEANINGS
-from swarmbus.cli.framework.groups import GROUPS
 from swarmbus.cli.framework.help_pages import EXAMPLES
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmbus.cli import supervisor
-from swarmbus.cli.framework.groups import GROUPS, CommandGroup, build_command_parser
+from swarmbus.cli.framework.command_registry import GROUPS, CommandGroup, build_command_parser
 from swarmbus.cli.framework.help_pages import EXAMPLES, wrap_example_command
 from swarmbus.gateway.core import discovery, redaction
 from swarmbus.gateway.core.role_permissions import MINIMUM_ROLE

@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.cli.framework.groups import GROUPS, Command, CommandGroup, TrailingArgumentsMode, build_command_parser
+from swarmbus.cli.framework.command_registry import (
+    GROUPS,
+    Command,
+    CommandGroup,
+    TrailingArgumentsMode,
+    build_command_parser,
+)
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.spec.stack.service import SERVICE_KEYS
 

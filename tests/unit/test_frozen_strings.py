@@ -25,7 +25,7 @@ from swarmbus.kit.model.status.health_summary import format_failure_cause
 from swarmbus.web.core import errors as docker_errors
 
 SOURCE = Path(swarmbus.__file__).parent
-UPDATE = "dispatcher/core/orchestrator/update.py"
+UPDATE = "dispatcher/core/orchestrator/rolling_update.py"
 SUMMARY = "kit/model/status/health_summary.py"
 NODE_STATUS = "kit/model/status/node_status_messages.py"
 TASK_FINDINGS = "dispatcher/core/control/diagnosis/tasks.py"
@@ -46,14 +46,17 @@ FROZEN = {
     "^rejected: no room$": ["kit/model/objects.py"],
     "^a free address in network {}": ["dispatcher/core/allocator/allocate.py"],
     "^pending task scheduling$": ["dispatcher/core/tasks.py", SUMMARY, "client/convergence.py"],
-    "^made room for service {}$": ["dispatcher/core/scheduler/passes.py"],
+    "^made room for service {}$": ["dispatcher/core/scheduler/scheduling_pass.py"],
     "no room for {} MB more": ["addons/images/store.py"],
     "no room for [0-9]+ MB more": ["agent/drivers/docker_task.py"],
     "^task: non-zero exit ({})": ["agent/core/driver_results.py", "agent/drivers/process_task.py"],
     "non-zero exit": [SUMMARY, EXIT_REASON, STARTUP],
     "^never healthy": ["agent/shell/health.py", TASK_FINDINGS, STARTUP],
-    "no suitable node": ["dispatcher/core/scheduler/node_index/why.py", SUMMARY],
-    " on 1 node$": ["dispatcher/core/scheduler/node_index/why.py", "dispatcher/core/control/diagnosis/placement.py"],
+    "no suitable node": ["dispatcher/core/scheduler/node_index/rejection_reasons.py", SUMMARY],
+    " on 1 node$": [
+        "dispatcher/core/scheduler/node_index/rejection_reasons.py",
+        "dispatcher/core/control/diagnosis/placement.py",
+    ],
     "started(, image ": ["client/convergence.py"],
     "^started, image ": ["kit/model/workloads/images_in_use.py"],
     "^pulling {}": ["agent/drivers/docker_pull.py"],
@@ -74,12 +77,12 @@ FROZEN = {
     "^bad: {}$": ["operations/volume_backups/restore_tests.py"],
     "^: bad: $": ["dispatcher/core/control/backup_status.py", "cli/subcommands/local_volumes.py"],
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
-    "^port {}/{} is already published by service": ["kit/state/checks.py"],
+    "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],
     "^network {} is used by: ": ["dispatcher/core/control/networks.py"],
     "^is used by {}$": ["dispatcher/core/control/secrets_configs.py"],
     "^{} took too long$": ["kit/bus/blocking.py", "kit/bus/connection.py", "kit/bus/server_connection.py"],
     "^took too long$": ["cli/framework/command_context.py"],
-    "^another program listens there$": ["gateway/shell/plane_workers.py"],
+    "^another program listens there$": ["gateway/shell/data_plane_workers.py"],
     "^supervisor: {}": ["cli/supervisor.py", "supervisor/shell/run.py"],
     "^supervisor: $": ["cli/node/detached.py", "operations/provision/remote_install.py"],
     "^node is ready$": ["supervisor/shell/node.py", "cli/demo/nodes.py"],

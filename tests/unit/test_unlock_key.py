@@ -8,7 +8,13 @@ import pytest
 
 from swarmbus.kit.errors import DataLoss, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.security.unlock_key import KEY_BYTES, format_unlock_key, parse_unlock_key
-from swarmbus.kit.runtime.sealed_key import KEYS_MAX, decrypt_keys, encrypt_keys, is_encrypted, parse_plaintext_keys
+from swarmbus.kit.runtime.encrypted_key_file import (
+    KEYS_MAX,
+    decrypt_keys,
+    encrypt_keys,
+    is_encrypted,
+    parse_plaintext_keys,
+)
 
 KEY = bytes(range(KEY_BYTES))
 OTHER = bytes(reversed(KEY))

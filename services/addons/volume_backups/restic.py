@@ -36,8 +36,8 @@ from typing import IO, Final
 import msgspec
 from msgspec import Struct
 
-from swarmbus.addons.volume_backups.repository import USERNAME
 from swarmbus.addons.volume_backups.restic_process import ResticProcess, parse_json_line
+from swarmbus.addons.volume_backups.restic_rest_server import USERNAME
 from swarmbus.addons.volume_backups.unread_files import list_unreadable_files
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.languages.time_format import size

@@ -16,7 +16,12 @@ from typing import Final
 import msgspec
 
 from swarmbus.addons.volume_backups.restic import ResticRepository, Snapshot, verify_all_backup_data
-from swarmbus.addons.volume_backups.selection import SELECTION, SET_ASIDE, SnapshotSelector, build_snapshot_selector
+from swarmbus.addons.volume_backups.snapshot_selection import (
+    SELECTION,
+    SET_ASIDE,
+    SnapshotSelector,
+    build_snapshot_selector,
+)
 from swarmbus.addons.volume_migration.scanning import PATH_ONLY, proc_fd_path, temporarily_add_permissions, walk
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.languages.time_format import format_timestamp
@@ -55,7 +60,9 @@ def find_matching_snapshot(repository: ResticRepository, selection: SnapshotSele
 
     Raises NotFound if none matches, and FailedPrecondition if the snapshot ID is ambiguous.
     """
-    found = [each for each in repository.list_complete_snapshots() if selection.matches_snapshot(each.id, each.created_at)]
+    found = [
+        each for each in repository.list_complete_snapshots() if selection.matches_snapshot(each.id, each.created_at)
+    ]
     if not found:
         raise NotFound(f"cannot restore {selection}: repository {repository.name} has no such complete backup")
     if len(named := [each.id[:8] for each in found if selection.names(each.id)]) > 1:
@@ -97,8 +104,13 @@ def restore_snapshot(
         raise FailedPrecondition(f"cannot restore into {directory}: {error}") from None
     finally:
         _remove_directory(arriving)
-    write_atomic(Path(os.environ[RESULT]), msgspec.json.encode((SavedVolume(id=snapshot.id[:8], at=snapshot.created_at),)))
-    print(f"restored {repository.name} from snapshot {snapshot.id[:8]} of {format_timestamp(snapshot.created_at)}", flush=True)
+    write_atomic(
+        Path(os.environ[RESULT]), msgspec.json.encode((SavedVolume(id=snapshot.id[:8], at=snapshot.created_at),))
+    )
+    print(
+        f"restored {repository.name} from snapshot {snapshot.id[:8]} of {format_timestamp(snapshot.created_at)}",
+        flush=True,
+    )
 
 
 def _may_lack_attributes(repository: ResticRepository, top: Path) -> bool:

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import NodeFacts, build_template_scope
+from swarmbus.agent.core.task_bundle import NodeFacts, build_template_scope
 from swarmbus.agent.core.templates import TemplateError, render_mount_source
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import SessionId

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmbus.agent.core.bundle import NodeFacts, build_template_scope
+from swarmbus.agent.core.task_bundle import NodeFacts, build_template_scope
 from swarmbus.agent.core.templates import TemplateError, render_mount_source
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task

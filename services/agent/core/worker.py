@@ -19,7 +19,7 @@ from types import MappingProxyType
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.session import Assignments
 from swarmbus.kit.model.ids import SpecVersionId, TaskId, VolumeId, build_spec_version_id

@@ -26,9 +26,9 @@ from enum import StrEnum
 from pathlib import Path
 from typing import ClassVar, Protocol, runtime_checkable
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.messages.logs import LogOptions

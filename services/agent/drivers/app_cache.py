@@ -41,7 +41,7 @@ from tempfile import TemporaryFile
 from typing import IO, Any, Final, NamedTuple
 
 from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
-from swarmbus.agent.drivers.program_checks import (
+from swarmbus.agent.drivers.app_unpack_checks import (
     APP_LIMITS,
     PYTHON_LIMITS,
     Limits,

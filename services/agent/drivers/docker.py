@@ -173,7 +173,9 @@ class DockerEngineClient:
 
     async def find_standalone_containers(self) -> tuple[ContainerSummary, ...]:
         """Return the standalone containers that users of this node attached to cluster networks."""
-        return tuple(each for each in await self._list_containers_by_label(STANDALONE_LABEL) if standalone_task_id(each.labels))
+        return tuple(
+            each for each in await self._list_containers_by_label(STANDALONE_LABEL) if standalone_task_id(each.labels)
+        )
 
     async def _list_containers_by_label(self, label: str) -> tuple[ContainerSummary, ...]:
         labels = [f"{NODE_LABEL}={self._node_id}", label]

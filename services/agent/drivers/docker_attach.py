@@ -90,7 +90,9 @@ class DockerAttachStream:
         self._writer.transport.abort()
 
 
-async def _send_upgrade_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, body: bytes) -> None:
+async def _send_upgrade_request(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, body: bytes
+) -> None:
     head = (
         f"POST {path} HTTP/1.1",
         "Host: docker",

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from typing import Any
 
-from swarmbus.agent.core.bundle import Attachment
+from swarmbus.agent.core.task_bundle import Attachment
 from swarmbus.kit.messages.overlay import JoinNetworksReply, to_overlay_network
 from swarmbus.kit.model.networking.engine_names import (
     NAME_LABEL,

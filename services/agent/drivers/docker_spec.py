@@ -11,9 +11,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from swarmbus.agent.core.bundle import Payload, PayloadKind, TaskBundle
 from swarmbus.agent.core.ports import PortNeed, substitute_ports_in_spec
 from swarmbus.agent.core.resources import build_resource_env_vars
+from swarmbus.agent.core.task_bundle import Payload, PayloadKind, TaskBundle
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
 from swarmbus.agent.drivers.docker_devices import (
     GPUS,

@@ -13,7 +13,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from swarmbus.agent.core.bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import DriverContext, DriverError, Exit, Failed, Handle, Observed, Rejected, Temporary
 from swarmbus.agent.drivers.docker_networks import build_network_create_options
 from swarmbus.agent.drivers.docker_spec import build_resolv_conf

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmbus.agent.core.bundle import Payload, PayloadKind
+from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     AlreadyStarted,

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.agent.core.bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.argument_paths import TEMPORARY, existing_referenced_paths
 from swarmbus.agent.drivers.process_volumes import owner_of_data
 from swarmbus.agent.taskd.launch import find_setpriv

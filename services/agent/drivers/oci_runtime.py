@@ -114,7 +114,11 @@ class OciRuntime:
                 cpu_s = int(usage) / 1e9
             elif usage := _read_key_value_file(group / "cpu.stat").get("usage_usec", ""):
                 cpu_s = int(usage) / 1e6
-            memory = int(_read_text_or_empty(group / "memory.usage_in_bytes") or _read_text_or_empty(group / "memory.current") or memory)
+            memory = int(
+                _read_text_or_empty(group / "memory.usage_in_bytes")
+                or _read_text_or_empty(group / "memory.current")
+                or memory
+            )
             pids = int(_read_text_or_empty(group / "pids.current") or pids)
         return Stats(cpu_s=cpu_s, memory_bytes=memory, pids=pids)
 

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.agent.core.bundle import PayloadKind, TaskBundle
 from swarmbus.agent.core.ports import substitute_ports_in_spec
 from swarmbus.agent.core.resources import build_resource_env_vars
+from swarmbus.agent.core.task_bundle import PayloadKind, TaskBundle
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
 from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi_device, parse_device
 from swarmbus.agent.drivers.linux_capabilities import MASKED, READ_ONLY, effective_capabilities

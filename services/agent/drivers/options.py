@@ -14,7 +14,9 @@ def read_options(driver: str, declared: tuple[Option, ...], given: Mapping[str, 
     unknown = sorted(given.keys() - {option.name for option in declared})
     if unknown:
         raise Unsupported(driver, tuple(f"driver_options.{name}" for name in unknown))
-    return {option.name: _parse_option_value(driver, option, given.get(option.name, option.default)) for option in declared}
+    return {
+        option.name: _parse_option_value(driver, option, given.get(option.name, option.default)) for option in declared
+    }
 
 
 def _parse_option_value(driver: str, option: Option, text: str) -> OptionValue:

@@ -18,9 +18,9 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import TaskBundle
 from swarmbus.agent.core.ports import substitute_ports_in_spec
 from swarmbus.agent.core.resources import build_resource_env_vars
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Option, OptionKind, Rejected, Unsupported
 from swarmbus.agent.drivers.argument_paths import (
     existing_referenced_paths,

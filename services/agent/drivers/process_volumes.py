@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.agent.core.bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.argument_paths import find_referenced_host_paths
 from swarmbus.agent.drivers.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user

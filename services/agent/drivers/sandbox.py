@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.agent.core.bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi_device, parse_device
 from swarmbus.agent.drivers.isolation import build_bubblewrap_device_args, expose_paths_args, parent_directory_args

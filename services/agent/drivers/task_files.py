@@ -28,8 +28,8 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from swarmbus.agent.core.bundle import Payload, TaskBundle
 from swarmbus.agent.core.ports import substitute_ports_in_bytes
+from swarmbus.agent.core.task_bundle import Payload, TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.runtime.files import write_atomic

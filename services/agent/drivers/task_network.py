@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from swarmbus.agent.core.bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.docker_networks import is_overlay
 from swarmbus.agent.taskd.launch import LAUNCH_FAILED, SHELL

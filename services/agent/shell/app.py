@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from swarmbus.agent.config import AgentSettings
-from swarmbus.agent.core.bundle import NodeFacts
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.node_description import HostFacts, describe_node, get_host_platform, parse_generic_resources
 from swarmbus.agent.core.resources import parse_devices
+from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.drivers import create_driver, select_drivers_to_load
 from swarmbus.agent.drivers.api import Driver, DriverContext
 from swarmbus.agent.drivers.task_ports import PortRange

@@ -24,8 +24,8 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.agent.core.bundle import TaskBundle
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
+from swarmbus.agent.core.task_bundle import TaskBundle
 from swarmbus.agent.drivers.api import (
     AlreadyPrepared,
     Command,

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import msgspec
 
-from swarmbus.agent.core.bundle import NodeFacts, format_task_name
+from swarmbus.agent.core.task_bundle import NodeFacts, format_task_name
 from swarmbus.agent.drivers.api import Temporary
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.model.objects import Secret, SpecVersion, Task
 from swarmbus.kit.model.validation.validate import SECRET_BYTES_MAX
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.drivers.driver_program import find_driver_executable, run_driver_step
+from swarmbus.kit.runtime.drivers.driver_executable import find_driver_executable, run_driver_step
 
 RETRY_S = 5.0
 

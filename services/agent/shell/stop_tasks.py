@@ -13,7 +13,7 @@ import sys
 from contextlib import closing
 
 from swarmbus.agent.config import AgentSettings
-from swarmbus.agent.core.bundle import NodeFacts, build_bundle, format_task_name
+from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle, format_task_name
 from swarmbus.agent.drivers import select_drivers_to_load
 from swarmbus.agent.drivers.api import Driver, DriverContext, Recovered
 from swarmbus.agent.drivers.task_files import TaskFileStore

@@ -18,7 +18,6 @@ from dataclasses import replace
 import msgspec
 from msgspec import Struct, field
 
-from swarmbus.agent.core.bundle import NodeFacts, format_task_name, overlay_join_request
 from swarmbus.agent.core.driver_results import Handle
 from swarmbus.agent.core.resources import find_resource_holder
 from swarmbus.agent.core.task import (
@@ -39,6 +38,7 @@ from swarmbus.agent.core.task import (
     TaskStateMachine,
     Unassigned,
 )
+from swarmbus.agent.core.task_bundle import NodeFacts, format_task_name, overlay_join_request
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_inventory import mounted_volumes
 from swarmbus.agent.core.volume_locks import VolumeWriterTask, WritableLocation, get_writable_locations, reason_to_wait

@@ -32,7 +32,9 @@ class AlertsApp:
         self._settings = settings
         self._runtime = runtime
         bus, clock, ids = runtime.bus, runtime.clock, runtime.ids
-        self._raft = StoreClient(dial=make_local_dialer(bus, settings.socket("raft")), client_id=ids.new("client"), clock=clock)
+        self._raft = StoreClient(
+            dial=make_local_dialer(bus, settings.socket("raft")), client_id=ids.new("client"), clock=clock
+        )
         self._dispatcher = SharedConnection(make_local_dialer(bus, settings.socket("dispatcher")))
         self._client = Client(settings.socket("gateway"), bus=bus, clock=clock, ids=ids)
         self._tasks = TaskOwner("alerts")

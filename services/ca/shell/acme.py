@@ -197,7 +197,9 @@ class AcmeClient:
 
     async def _get_endpoints(self) -> _AcmeDirectory:
         if self._endpoints is None:
-            self._endpoints = _decode_response(self._check_response(await self._request("GET", self._directory)), _AcmeDirectory)
+            self._endpoints = _decode_response(
+                self._check_response(await self._request("GET", self._directory)), _AcmeDirectory
+            )
         return self._endpoints
 
     async def _post(self, url: str, payload: Mapping[str, object] | None = None) -> HttpResponse:

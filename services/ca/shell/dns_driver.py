@@ -14,7 +14,7 @@ import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.drivers.driver_program import find_driver_executable, run_driver_step
+from swarmbus.kit.runtime.drivers.driver_executable import find_driver_executable, run_driver_step
 from swarmbus.kit.runtime.log import Log
 
 VISIBLE_MAX_S = 3600

@@ -27,7 +27,9 @@ class RootCaKeystore:
     def load(self) -> RootCaMaterial:
         """Load the root CA. A missing file is treated as empty."""
         return RootCaMaterial(
-            certificate=_read_file_or_empty(self._certificate), key=_read_file_or_empty(self._key), intermediates=_read_file_or_empty(self._intermediates)
+            certificate=_read_file_or_empty(self._certificate),
+            key=_read_file_or_empty(self._key),
+            intermediates=_read_file_or_empty(self._intermediates),
         )
 
     def save(self, root: RootCaMaterial) -> None:

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from swarmbus.cli.formatting.json_view import to_json_value, to_json
+from swarmbus.cli.formatting.json_view import to_json, to_json_value
 from swarmbus.cli.formatting.output import Row, TableCell, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 

@@ -17,7 +17,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
-from swarmbus.cli.framework.groups import GROUPS, Command, CommandGroup, TrailingArgumentsMode, build_command_parser
+from swarmbus.cli.framework.command_registry import (
+    GROUPS,
+    Command,
+    CommandGroup,
+    TrailingArgumentsMode,
+    build_command_parser,
+)
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts, find_selected_cluster
 from swarmbus.client.client import Client

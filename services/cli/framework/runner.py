@@ -10,9 +10,9 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.saved_contexts import find_selected_cluster
 from swarmbus.client.client import Client
 from swarmbus.client.connection import IN_NAME_OF, IN_NAME_OF_VARIABLE, SocketUnavailable, WithoutLeader

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.cli.node.leftovers import find_helper_processes
+from swarmbus.cli.node.leftover_processes import find_helper_processes
 from swarmbus.gateway.shell import cleanup as ports
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.errors import FailedPrecondition

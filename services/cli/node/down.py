@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from swarmbus.agent.core.bundle import format_task_name
+from swarmbus.agent.core.task_bundle import format_task_name
 from swarmbus.agent.shell.database import TaskDatabase
 from swarmbus.cli.node.cleanup import Reporter, clean_up_node
-from swarmbus.cli.node.leftovers import describe_leftover_processes, describe_tasks
+from swarmbus.cli.node.leftover_processes import describe_leftover_processes, describe_tasks
 from swarmbus.cli.node.progress import open_cli_message_bus, stop_node
 from swarmbus.kit.bus.identity import look_at_identity
 from swarmbus.kit.errors import NotFound, Unavailable

@@ -1,4 +1,4 @@
 """The swarmctl subcommands, one module per group.
 
-Each defines ``COMMANDS``; ``swarmbus.cli.framework.groups`` lists them.
+Each defines ``COMMANDS``; ``swarmbus.cli.framework.command_registry`` lists them.
 """

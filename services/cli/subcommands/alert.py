@@ -9,8 +9,8 @@ from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
@@ -91,7 +91,14 @@ async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
         return
     now = context.clock.wall()
     rows = [
-        (each.name, each.to, each.format.value, _describe_filter(each), str(len(each.told)), _format_delivery_status(each, now))
+        (
+            each.name,
+            each.to,
+            each.format.value,
+            _describe_filter(each),
+            str(len(each.told)),
+            _format_delivery_status(each, now),
+        )
         for each in alerts
     ]
     context.output.table(("NAME", "TO", "FORMAT", "FOR", "OPEN", "STATE"), rows)

@@ -6,8 +6,8 @@ import argparse
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.kit.messages.exec import Attach

@@ -14,7 +14,7 @@ from swarmbus.cli.backup.file import SALT_BYTES, decrypt_backup, encrypt_backup,
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.languages.time_format import format_timestamp

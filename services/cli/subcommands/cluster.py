@@ -11,8 +11,8 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.tables import CLUSTER_HEADER, build_cluster_rows
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import (
     SETTING,
     CommandParser,
@@ -290,7 +290,10 @@ def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
         spec.orchestration.task_history_retention_limit,
     )
     heartbeat_s = reading.parse_or_default(
-        parsing.parse_duration_s, flags.dispatcher_heartbeat, "--dispatcher-heartbeat", spec.dispatcher.heartbeat_period_s
+        parsing.parse_duration_s,
+        flags.dispatcher_heartbeat,
+        "--dispatcher-heartbeat",
+        spec.dispatcher.heartbeat_period_s,
     )
     orchestration = replace(
         spec.orchestration,
@@ -302,7 +305,10 @@ def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
             spec.orchestration.archive_nodes_after_s,
         ),
         ghost_nodes_after_s=reading.parse_or_default(
-            parsing.parse_duration_s, flags.remove_nodes_after, "--remove-nodes-after", spec.orchestration.ghost_nodes_after_s
+            parsing.parse_duration_s,
+            flags.remove_nodes_after,
+            "--remove-nodes-after",
+            spec.orchestration.ghost_nodes_after_s,
         ),
     )
     expiry_s = reading.parse_or_default(

@@ -68,8 +68,12 @@ def add_create_arguments(parser: CommandParser) -> None:
 async def create_cluster_volume(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     mode = AccessMode(
-        scope=reading.parse_or_default(parsing.make_enum_parser(AccessScope), flags.scope, "--scope", AccessScope.SINGLE_NODE),
-        sharing=reading.parse_or_default(parsing.make_enum_parser(AccessSharing), flags.sharing, "--sharing", AccessSharing.NONE),
+        scope=reading.parse_or_default(
+            parsing.make_enum_parser(AccessScope), flags.scope, "--scope", AccessScope.SINGLE_NODE
+        ),
+        sharing=reading.parse_or_default(
+            parsing.make_enum_parser(AccessSharing), flags.sharing, "--sharing", AccessSharing.NONE
+        ),
         block=reading.parse_or_default(_parse_is_block_type, flags.type, "--type", False),
     )
     secrets = reading.parse_each(parsing.pair, flags.secret, "--secret")
@@ -81,7 +85,9 @@ async def create_cluster_volume(context: Context, flags: argparse.Namespace) -> 
         driver=DriverConfig(name=flags.driver, options=options),
         access_mode=mode,
         capacity=CapacityRange(
-            required_bytes=reading.parse_or_default(parsing.parse_size_bytes, flags.required_bytes, "--required-bytes", 0),
+            required_bytes=reading.parse_or_default(
+                parsing.parse_size_bytes, flags.required_bytes, "--required-bytes", 0
+            ),
             limit_bytes=reading.parse_or_default(parsing.parse_size_bytes, flags.limit_bytes, "--limit-bytes", 0),
         ),
         accessibility=TopologyRequirement(
@@ -89,7 +95,10 @@ async def create_cluster_volume(context: Context, flags: argparse.Namespace) -> 
             preferred=reading.parse_each(_parse_topology, flags.topology_preferred, "--topology-preferred"),
         ),
         availability=reading.parse_or_default(
-            parsing.make_enum_parser(VolumeAvailability), flags.availability, "--availability", VolumeAvailability.ACTIVE
+            parsing.make_enum_parser(VolumeAvailability),
+            flags.availability,
+            "--availability",
+            VolumeAvailability.ACTIVE,
         ),
     )
     reading.raise_if_errors()

@@ -16,8 +16,8 @@ from swarmbus.cli.formatting.filters import Keys, apply_filters, build_label_fil
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.output import Row
 from swarmbus.cli.formatting.tables import truncate_id
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_inspect_flags
 from swarmbus.client import parsing
 from swarmbus.kit.model.languages.time_format import format_time_ago

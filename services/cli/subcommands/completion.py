@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.completion import SCRIPTS
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser
 
 

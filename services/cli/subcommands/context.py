@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
 from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address

@@ -13,11 +13,11 @@ from pathlib import Path, PurePosixPath
 
 from swarmbus.cli.formatting.terminal import read_input_chunks
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
-from swarmbus.cli.subcommands.archives import open_archive_unpacker, stream_tar_archive
+from swarmbus.cli.subcommands.tar_archives import open_archive_unpacker, stream_tar_archive
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import ReadFiles, WriteFiles

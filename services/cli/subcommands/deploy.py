@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias
 from swarmbus.cli.stack.deploy_command import create_deployment, get_deploy_exit_code, show_plan
 from swarmbus.cli.subcommands.stack import add_deploy_wait_flags, add_shared_plan_flags, add_ttl_flag
@@ -18,7 +18,7 @@ from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.objects import Service
 from swarmbus.operations.stack.apply import get_manager_address, list_stack_services
 from swarmbus.operations.stack.deploy_output import list_published_urls
-from swarmbus.operations.stack.directory import check_app_name, find_stack_file, load_app_directory, roll_back
+from swarmbus.operations.stack.directory_deploy import check_app_name, find_stack_file, load_app_directory, roll_back
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.versions import format_short_image
 from swarmbus.spec.stack.procfile import PROCFILE

@@ -6,11 +6,11 @@ import argparse
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from swarmbus.cli.formatting.json_view import to_json_value, serialize_json_for_stdout
+from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json_value
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_repeatable_flag
 from swarmbus.client import parsing
 from swarmbus.client.watch import ObjectChange
@@ -55,7 +55,9 @@ async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
         async for change in changes:
             _update_name_lookups(change.object, nodes, services)
             context.output.print_line(
-                serialize_json_for_stdout(to_json_value(change)) if flags.json else format_event_line(change, nodes, services)
+                serialize_json_for_stdout(to_json_value(change))
+                if flags.json
+                else format_event_line(change, nodes, services)
             )
             context.output.out.flush()
             if flags.once:

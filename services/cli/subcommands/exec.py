@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client import parsing

@@ -6,7 +6,7 @@ import argparse
 
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.kit.model.extensions import ExtensionSpec

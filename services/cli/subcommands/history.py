@@ -6,10 +6,10 @@ import argparse
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from swarmbus.cli.formatting.json_view import to_json_value, serialize_json_for_stdout, to_json
+from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json, to_json_value
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
 from swarmbus.client import parsing
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents

@@ -9,7 +9,7 @@ from random import Random
 
 from swarmbus.addons.images.store import store_for_task
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.kit.model.languages.image_names import with_digest
 

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 from swarmbus.cli.subcommands.import_plan import (
     DockerSwarmState,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
 from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
@@ -31,7 +31,7 @@ def _add_arguments(parser: CommandParser) -> None:
 
 
 async def _init_remote_cluster(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.provision.add import create_cluster  # noqa: PLC0415 - only this code path needs the provisioning module
+    from swarmbus.operations.provision.add_node import create_cluster  # noqa: PLC0415 - only this code path needs the provisioning module
 
     settings = parse_supervisor_options(flags.dashed or [])
     machine = flags.machine.removeprefix(SSH)

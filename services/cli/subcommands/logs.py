@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.subcommands.service import COMMANDS as SERVICE_COMMANDS
 
 _LOGS = next(command for command in SERVICE_COMMANDS if command.name == "logs")

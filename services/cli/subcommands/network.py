@@ -12,8 +12,8 @@ from swarmbus.cli.formatting.filters import list_name_suffixes
 from swarmbus.cli.formatting.inspect_views import Field, format_field_lines
 from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.client import parsing

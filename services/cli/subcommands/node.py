@@ -20,8 +20,8 @@ from swarmbus.cli.formatting.tables import (
     get_unready_node_states,
 )
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command, Run
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command, Run
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
@@ -132,7 +132,9 @@ async def _update_node(context: Context, flags: argparse.Namespace) -> None:
         raise UsageError("there is nothing to change: no update flags were given", "see `swarmctl node update --help`")
     reading = ErrorCollector()
     added = dict(reading.parse_each(parsing.pair, flags.label_add, "--label-add"))
-    availability = reading.parse_or_default(parsing.make_enum_parser(Availability), flags.availability, "--availability", None)
+    availability = reading.parse_or_default(
+        parsing.make_enum_parser(Availability), flags.availability, "--availability", None
+    )
     role = reading.parse_or_default(parsing.make_enum_parser(Role), flags.role, "--role", None)
     reading.raise_if_errors()
 

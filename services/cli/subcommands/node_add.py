@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime import lazy_event_loop
@@ -34,7 +34,7 @@ def add_engine_flag(parser: CommandParser) -> None:
 
 
 async def _add_node_over_ssh(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.provision.add import add_node  # noqa: PLC0415 - only `node add` needs the provisioning module
+    from swarmbus.operations.provision.add_node import add_node  # noqa: PLC0415 - only `node add` needs the provisioning module
 
     settings = parse_supervisor_options(flags.dashed or [])
     await lazy_event_loop.ensure_started()

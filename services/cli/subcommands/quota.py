@@ -11,9 +11,9 @@ from msgspec.structs import asdict, replace
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag
 from swarmbus.client import parsing
 from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError

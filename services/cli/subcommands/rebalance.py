@@ -9,7 +9,7 @@ from contextlib import aclosing
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.cli.subcommands.secrets_configs import add_label_update_flags, build_label_updater, read_file_or_stdin

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.client.secrets_configs import Configs, Secrets

@@ -30,9 +30,9 @@ from swarmbus.cli.formatting.tables import (
 )
 from swarmbus.cli.formatting.waiting import WaitOptions
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.filters import SERVICE_KEYS, add_task_list_flags, make_list_flags_adder
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,

@@ -7,12 +7,12 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack, aclosing
 
-from swarmbus.cli.formatting.json_view import to_json_value, serialize_json_for_stdout
+from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json_value
 from swarmbus.cli.formatting.output import Row
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task, list_running_tasks
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError

@@ -16,7 +16,7 @@ from swarmbus import VERSION
 from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters

@@ -8,8 +8,8 @@ from swarmbus.cli.formatting.filters import add_task_list_flags
 from swarmbus.cli.formatting.inspect_views import format_task_details
 from swarmbus.cli.formatting.listing import print_object_details
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_format_flags, add_no_resolve_flag
 from swarmbus.cli.subcommands.service import print_tasks
 from swarmbus.kit.model.states import TaskState

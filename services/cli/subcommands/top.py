@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 from swarmbus.cli.subcommands.why import format_diagnosis
 from swarmbus.cli.top.view_model import render_as_plain_text

@@ -9,8 +9,8 @@ from pathlib import Path
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_repeatable_flag
 from swarmbus.client import parsing
 from swarmbus.client.credential import encode_credential, save_credential

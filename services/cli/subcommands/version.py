@@ -8,7 +8,7 @@ from swarmbus import VERSION
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
 from swarmbus.cli.framework.saved_contexts import find_selected_cluster
 from swarmbus.client.client import Client

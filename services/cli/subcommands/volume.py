@@ -18,11 +18,11 @@ from swarmbus.cli.formatting.filters import apply_filters, make_list_flags_adder
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.groups import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias
-from swarmbus.cli.subcommands import volume_backup, volume_internal
+from swarmbus.cli.subcommands import volume_backup, volume_job_commands
 from swarmbus.cli.subcommands.cluster_volumes import (
     VOLUME,
     add_create_arguments,
@@ -300,5 +300,5 @@ COMMANDS = (
         run=_move_volume,
     ),
     *volume_backup.COMMANDS,
-    *volume_internal.COMMANDS,
+    *volume_job_commands.COMMANDS,
 )

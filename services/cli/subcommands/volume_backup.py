@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import argparse
 
-from swarmbus.addons.volume_backups.selection import AT_HELP
+from swarmbus.addons.volume_backups.snapshot_selection import AT_HELP
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.messages.issues import Need

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.loops import create_control_loops
-from swarmbus.dispatcher.core.planning.passes import load_control_loop_runner
+from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.planning.loop_runner import load_control_loop_runner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.core.tasks import NewId
 from swarmbus.kit.messages.session import ReportVolumes, StatusUpdate
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts

@@ -10,7 +10,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey, can_node_keep_tasks, is_node_up
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, can_node_keep_tasks, is_node_up
 from swarmbus.kit.model.cluster_specs import OrchestrationConfig
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus

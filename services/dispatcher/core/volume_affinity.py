@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import SlotKey, can_node_keep_tasks
+from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks import is_global, is_job
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId

@@ -15,8 +15,8 @@ from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
 from swarmbus.dispatcher.core.sessions.sessions import AgentSessions, invalid_session_error
-from swarmbus.dispatcher.shell.reads import ReadBarrier
-from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.exec import ExecRequest

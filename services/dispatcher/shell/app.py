@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
@@ -31,8 +31,8 @@ from swarmbus.dispatcher.shell.alerts import AlertsBridge
 from swarmbus.dispatcher.shell.audit import AuditReader
 from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.failure_monitor import FailureMonitor
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.metrics import StoreMetrics
-from swarmbus.dispatcher.shell.reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
 from swarmbus.dispatcher.shell.swarm_clock import ClusterClock

@@ -15,8 +15,8 @@ from swarmbus.dispatcher.core.control import (
     local_volumes,
     networks,
     nodes,
+    object_lookup,
     quotas,
-    refs,
     secrets_configs,
     services,
 )
@@ -110,10 +110,12 @@ class ControlApi:
         def handle_update_cluster(request: control.UpdateClusterRequest) -> RequestResult:
             return clusters.update_cluster(state, request, partial(on.runtime.ids.generate_secret, "token"), on.now())
 
-        on.read(control.GET_CLUSTER, lambda request: build_cluster_reply(refs.find_cluster(state, request.ref)))
+        on.read(
+            control.GET_CLUSTER, lambda request: build_cluster_reply(object_lookup.find_cluster(state, request.ref))
+        )
         on.write(control.UPDATE_CLUSTER, handle_update_cluster, build_cluster_reply)
         on.read(control.LIST_NODES, handle_list_nodes)
-        on.read(control.GET_NODE, lambda request: build_node_reply(refs.find_node(state, request.ref)))
+        on.read(control.GET_NODE, lambda request: build_node_reply(object_lookup.find_node(state, request.ref)))
         on.write(control.UPDATE_NODE, lambda request: nodes.update_node(state, request, leader.raft), build_node_reply)
         on.write(
             control.REMOVE_NODE, lambda request: nodes.remove_node(state, request, leader.raft, on.now()), empty_reply
@@ -130,7 +132,7 @@ class ControlApi:
             return control.ServiceList(services=filters.list_services(state, request.filters))
 
         def handle_service_statuses(request: control.StatusesRequest) -> Iterator[control.StatusesReply]:
-            found = [refs.find_service(state, each) for each in request.service_ids or tuple(state.services)]
+            found = [object_lookup.find_service(state, each) for each in request.service_ids or tuple(state.services)]
             yield control.StatusesReply()
             for each in found:
                 yield control.StatusesReply(statuses=(services.compute_service_status(state, each),))
@@ -142,11 +144,13 @@ class ControlApi:
             return services.update_service(state, request, on.now(), on.leader.raft)
 
         def handle_get_task(request: control.GetRequest) -> control.TaskReply:
-            found = refs.find_task(state, request.ref)
+            found = object_lookup.find_task(state, request.ref)
             return control.TaskReply(task=found, spec=state.spec(found.service_id, found.spec_version))
 
         on.read(control.LIST_SERVICES, handle_list_services)
-        on.read(control.GET_SERVICE, lambda request: build_service_reply(refs.find_service(state, request.ref)))
+        on.read(
+            control.GET_SERVICE, lambda request: build_service_reply(object_lookup.find_service(state, request.ref))
+        )
         on.list(control.SERVICE_STATUSES, handle_service_statuses)
         on.create(control.CREATE_SERVICE, handle_create_service, build_service_reply)
         on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)
@@ -400,7 +404,7 @@ class ControlApi:
 
     async def _stream_backup(self, context: Context, request: backup.BackupRequest) -> AsyncIterator[backup.BackupItem]:
         await self._requests.readable(stale=False)
-        cluster_id = refs.find_cluster(self._state, "").id
+        cluster_id = object_lookup.find_cluster(self._state, "").id
         frozen, now = self._state.take_snapshot(), self._requests.now()
         groups = backups.objects_to_back_up(self._state, frozen)
         total = sum(len(group) for group in groups)
@@ -429,7 +433,9 @@ class ControlApi:
         if (safe_mode := self._requests.leader.safe_mode()) is not None:
             # Report only the safe mode finding, because a full diagnosis would run the code that fails.
             obj = find_service_task_or_node(self._state, request.ref)
-            name = refs.format_full_task_name(self._state, obj) if isinstance(obj, Task) else obj.name or obj.id
+            name = (
+                object_lookup.format_full_task_name(self._state, obj) if isinstance(obj, Task) else obj.name or obj.id
+            )
             return diagnosis.WhyReply(noun=TABLE_OF[type(obj)].value, name=name, findings=(safe_mode.as_finding(),))
         view, scheduler = self._requests.leader.planner_state()
         leader = self._requests.leader
@@ -454,7 +460,7 @@ class ControlApi:
 
     async def _resolve_object_id(self, ref: str) -> str:
         """Return the ID of the object of any type that ``ref`` names. Deleted objects are looked up in the history."""
-        refs.check_reference_length("object", ref)
+        object_lookup.check_reference_length("object", ref)
         finders: tuple[Callable[[], Object], ...] = (
             lambda: find_service_task_or_node(self._state, ref),
             lambda: secrets_configs.find_secret_or_config(self._state, SECRETS, ref),
@@ -463,7 +469,7 @@ class ControlApi:
             lambda: volume_rules.find_volume(self._state, ref),
             lambda: extensions.find_extension(self._state, ref),
             lambda: extensions.find_resource(self._state, ref),
-            lambda: refs.find_cluster(self._state, ref),
+            lambda: object_lookup.find_cluster(self._state, ref),
         )
         for find in finders:
             try:

@@ -16,9 +16,9 @@ from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.core.sessions.exec_broker import ExecBroker, User, describe_exec_action, is_audited_action
 from swarmbus.dispatcher.shell.agents import AgentStreams
-from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import describe_caller
-from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup, wait_for_buffer_space
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, ServeExec

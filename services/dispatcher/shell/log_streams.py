@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 
 from swarmbus.dispatcher.core.sessions.logs import LogBroker, NodeLogRequest
 from swarmbus.dispatcher.shell.agents import AgentStreams
-from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup, wait_for_buffer_space
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages.logs import LogBatch, LogLine, LogRequest, PublishLogs, SubscribeLogs
 from swarmbus.kit.messages.method import Empty

@@ -22,11 +22,11 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError

@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from swarmbus.dispatcher.core.sessions.connection_draining import ConnectionDraining
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node, split_large_routes
-from swarmbus.dispatcher.shell.wake_ups import StreamSignal, StreamSignalGroup
+from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.method import Empty

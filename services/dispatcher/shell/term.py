@@ -16,23 +16,23 @@ from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.loops import create_control_loops
+from swarmbus.dispatcher.core.control_loops import create_control_loops
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
-from swarmbus.dispatcher.core.planning.passes import ControlLoopRunner
+from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.rejected_writes import blame_largest_write
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.sessions.node_status import LEADER_CHANGED, NodeStatusLoop, NodeUpdate
 from swarmbus.dispatcher.core.sessions.sessions import HEARTBEAT_FAILURE, AgentSessions
-from swarmbus.dispatcher.core.sessions.statuses import TaskStatusLoop
+from swarmbus.dispatcher.core.sessions.task_status import TaskStatusLoop
 from swarmbus.dispatcher.shell.agents import AgentStreams, NodeRequest
 from swarmbus.dispatcher.shell.exec_streams import ExecStreams
 from swarmbus.dispatcher.shell.images import ImageLookupBroker
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.log_streams import LogStreams
-from swarmbus.dispatcher.shell.members import RaftMemberRemover
-from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.raft_members import RaftMemberRemover
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
 from swarmbus.kit.bus.api import Context
@@ -111,7 +111,11 @@ class LeaderTerm:
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
         self.volumes = VolumeOperationRunner(state, store, reads, volume_drivers, on_lost=self.fail)
         self.members = RaftMemberRemover(
-            make_local_dialer(runtime.bus, settings.socket("raft")), self.roles, state, node_id, self._schedule_role_reconciliation
+            make_local_dialer(runtime.bus, settings.socket("raft")),
+            self.roles,
+            state,
+            node_id,
+            self._schedule_role_reconciliation,
         )
         self._apply_heartbeat_period(state.cluster)
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
-from swarmbus.dispatcher.core.allocator import volume_steps as steps
+from swarmbus.dispatcher.core.allocator import volume_driver_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import with_node_unpublished
-from swarmbus.dispatcher.shell.reads import ReadBarrier
+from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages.input_limits import TEXT_MAX, truncate_to_size_limit
 from swarmbus.kit.model.backoff import back_off_s
@@ -139,7 +139,9 @@ class VolumeOperationRunner:
                 await self._update_stored_volume(volume.id, lambda each: steps.mark_volume_created(each, found))
             case steps.Attach(node):
                 context = (
-                    truncate_to_size_limit(await driver.run_operation("attach", self._build_driver_request(volume, node))).context
+                    truncate_to_size_limit(
+                        await driver.run_operation("attach", self._build_driver_request(volume, node))
+                    ).context
                     if info.attaches
                     else {}
                 )

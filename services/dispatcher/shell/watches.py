@@ -15,7 +15,7 @@ from contextlib import aclosing
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.shell.audit import AuditLogPage, AuditReader
-from swarmbus.dispatcher.shell.wake_ups import StreamSignalGroup
+from swarmbus.dispatcher.shell.stream_signals import StreamSignalGroup
 from swarmbus.kit.errors import FailedPrecondition, Problem, Unavailable, reject
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents, WatchObjects
 from swarmbus.kit.model.objects import Service, SpecVersion, Task

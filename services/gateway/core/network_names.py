@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from swarmbus.gateway.core.stack_scope import StackScope
 from swarmbus.kit.errors import Problem
-from swarmbus.kit.model.languages.template_reader import Action, BadTemplate, Budget, Call, parse_template
+from swarmbus.kit.model.languages.template_parser import Action, BadTemplate, Budget, Call, parse_template
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Network, Service, get_stack_name
 from swarmbus.kit.model.specs import ServiceSpec

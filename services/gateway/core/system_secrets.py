@@ -12,7 +12,7 @@ from typing import Final
 
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.objects import Secret, Service, Volume
-from swarmbus.kit.model.security.move_secrets import is_move_secret_name
+from swarmbus.kit.model.security.volume_move_secrets import is_move_secret_name
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, KEY, MOVE_SECRET
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task

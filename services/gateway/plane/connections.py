@@ -24,7 +24,7 @@ from swarmbus.gateway.plane.backend_wait_queue import BackendWaitQueue
 from swarmbus.gateway.plane.loop import HANG_UP, READ, EpollEventLoop
 from swarmbus.gateway.plane.mesh import GatewayMesh
 from swarmbus.gateway.plane.messages import SharedFilePaths
-from swarmbus.gateway.plane.overlay_path import OverlayConnector
+from swarmbus.gateway.plane.overlay_connector import OverlayConnector
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.relay import SharedWorkerResources
 from swarmbus.gateway.plane.sockets import accept, enable_keepalive

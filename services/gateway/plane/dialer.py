@@ -20,9 +20,9 @@ import os
 import socket
 from abc import ABC, abstractmethod
 
-from swarmbus.gateway.core import proxy_header
+from swarmbus.gateway.core import proxy_protocol
 from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.connections import LOCAL_RESOURCE_ERRORS, ConnectionTracker
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE, WRITE
@@ -171,7 +171,7 @@ class BackendDialer(ABC):
         version = self.published.settings.proxy_to
         if version == "none" or not isinstance(self._upstream, socket.socket):
             return b""
-        return proxy_header.encode(version, self._source, self._original_destination)
+        return proxy_protocol.encode(version, self._source, self._original_destination)
 
     def time_out(self) -> None:
         target = self._target

@@ -6,7 +6,7 @@ import socket
 from typing import Protocol
 
 from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket

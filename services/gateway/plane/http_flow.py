@@ -28,7 +28,7 @@ from swarmbus.gateway.core.http_exchanges import (
 from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
 from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser, Request
 from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.http_admission import (

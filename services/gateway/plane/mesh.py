@@ -23,7 +23,7 @@ from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.messages import MeshIdentity
 from swarmbus.gateway.plane.peer_pool import PeerConnectionPool

@@ -12,9 +12,8 @@ from collections.abc import Callable, Container
 from functools import partial
 
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.connections import ConnectionTracker, Listener
-from swarmbus.gateway.plane.flow import TcpProxyFlow, send_rejection
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import EpollEventLoop, Timer
 from swarmbus.gateway.plane.mesh import DATAGRAMS, MESH, RelayHeader
@@ -22,6 +21,7 @@ from swarmbus.gateway.plane.mesh_listener import MeshListener
 from swarmbus.gateway.plane.messages import PortSettings, parse_listener_port_key, route_key_to_port_key
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.sni_routing import TlsHandshake
+from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow, send_rejection
 from swarmbus.gateway.plane.tls_stream import create_server_tls_context
 from swarmbus.gateway.plane.udp import DatagramPath, UdpListener, UdpSession
 from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel, OutgoingUdpTunnel

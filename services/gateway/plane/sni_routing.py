@@ -15,13 +15,13 @@ from __future__ import annotations
 import socket
 import ssl
 
-from swarmbus.gateway.core import client_hello, proxy_header
+from swarmbus.gateway.core import client_hello, proxy_protocol
 from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello
-from swarmbus.gateway.core.proxy_header import Address, InvalidHeader
+from swarmbus.gateway.core.proxy_protocol import Address, InvalidHeader
 from swarmbus.gateway.plane.connections import ConnectionTracker
-from swarmbus.gateway.plane.flow import TcpProxyFlow
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE
 from swarmbus.gateway.plane.published_port import PublishedPort
+from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow
 from swarmbus.gateway.plane.tls_stream import TlsStream, create_server_tls_context
 
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -90,10 +90,10 @@ class TlsHandshake:
 
     def _read_proxy_header(self) -> bool:
         """Consume the PROXY protocol header if it has arrived completely, and return whether it has."""
-        data = self._client.recv(proxy_header.HEADER_BYTES_MAX, socket.MSG_PEEK)
+        data = self._client.recv(proxy_protocol.HEADER_BYTES_MAX, socket.MSG_PEEK)
         if not data:
             raise ConnectionResetError("client disconnected before sending data")
-        header = proxy_header.parse(data)
+        header = proxy_protocol.parse(data)
         if header is None:
             self._raise_if_client_closed()
             return False

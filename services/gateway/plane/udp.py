@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.loop import READ
 from swarmbus.gateway.plane.mesh import RelayHeader

@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable
 
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket

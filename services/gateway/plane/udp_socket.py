@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from swarmbus.gateway.core.proxy_header import Address
+from swarmbus.gateway.core.proxy_protocol import Address
 
 DATAGRAM_BYTES_MAX = 65535
 _WILDCARD_ADDRESSES = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are only compared, and no socket binds to them

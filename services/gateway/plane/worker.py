@@ -23,7 +23,6 @@ from swarmbus.gateway.core.latency import LatencyHistogram
 from swarmbus.gateway.core.load_balancer import BackendTarget, RandomSource
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.connections import ProxiedFlow
-from swarmbus.gateway.plane.flow import TcpProxyFlow
 from swarmbus.gateway.plane.loop import READ, WRITE, EpollEventLoop, Timer
 from swarmbus.gateway.plane.messages import (
     BUILD,
@@ -50,6 +49,7 @@ from swarmbus.gateway.plane.messages import (
     WorkerHello,
 )
 from swarmbus.gateway.plane.ports import PublishedPortTable
+from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow
 from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel
 from swarmbus.kit.runtime.clock import Clock
 

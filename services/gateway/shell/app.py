@@ -21,6 +21,7 @@ from swarmbus.gateway.config import GatewaySettings
 from swarmbus.gateway.core.authorization import ListenerKind
 from swarmbus.gateway.shell import default_socket
 from swarmbus.gateway.shell.api_listeners import open_to_users, reject_manager_methods
+from swarmbus.gateway.shell.data_plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool
 from swarmbus.gateway.shell.dns import DnsServer
 from swarmbus.gateway.shell.ingress import (
     DataPlaneHealth,
@@ -30,7 +31,6 @@ from swarmbus.gateway.shell.ingress import (
 )
 from swarmbus.gateway.shell.manager_listeners import ManagerListeners
 from swarmbus.gateway.shell.mesh_certificate import MeshCertificate
-from swarmbus.gateway.shell.plane_workers import ACCESS_LOG, Confirmed, DataPlaneWorkerPool
 from swarmbus.kit.bus.api import Context, Listener
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table

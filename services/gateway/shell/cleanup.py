@@ -12,7 +12,7 @@ from pathlib import Path
 from swarmbus.gateway.core import nftables_rules, transparent_proxy
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import DrainCommand
-from swarmbus.gateway.shell import plane_process
+from swarmbus.gateway.shell import data_plane_process
 from swarmbus.gateway.shell.transparent_proxy import remove_local_routing
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.host import system_commands
@@ -27,7 +27,7 @@ async def clean_up_data_plane(run_dir: Path, node: NodeId) -> None:
     """Stop the workers that were left running, and remove the node's nftables rules. Idempotent."""
     for path, pid in _stop_workers(run_dir):
         if not await wait_for_exit(pid, timeout_s=EXIT_TIMEOUT_S):
-            plane_process.kill_worker(path, pid)
+            data_plane_process.kill_worker(path, pid)
     if os.geteuid() != 0 or system_commands.find_command_path("nft") is None:
         return  # Without root and nft, the node can't have loaded any rules.
     with contextlib.suppress(SystemCommandFailed):
@@ -43,10 +43,10 @@ def _stop_workers(run_dir: Path) -> list[tuple[Path, int]]:
 
 def _stop_worker(path: Path) -> int:
     """Request that a worker exit. Return its PID, or 0 if it isn't running."""
-    sock = plane_process.connect_to_worker(path)
+    sock = data_plane_process.connect_to_worker(path)
     if sock is None:
         return 0
-    pid = plane_process.peer_pid(sock)
+    pid = data_plane_process.peer_pid(sock)
     with contextlib.closing(WorkerControlChannel(sock)) as channel, contextlib.suppress(ChannelLost):
         channel.send(DrainCommand(0.0))
     return pid

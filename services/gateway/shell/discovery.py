@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from swarmbus.gateway.core import discovery
 from swarmbus.kit.messages.routes import IngressStatus, Route
-from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
 from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
+from swarmbus.kit.runtime.telemetry.prometheus_format import format_prometheus_metrics
 
 JSON = "application/json"
 

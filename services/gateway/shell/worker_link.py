@@ -27,7 +27,7 @@ from swarmbus.gateway.plane.messages import (
     RetireWorkerCommand,
     WorkerHello,
 )
-from swarmbus.gateway.shell import plane_process
+from swarmbus.gateway.shell import data_plane_process
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.runtime.log import Log
 
@@ -91,26 +91,26 @@ class WorkerLink:
         clock = asyncio.get_running_loop().time
         while True:
             started_at = clock()
-            sock = plane_process.connect_to_worker(self.path)
+            sock = data_plane_process.connect_to_worker(self.path)
             if sock is None:
-                self.pid = plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
-                sock = plane_process.connect_to_worker(self.path)
+                self.pid = data_plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
+                sock = data_plane_process.connect_to_worker(self.path)
                 assert sock is not None, "the control socket listens before the worker starts"
             try:
                 if not await self._relay_messages(WorkerControlChannel(sock)):
-                    self.pid = plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
+                    self.pid = data_plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
                     continue
             except ChannelLost as lost:
                 if clock() - started_at > STABLE_S:
                     back_off.reset()
                 self.up.clear()
-                log_lines = plane_process.last_log_lines(self.path)
+                log_lines = data_plane_process.last_log_lines(self.path)
                 self._log.warning(
                     "lost connection to data plane worker", cause=str(lost), plane_pid=self.pid, last_words=log_lines
                 )
                 self._owner.on_worker_lost(self._number, str(lost))
                 if isinstance(lost, WorkerHung):
-                    self.pid = plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
+                    self.pid = data_plane_process.start_worker(self.path, self._number, orphan_s=self._orphan_s)
                     continue
             await back_off.wait()
 
@@ -190,7 +190,7 @@ class WorkerLink:
                 self._missed_checks = 0
                 return
             if self._missed_checks >= HEALTH_CHECKS:
-                plane_process.kill_worker(self.path, self.pid or plane_process.peer_pid(channel.sock))
+                data_plane_process.kill_worker(self.path, self.pid or data_plane_process.peer_pid(channel.sock))
                 raise WorkerHung("the gateway's proxy worker process stopped responding")
             now = clock()
             # Don't count the check if it is very late: this process was paused, and the worker may have been paused

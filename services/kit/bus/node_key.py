@@ -22,8 +22,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied
-from swarmbus.kit.runtime.files import write_atomic
-from swarmbus.kit.runtime.sealed_key import (
+from swarmbus.kit.runtime.encrypted_key_file import (
     KEY_BYTES,
     NONCE_BYTES,
     decrypt_keys,
@@ -31,6 +30,7 @@ from swarmbus.kit.runtime.sealed_key import (
     encrypted_file_size,
     is_encrypted,
 )
+from swarmbus.kit.runtime.files import write_atomic
 
 KEY_FILE = "swarm-node.key"
 _SECRET_MODE = 0o600

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from swarmbus.kit.bus.api import Bus, RemoteAddress
 from swarmbus.kit.bus.connection import Connection
+from swarmbus.kit.bus.manager_selection import FAILED, SUCCEEDED, WeightedManagerSelector
 from swarmbus.kit.bus.ports import parse_address
-from swarmbus.kit.bus.remotes import FAILED, SUCCEEDED, WeightedManagerSelector
 from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import NodeId

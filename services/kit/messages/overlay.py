@@ -57,7 +57,11 @@ def to_overlay_network(network: Network, *, encrypted: bool = True) -> OverlayNe
         id=network.id,
         name=network.name,
         subnets=tuple(
-            SubnetPlan(subnet=each.subnet, gateway=each.gateway, router=each.reserved.get(ROUTER) or _get_last_host_address(each.subnet))
+            SubnetPlan(
+                subnet=each.subnet,
+                gateway=each.gateway,
+                router=each.reserved.get(ROUTER) or _get_last_host_address(each.subnet),
+            )
             for each in network.ipam
         ),
         internal=network.spec.internal,

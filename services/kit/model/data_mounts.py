@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.template_language import Names, expand_template
-from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget
+from swarmbus.kit.model.languages.template_parser import BadTemplate, Budget
 from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import NAME_MAX, VolumeKey, find_local_volume_mounts, get_volume_engine

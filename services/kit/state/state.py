@@ -48,8 +48,13 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.addresses import AddressIndex
-from swarmbus.kit.state.checks import check_operation
-from swarmbus.kit.state.packed import CreatedTasks, Group, decode_packed_tasks, unpack_in_bulk, unpack_sequentially
+from swarmbus.kit.state.packed_task_writes import (
+    CreatedTasks,
+    Group,
+    decode_packed_tasks,
+    unpack_in_bulk,
+    unpack_sequentially,
+)
 from swarmbus.kit.state.ports import PortIndex
 from swarmbus.kit.state.sessions import ClientSession, ClientSessionTable
 from swarmbus.kit.state.spec_interning import intern_spec_parts
@@ -74,6 +79,7 @@ from swarmbus.kit.state.transaction import (
     TxConflict,
     TxResult,
 )
+from swarmbus.kit.state.transaction_checks import check_operation
 
 
 class ObjectChangeEvent(Value, frozen=True, kw_only=True):

@@ -138,7 +138,9 @@ async def upload_image(
                 raise
             name = await _get_task_node_name(context, task)
             context.output.print_to_stderr(f"warning: upload to {name} failed, trying another node: {error}")
-    await _replicate_image(context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _get_published_port(service, NODES), digest)
+    await _replicate_image(
+        context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _get_published_port(service, NODES), digest
+    )
     return port, digest
 
 

@@ -240,7 +240,9 @@ async def _prepare_python_runtimes(
         PROGRESS_DELAY_S, context.output.print_to_stderr, "installing Python and the application's packages"
     )
     try:
-        return await asyncio.to_thread(build_python_runtimes, folder, _get_cache_dir() / "python", context.clock, architectures)
+        return await asyncio.to_thread(
+            build_python_runtimes, folder, _get_cache_dir() / "python", context.clock, architectures
+        )
     finally:
         progress_timer.cancel()
 

@@ -16,11 +16,11 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.runtime.sealed_key import KEY_BYTES
+from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES
 from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install as basics
-from swarmbus.operations.provision.add import RESUMABLE, wait_for_node
+from swarmbus.operations.provision.add_node import RESUMABLE, wait_for_node
 from swarmbus.operations.provision.install_archive import (
     SOURCE,
     build_archive,

@@ -20,7 +20,7 @@ from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, SwarmError, reject
 from swarmbus.kit.model.languages.wildcards import extract_slot_number
 from swarmbus.kit.model.objects import Node, Secret, Service
-from swarmbus.kit.model.security.move_secrets import get_volume_move_secret_ids
+from swarmbus.kit.model.security.volume_move_secrets import get_volume_move_secret_ids
 from swarmbus.kit.model.specs import (
     Annotations,
     FileTarget,

@@ -10,7 +10,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from swarmbus.addons.volume_backups.selection import SELECTION, SET_ASIDE, SnapshotSelector, build_snapshot_selector
+from swarmbus.addons.volume_backups.snapshot_selection import (
+    SELECTION,
+    SET_ASIDE,
+    SnapshotSelector,
+    build_snapshot_selector,
+)
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, NotFound, SwarmError, Unavailable
 from swarmbus.kit.model.objects import LocalVolume, Node, Secret, Service, Task
-from swarmbus.kit.model.security.move_secrets import MOVE_ID_BYTES, build_move_secret_name
+from swarmbus.kit.model.security.volume_move_secrets import MOVE_ID_BYTES, build_move_secret_name
 from swarmbus.kit.model.specs import (
     Annotations,
     Dependency,

@@ -21,7 +21,13 @@ from msgspec import inspect
 
 from swarmbus.kit.errors import Outdated
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.state.packed import CreatedTasks, PackedTasks, StatusColumns, UpdatedTasks, decode_packed_tasks
+from swarmbus.kit.state.packed_task_writes import (
+    CreatedTasks,
+    PackedTasks,
+    StatusColumns,
+    UpdatedTasks,
+    decode_packed_tasks,
+)
 from swarmbus.kit.state.tables import TYPES, decode_object
 from swarmbus.kit.state.transaction import Action, ConflictReason, Op, StoredObjectChange, Transaction, TxConflict
 from swarmbus.raft.core.members import MembershipConfiguration

@@ -114,7 +114,9 @@ class ProposalHandler:
         member = self._member
         if not member.is_leader:
             raise member.make_not_leader_error()
-        candidates = [peer for peer in member.other_member_ids if member.counts_toward_quorum(peer) and to in (None, peer)]
+        candidates = [
+            peer for peer in member.other_member_ids if member.counts_toward_quorum(peer) and to in (None, peer)
+        ]
         if not candidates:
             raise Unavailable("no other Raft member is reachable to take over leadership")
         target = max(candidates, key=member.consensus.match_index)
@@ -171,7 +173,9 @@ class ProposalHandler:
         leaving = change.member.node_id
         if leaving == member.me:
             return Unavailable("a leader cannot remove itself: transfer leadership first")
-        if not can_remove_member(member.member_ids, frozenset(filter(member.counts_toward_quorum, member.member_ids)), leaving):
+        if not can_remove_member(
+            member.member_ids, frozenset(filter(member.counts_toward_quorum, member.member_ids)), leaving
+        ):
             return Unavailable(NO_QUORUM_MESSAGE)
         return None
 

@@ -13,9 +13,9 @@ from typing import TypeVar
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.encrypted_key_file import decrypt_keys, is_encrypted, parse_plaintext_keys
 from swarmbus.kit.runtime.files import DurableFileSystem
-from swarmbus.kit.runtime.sealed_key import decrypt_keys, is_encrypted, parse_plaintext_keys
-from swarmbus.kit.state.packed import decode_packed_tasks
+from swarmbus.kit.state.packed_task_writes import decode_packed_tasks
 from swarmbus.kit.state.transaction import Action, Op, Transaction
 from swarmbus.raft.core.commands import decode_membership_change, decode_transactions
 from swarmbus.raft.core.entries import NO_OP, Entry

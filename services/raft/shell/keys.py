@@ -17,9 +17,7 @@ from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.lifecycle.app import Node
-from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
-from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.sealed_key import (
+from swarmbus.kit.runtime.encrypted_key_file import (
     KEY_BYTES,
     KEYS_MAX,
     NONCE_BYTES,
@@ -28,6 +26,8 @@ from swarmbus.kit.runtime.sealed_key import (
     is_encrypted,
     parse_plaintext_keys,
 )
+from swarmbus.kit.runtime.files import REAL_DISK, DurableFileSystem
+from swarmbus.kit.runtime.log import Log
 from swarmbus.raft.shell.run_loop import Driver
 from swarmbus.raft.shell.snapshots import RaftSnapshotStore
 

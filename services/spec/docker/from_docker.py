@@ -90,7 +90,9 @@ def _has_field_at_path(body: JsonObjectReader, path: str) -> bool:
     return body.has(name)
 
 
-def _parse_task_template(body: JsonObjectReader, old: TaskSpec, legacy: list[JsonObjectReader], registry_auth: str) -> TaskSpec:
+def _parse_task_template(
+    body: JsonObjectReader, old: TaskSpec, legacy: list[JsonObjectReader], registry_auth: str
+) -> TaskSpec:
     """Parse a task template. ``legacy`` has the networks from the deprecated top-level ``Networks`` field."""
     # ``Runtime`` selects the task driver. If it is omitted, the service keeps its current driver.
     runtime = body.get_str("Runtime")

@@ -306,7 +306,10 @@ def _cron_schedule_to_json(schedule: CronSchedule | None) -> Json:
 
 
 def endpoint_spec_to_json(endpoint: EndpointSpec) -> Json:
-    return {"Mode": endpoint.mode.value, **omit_empty_values({"Ports": [port_config_to_json(each) for each in endpoint.ports]})}
+    return {
+        "Mode": endpoint.mode.value,
+        **omit_empty_values({"Ports": [port_config_to_json(each) for each in endpoint.ports]}),
+    }
 
 
 def port_config_to_json(published: PortConfig) -> Json:

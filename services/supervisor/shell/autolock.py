@@ -14,8 +14,8 @@ from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages.supervise import LockReport
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.runtime.encrypted_key_file import decrypt_keys
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.sealed_key import decrypt_keys
 from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 from swarmbus.supervisor.shell.layout import Layout
 from swarmbus.supervisor.shell.node_facts import NodeFacts

@@ -283,7 +283,10 @@ class NodeEnrollment:
         """Save these roots as trusted. The previous roots' digest is retained, because old join tokens refer to it."""
         before = self._read_file_or_empty(ROOTS_FILE)
         if before and before != roots:
-            digests = [*self._read_file_or_empty(FORMER_ROOTS_FILE).decode(errors="replace").split(), compute_root_ca_digest(before)]
+            digests = [
+                *self._read_file_or_empty(FORMER_ROOTS_FILE).decode(errors="replace").split(),
+                compute_root_ca_digest(before),
+            ]
             text = "".join(f"{digest}\n" for digest in digests[-FORMER_ROOTS_MAX:])
             write_atomic(self._directory / FORMER_ROOTS_FILE, text.encode(), mode=0o644)
         save_root_certificates(self._directory, roots)

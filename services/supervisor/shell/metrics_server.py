@@ -16,8 +16,8 @@ from swarmbus.kit.messages.supervise import MetricFamily, MetricsReport, StatusR
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.telemetry import metrics
-from swarmbus.kit.runtime.telemetry.exposition import CONTENT_TYPE, format_prometheus_metrics
 from swarmbus.kit.runtime.telemetry.http_server import HttpListener, PageResponse
+from swarmbus.kit.runtime.telemetry.prometheus_format import CONTENT_TYPE, format_prometheus_metrics
 
 METRICS_INTERVAL_S = 5.0
 REPORT_TTL_S = 4 * METRICS_INTERVAL_S

@@ -72,4 +72,8 @@ class ChildProcessFileLock:
         return False
 
     def _find_orphan_pids(self) -> list[int]:
-        return [pid for pid in find_pids_with_open_files({os.readlink(f"/proc/self/fd/{self.descriptor}")}) if pid != os.getpid()]
+        return [
+            pid
+            for pid in find_pids_with_open_files({os.readlink(f"/proc/self/fd/{self.descriptor}")})
+            if pid != os.getpid()
+        ]

@@ -57,7 +57,8 @@ def build_dashboard_state(
     del visible[TASKS_MAX:]
     errors = health_summary.latest_errors_by_slot(visible)
     rows = [
-        _task_to_json(task, owners, names, health_summary.get_task_failure_reason(task, errors, now), now) for task in visible
+        _task_to_json(task, owners, names, health_summary.get_task_failure_reason(task, errors, now), now)
+        for task in visible
     ]
     of_service: defaultdict[ServiceId, list[tuple[Task, Json]]] = defaultdict(list)
     for task, each in zip(visible, rows, strict=True):
@@ -214,7 +215,9 @@ def _build_http_port_urls(ports: Iterable[PortConfig], labels: Mapping[str, str]
     return found
 
 
-def _task_to_json(task: Task, services: Mapping[ServiceId, Service], names: Mapping[NodeId, str], why: str, now: float) -> Json:
+def _task_to_json(
+    task: Task, services: Mapping[ServiceId, Service], names: Mapping[NodeId, str], why: str, now: float
+) -> Json:
     service = services.get(task.service_id)
     owner = task.service_id if service is None else service.spec.annotations.name
     node_name = names.get(task.node_id, "") if task.node_id else ""

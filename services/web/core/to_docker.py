@@ -123,7 +123,10 @@ def service_to_json(
         "Endpoint": {
             "Spec": to_docker.endpoint_spec_to_json(found.spec.endpoint),
             **omit_empty_values(
-                {"Ports": [*map(to_docker.port_config_to_json, dict.fromkeys((*ports, *host_ports)))], "VirtualIPs": virtual}
+                {
+                    "Ports": [*map(to_docker.port_config_to_json, dict.fromkeys((*ports, *host_ports)))],
+                    "VirtualIPs": virtual,
+                }
             ),
         },
     }

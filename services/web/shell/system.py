@@ -13,7 +13,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.runtime.telemetry.exposition import CONTENT_TYPE, format_prometheus_metrics
+from swarmbus.kit.runtime.telemetry.prometheus_format import CONTENT_TYPE, format_prometheus_metrics
 from swarmbus.web.core import to_docker, versions
 from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
 from swarmbus.web.core.times import format_rfc3339

@@ -32,7 +32,10 @@ class Gone(Checker):
         if entry is None or not member.is_leader or member.term <= entry.term:
             return
         membership = member.log.membership
-        is_back = node.node_id in membership.latest.members and node.node_id not in membership.get_configuration_at(entry.index).members
+        is_back = (
+            node.node_id in membership.latest.members
+            and node.node_id not in membership.get_configuration_at(entry.index).members
+        )
         # a member that rejoined through an entry that isn't applied yet may lead, and then commits that entry
         if not is_back:
             raise self.broken(f"{node.name} is the leader in term {member.term} but was removed in term {entry.term}")

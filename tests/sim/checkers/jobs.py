@@ -7,7 +7,7 @@ node may finish a task that was abandoned in the meantime. That can't be prevent
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.planning.loop import get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob

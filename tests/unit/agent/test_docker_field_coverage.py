@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import NodeFacts, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.api import Rejected, Unsupported
 from swarmbus.agent.drivers.docker_spec import EngineFeatures, build_container_config, check
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck, Mount, Platform, TaskSpec, Ulimit

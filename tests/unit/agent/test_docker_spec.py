@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Exit, Rejected, Unsupported
 from swarmbus.agent.drivers.docker_devices import security_options
 from swarmbus.agent.drivers.docker_logs import CHUNK_BYTES, LINE_BYTES_MAX, LogReader
@@ -454,7 +454,9 @@ def test_long_tty_line_has_one_timestamp(length: int, size: int) -> None:
     assert b"".join(line.data for line in lines) == text[:-2]
     assert [line.unfinished for line in lines] == [True] * (len(lines) - 1) + [False]
     assert {line.timestamp for line in lines} == {0.0}
-    assert [line.data for line in reader.flush_partial_lines()] == [b"$ "], "a prompt without a newline must be delivered"
+    assert [line.data for line in reader.flush_partial_lines()] == [b"$ "], (
+        "a prompt without a newline must be delivered"
+    )
 
 
 @pytest.mark.parametrize(("default_driver", "known"), [("json-file", True), ("local", True), ("journald", False)])

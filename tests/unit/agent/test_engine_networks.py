@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.core.bundle import Attachment, NodeFacts, build_bundle
+from swarmbus.agent.core.task_bundle import Attachment, NodeFacts, build_bundle
 from swarmbus.agent.drivers.docker_networks import build_network_create_options
 from swarmbus.agent.drivers.docker_spec import RESOLVER, build_resolv_conf
 from swarmbus.kit.messages.overlay import Bridge, JoinNetworksReply

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.argument_paths import existing_referenced_paths
 from swarmbus.agent.drivers.isolation import IsolationSettings, expose_paths_args
 from swarmbus.agent.drivers.process_spec import PreparedTaskResources

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.api import Rejected, Unsupported
 from swarmbus.agent.drivers.oci_spec import build_runtime_config, check_task_supported
 from swarmbus.agent.drivers.task_ports import ChosenPort

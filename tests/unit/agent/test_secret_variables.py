@@ -9,7 +9,7 @@ from types import MappingProxyType
 
 import pytest
 
-from swarmbus.agent.core.bundle import TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import TaskBundle, build_bundle
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.task_files import VARIABLE_BYTES_MAX, encode_secret_env_vars

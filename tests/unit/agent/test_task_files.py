@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.agent.core.bundle import Payload, PayloadKind
+from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore
 from swarmbus.kit.model.specs import FileTarget
 

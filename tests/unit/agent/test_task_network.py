@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from swarmbus.agent.core.bundle import Attachment, NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.core.ports import PortNeed
+from swarmbus.agent.core.task_bundle import Attachment, NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers import oci_spec, process_spec
 from swarmbus.agent.drivers.api import Unsupported
 from swarmbus.agent.drivers.task_network import get_task_network_namespace

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmbus.agent.core.bundle import NodeFacts, build_bundle
 from swarmbus.agent.core.ports import find_port_placeholders, substitute_ports_in_spec
+from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
 from swarmbus.agent.core.templates import (
     FileTemplateScope,
     SpecTemplateScope,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts
+from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.core.worker import (
     AddTask,
     AssignmentTracker,

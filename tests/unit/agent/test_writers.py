@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import NodeFacts
+from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.core.volume_locks import VolumeWriterTask, WritableLocation, get_writable_locations, reason_to_wait
 from swarmbus.agent.core.worker import AssignmentTracker
 from swarmbus.kit.messages.session import AssignedTask, Assignments

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.cli import supervisor, swarmctl
-from swarmbus.cli.framework.groups import GROUPS, TrailingArgumentsMode, build_command_parser
+from swarmbus.cli.framework.command_registry import GROUPS, TrailingArgumentsMode, build_command_parser
 from swarmbus.cli.framework.help_pages import EXAMPLES
 
 FROM_CI = Path(__file__).parents[3] / "docs" / "guides" / "ci-cd.md"

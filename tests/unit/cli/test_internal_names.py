@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmbus.addons.images.store import BlobStore
-from swarmbus.addons.volume_backups.selection import SnapshotSelector
+from swarmbus.addons.volume_backups.snapshot_selection import SnapshotSelector
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import LocalVolumeEntry

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.subcommands.node_add import parse_supervisor_options
-from swarmbus.operations.provision.add import HostInfo, find_join_blocker
+from swarmbus.operations.provision.add_node import HostInfo, find_join_blocker
 from swarmbus.operations.provision.install_archive import detect_local_platform
 from swarmbus.operations.provision.remote_install import quote_systemd_value, remove_package
 

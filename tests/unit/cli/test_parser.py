@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.cli.framework.command_registry import GROUPS
 from swarmbus.cli.framework.exit_codes import MEANINGS, CommandExitCode
-from swarmbus.cli.framework.groups import GROUPS
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
 
 ROOT = Path(__file__).parents[3]

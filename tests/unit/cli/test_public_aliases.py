@@ -12,8 +12,8 @@ import pytest
 
 import swarmbus
 from swarmbus.agent.drivers import api, fake
+from swarmbus.cli.framework.command_registry import GROUPS, build_command_parser
 from swarmbus.cli.framework.completion import _find_candidates
-from swarmbus.cli.framework.groups import GROUPS, build_command_parser
 from swarmbus.cli.supervisor import build_argument_parser
 from swarmbus.client import parsing
 from swarmbus.client.aliases import keyword_aliases

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from swarmbus.addons.volume_backups.selection import SnapshotSelector, build_snapshot_selector
+from swarmbus.addons.volume_backups.snapshot_selection import SnapshotSelector, build_snapshot_selector
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.languages.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.objects import SavedVolume

@@ -206,7 +206,9 @@ def test_later_pass_sends_only_changed_blocks(tmp_path: Path, target: VolumeRece
     try:
         sender = VolumeSender(str(source), connection.stream)
         sender.perform_handshake(SECRET, is_last=True)
-        assert sender.send_pass(is_last=True).sent_bytes == 0, "a new sender must skip data that the receiver already has"
+        assert sender.send_pass(is_last=True).sent_bytes == 0, (
+            "a new sender must skip data that the receiver already has"
+        )
     finally:
         connection.close()
 

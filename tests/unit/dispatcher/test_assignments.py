@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.agent.core.bundle import NodeFacts
+from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.core.worker import AssignmentTracker, ChangeDesiredState, MissingDependency, RemoveAssignedTask
 from swarmbus.dispatcher.core.sessions.assignments import TASKS_MAX, AssignmentsBuilder
 from swarmbus.kit.bus.api import Limits

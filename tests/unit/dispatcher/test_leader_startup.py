@@ -9,11 +9,11 @@ import pytest
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
 from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
+from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
-from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
-from swarmbus.dispatcher.core.planning.loop import ControlLoop
-from swarmbus.dispatcher.core.planning.passes import LoopWorkQueue
-from swarmbus.dispatcher.core.planning.slots import SLOTS_PER_SPAN, TaskSlotIndex
+from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
+from swarmbus.dispatcher.core.planning.loop_runner import LoopWorkQueue
+from swarmbus.dispatcher.core.planning.slot_index import SLOTS_PER_SPAN, TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, run_to_completion
 from swarmbus.dispatcher.core.scheduler.pending_tasks import PendingTasks
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler

@@ -6,7 +6,7 @@ import msgspec
 
 from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.control.filters import list_nodes
-from swarmbus.dispatcher.core.control.refs import find_node
+from swarmbus.dispatcher.core.control.object_lookup import find_node
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import REMOVED_MAX
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.node_status import NodeStatusLoop, NodeUpdate

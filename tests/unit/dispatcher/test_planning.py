@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.planning.passes import KEYS_MAX, load_control_loop_runner
+from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.loop_runner import KEYS_MAX, load_control_loop_runner
 from swarmbus.dispatcher.core.planning.pending_state import TransactionProposal
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.dispatcher.core.planning.passes import KEYS_MAX
+from swarmbus.dispatcher.core.planning.loop_runner import KEYS_MAX
 from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob, RestartPolicy, ServiceMode
 from swarmbus.kit.model.states import NodeState, RestartCondition, TaskState
 from swarmbus.kit.state.transaction import build_remove_op

@@ -8,8 +8,12 @@ import pytest
 
 from swarmbus.dispatcher.core.control.diagnosis.why import why
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep
-from swarmbus.dispatcher.core.planning.passes import PERSISTENT_REJECTION_RETRY_S, RETRY_S, load_control_loop_runner
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep
+from swarmbus.dispatcher.core.planning.loop_runner import (
+    PERSISTENT_REJECTION_RETRY_S,
+    RETRY_S,
+    load_control_loop_runner,
+)
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.node_status import NodeStatusLoop, NodeUpdate
@@ -87,7 +91,8 @@ def test_write_rejected_twice_for_same_reason_does_not_block_others(reason: Conf
     assert harness.managers == ["w2"]
     assert harness.rejected == 2, "the write must be retried once, in case of a concurrent write"
     assert [
-        rejection.id for rejection in harness.planning.rejections.get_unexpired(PERSISTENT_REJECTION_RETRY_S / 2).values()
+        rejection.id
+        for rejection in harness.planning.rejections.get_unexpired(PERSISTENT_REJECTION_RETRY_S / 2).values()
     ] == ["w1"], "`why` must name the affected object"
     harness.reason = None
     harness.run(2 * PERSISTENT_REJECTION_RETRY_S)

@@ -8,7 +8,7 @@ from swarmbus.dispatcher.core.orchestrator.replicated import CREATED_MAX, REMOVE
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.specs import Placement, RestartPolicy, TaskSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState
-from swarmbus.kit.state.packed import decode_packed_tasks
+from swarmbus.kit.state.packed_task_writes import decode_packed_tasks
 from swarmbus.kit.state.transaction import Action, build_remove_op
 from tests.support.convergence import Swarm, a_service_spec
 

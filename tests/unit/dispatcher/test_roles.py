@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
-from swarmbus.dispatcher.core.planning.passes import load_control_loop_runner
+from swarmbus.dispatcher.core.planning.loop_runner import load_control_loop_runner
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.core.scheduler.passes import ALL, PLACEMENT_BATCH_SIZE, TASKS_PER_TURN, WORK_MAX
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
+from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, PLACEMENT_BATCH_SIZE, TASKS_PER_TURN, WORK_MAX
 from swarmbus.dispatcher.core.specs import build_spec_version
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
@@ -27,7 +27,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import NodeState, PlacementStrategy, PublishMode, TaskState
-from swarmbus.kit.state.packed import decode_packed_tasks
+from swarmbus.kit.state.packed_task_writes import decode_packed_tasks
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support import fleets
 from tests.support.convergence import Swarm, a_node, a_service_spec

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from swarmbus.dispatcher.core.control.services import update_service
-from swarmbus.dispatcher.core.orchestrator.update import STARTED_SLOTS_MAX, STOP_FIRST_FALLBACK_MESSAGE
+from swarmbus.dispatcher.core.orchestrator.rolling_update import STARTED_SLOTS_MAX, STOP_FIRST_FALLBACK_MESSAGE
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE
 from swarmbus.dispatcher.core.tasks import is_task_active

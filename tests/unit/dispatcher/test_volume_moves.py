@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
 from swarmbus.dispatcher.core.control.local_volumes import abandon_volume
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.kit.errors import FailedPrecondition

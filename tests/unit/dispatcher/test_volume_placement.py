@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import msgspec
 
-from swarmbus.dispatcher.core.allocator import volume_steps as steps
+from swarmbus.dispatcher.core.allocator import volume_driver_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import with_node_unpublished
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.volumes import remove_volume

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.allocator import volume_steps as steps
+from swarmbus.dispatcher.core.allocator import volume_driver_steps as steps
 from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop, with_node_unpublished
 from swarmbus.dispatcher.core.control.volumes import create_volume, find_volume, remove_volume, update_volume
 from swarmbus.dispatcher.core.planning.pending_state import PendingState

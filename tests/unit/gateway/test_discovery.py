@@ -13,7 +13,7 @@ from swarmbus.gateway.core.discovery import build_metric_families, render_promet
 from swarmbus.kit.messages.routes import Backend, IngressStatus, LatencyCounts, Route, TaskTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
+from swarmbus.kit.runtime.telemetry.prometheus_format import format_prometheus_metrics
 
 
 def task(name: str, addr: str = "10.0.0.1", *, draining: bool = False) -> Backend:

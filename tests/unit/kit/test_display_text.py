@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.cli.subcommands.why import format_issues
-from swarmbus.dispatcher.core.orchestrator.update import STOP_FIRST_FALLBACK_MESSAGE, WAITING
-from swarmbus.dispatcher.core.scheduler.passes import PREEMPTED_REASON
+from swarmbus.dispatcher.core.orchestrator.rolling_update import STOP_FIRST_FALLBACK_MESSAGE, WAITING
+from swarmbus.dispatcher.core.scheduler.scheduling_pass import PREEMPTED_REASON
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.status.display_text import format_status_message

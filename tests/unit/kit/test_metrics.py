@@ -9,8 +9,8 @@ from collections import Counter as Count
 
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.runtime.telemetry import metrics
-from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
 from swarmbus.kit.runtime.telemetry.metrics import SERIES_MAX, Counter, Gauge, Histogram
+from swarmbus.kit.runtime.telemetry.prometheus_format import format_prometheus_metrics
 from swarmbus.supervisor.shell.metrics_server import merge_families
 
 SAMPLE = re.compile(r'^[a-z_]+(\{([a-z_]+="([^"\\\n]|\\.)*",?)+\})? -?[0-9.e+-]+$')

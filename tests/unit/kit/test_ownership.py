@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
-from swarmbus.kit.runtime.drivers.driver_program import find_driver_executable, list_driver_names
+from swarmbus.kit.runtime.drivers.driver_executable import find_driver_executable, list_driver_names
 from swarmbus.kit.runtime.host.ownership import check_safe_path, find_ownership_problem
 from tests.support.owned import UNPRIVILEGED_UID, directory, needs_root, traversable_dir
 

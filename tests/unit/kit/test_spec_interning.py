@@ -29,7 +29,9 @@ class Managers:
     def copies(self) -> tuple[StoreState, ...]:
         """Return the store, the replica, and a copy restored from a snapshot."""
         restored = StoreState()
-        restored.apply_committed_changes(self.store.version, tuple(self.store.take_snapshot().iter_objects_as_creates()), 0.0)
+        restored.apply_committed_changes(
+            self.store.version, tuple(self.store.take_snapshot().iter_objects_as_creates()), 0.0
+        )
         assert (
             list(restored.iter_objects_as_creates())
             == list(self.store.iter_objects_as_creates())

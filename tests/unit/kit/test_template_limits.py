@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.agent.core.bundle import NodeFacts, TaskBundle, build_bundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.core.templates import TemplateError
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.data_mounts import expand_slot_hostname, list_slot_volume_mounts

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
-from swarmbus.kit.runtime.sealed_key import KEYS_MAX, is_encrypted
+from swarmbus.kit.runtime.encrypted_key_file import KEYS_MAX, is_encrypted
 from swarmbus.raft.core.entries import NO_OP, Entry
 from swarmbus.raft.core.members import MembershipConfiguration
 from swarmbus.raft.core.snapshot import Head

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.runtime.telemetry.exposition import format_prometheus_metrics
+from swarmbus.kit.runtime.telemetry.prometheus_format import format_prometheus_metrics
 from swarmbus.web.core.metrics import ClusterMetricsInput, build_metric_families
 
 

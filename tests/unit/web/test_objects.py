@@ -128,9 +128,9 @@ def test_task_port_status_lists_only_host_mode_ports() -> None:
     )
     status = TaskStatus(ports=(PortStatus(target_port=80, port=32770), PortStatus(target_port=90, port=9090)))
     task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, status=status)
-    document = to_docker.task_to_json(task, {}, NetworkAddressFormatter(), to_docker.get_host_mode_ports(spec))["Status"][
-        "PortStatus"
-    ]["Ports"]
+    document = to_docker.task_to_json(task, {}, NetworkAddressFormatter(), to_docker.get_host_mode_ports(spec))[
+        "Status"
+    ]["PortStatus"]["Ports"]
     assert [each["PublishedPort"] for each in document] == [9090]
 
 

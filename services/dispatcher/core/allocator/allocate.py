@@ -18,11 +18,17 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.allocator.leases import IpAddressLeases
+from swarmbus.dispatcher.core.allocator.address_leases import IpAddressLeases
 from swarmbus.dispatcher.core.allocator.ports import AllocatedPorts, PortAllocator
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, can_node_keep_tasks
+from swarmbus.dispatcher.core.planning.control_loop import (
+    AtomicWriteStep,
+    Key,
+    PlannerView,
+    ReconcilePlan,
+    can_node_keep_tasks,
+)
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import PENDING, get_virtual_ip_networks, is_endpoint_allocated, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import is_pinning_setting_changed

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Sequence
 
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.kit.model.ids import ENTROPY_BYTES, NetworkId, id_from_entropy
 from swarmbus.kit.model.networking.network_rules import INGRESS
 from swarmbus.kit.model.objects import Cluster, Network

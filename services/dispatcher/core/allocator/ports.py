@@ -15,7 +15,7 @@ import zlib
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode

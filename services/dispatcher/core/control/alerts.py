@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.control.refs import find_by_name, find_cluster
+from swarmbus.dispatcher.core.control.object_lookup import find_by_name, find_cluster
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.alerts import AlertDestination
 from swarmbus.kit.model.objects import Secret

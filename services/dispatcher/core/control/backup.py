@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_cluster
+from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.specs import build_spec_version, iter_secret_and_config_ids
 from swarmbus.dispatcher.core.tasks import get_job_iteration

@@ -22,7 +22,7 @@ from swarmbus.dispatcher.core.control.backup_stores import (
     iter_backup_stores,
 )
 from swarmbus.dispatcher.core.control.local_volumes import list_local_volumes
-from swarmbus.dispatcher.core.control.refs import find_node
+from swarmbus.dispatcher.core.control.object_lookup import find_node
 from swarmbus.dispatcher.core.orchestrator.backups import is_for_current_repository
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters

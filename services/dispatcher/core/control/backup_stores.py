@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.control.refs import format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Availability, NodeState

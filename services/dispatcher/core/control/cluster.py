@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_cluster
+from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult, check_version
 from swarmbus.dispatcher.core.control.validate_root_ca import validate_root_ca
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject

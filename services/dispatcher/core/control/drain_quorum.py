@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.control.refs import format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.dispatcher.core.volume_affinity import find_pinned_node, is_volume_unpinned
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts

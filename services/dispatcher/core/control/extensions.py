@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_by_id_or_name, find_by_name, format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, find_by_name, format_name_list
 from swarmbus.dispatcher.core.control.results import (
     RequestResult,
     build_idempotent_create,
@@ -18,9 +18,9 @@ from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.validation.validate import CONFIG_BYTES_MAX, check_labels
-from swarmbus.kit.state.checks import list_extension_resources
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from swarmbus.kit.state.transaction_checks import list_extension_resources
 from swarmbus.kit.state.view import StoreView
 
 NAME_LENGTH_MAX = 128

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_node, format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.tasks import is_global, is_task_active, with_task_state
 from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, mark_copies_stale, volume_pins_slot

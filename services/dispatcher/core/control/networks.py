@@ -11,8 +11,8 @@ from ipaddress import ip_address, ip_network
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.networks import build_ingress_network
-from swarmbus.dispatcher.core.allocator.pools import PoolsExhausted, allocate_ipam_ranges
-from swarmbus.dispatcher.core.control.refs import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.allocator.subnet_pools import PoolsExhausted, allocate_ipam_ranges
+from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
 from swarmbus.dispatcher.core.control.results import RequestResult, derive_object_id
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
@@ -23,10 +23,10 @@ from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.validation.validate import validate_network_spec
-from swarmbus.kit.state.checks import blocks_network_removal, get_service_network_ids
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import build_remove_op, create
+from swarmbus.kit.state.transaction_checks import blocks_network_removal, get_service_network_ids
 from swarmbus.kit.state.view import StoreView
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.backup_stores import describe_backups_on_node
 from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
 from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
-from swarmbus.dispatcher.core.control.refs import find_node
+from swarmbus.dispatcher.core.control.object_lookup import find_node
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
 from swarmbus.dispatcher.core.tasks import is_standalone_container_task, with_task_state

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from swarmbus.dispatcher.core.control.refs import find_cluster
+from swarmbus.dispatcher.core.control.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.specs import needs_task_update
 from swarmbus.dispatcher.core.tasks import is_job, is_task_active
@@ -35,9 +35,9 @@ from swarmbus.kit.model.stacks import is_stack_pattern, matches_any_stack
 from swarmbus.kit.model.states import FailureAction, Overlap, UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
-from swarmbus.kit.state.checks import is_being_updated
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.kit.state.transaction import Action, build_update_op
+from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
 QUOTAS_MAX: Final = 256

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import zip_longest
 
-from swarmbus.dispatcher.core.control.refs import find_cluster, find_service
+from swarmbus.dispatcher.core.control.object_lookup import find_cluster, find_service
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.orchestrator.rebalance import (
     TaskMove,
@@ -12,7 +12,7 @@ from swarmbus.dispatcher.core.orchestrator.rebalance import (
     find_best_task_moves,
     is_rebalancing,
 )
-from swarmbus.dispatcher.core.planning.loop import PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.tasks import NewId, is_task_active, new_task

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.filters import matches_filters
-from swarmbus.dispatcher.core.control.refs import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
 from swarmbus.dispatcher.core.control.results import (
     RequestResult,
     build_idempotent_create,
@@ -38,8 +38,8 @@ from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fin
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.validation.validate import validate_label_update
-from swarmbus.kit.state.checks import current_and_rollback_specs, is_being_updated
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.transaction_checks import current_and_rollback_specs, is_being_updated
 from swarmbus.kit.state.view import StoreView
 
 

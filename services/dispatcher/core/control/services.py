@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.diagnosis.certificates import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import validate_network_attachments, with_network_ids
-from swarmbus.dispatcher.core.control.refs import find_service, find_task
+from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs
 from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history, is_same_repository
 from swarmbus.dispatcher.core.orchestrator.dependencies import find_dependency_cycle
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
-from swarmbus.dispatcher.core.orchestrator.update import IN_PROGRESS
+from swarmbus.dispatcher.core.orchestrator.rolling_update import IN_PROGRESS
 from swarmbus.dispatcher.core.specs import (
     build_spec_version,
     get_unstored_spec_version,
@@ -50,9 +50,9 @@ from swarmbus.kit.model.validation.spec_size_limits import build_spec_too_large_
 from swarmbus.kit.model.validation.template_limits import MountedPayload, mounted_payload_problems
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
-from swarmbus.kit.state.checks import is_being_updated
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
 PAUSED_STATES = {

@@ -41,8 +41,8 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Availability, EndpointMode, RestartCondition, TaskState
 from swarmbus.kit.model.workloads.standalone_containers import STANDALONE_OPTION, is_standalone
-from swarmbus.kit.state.checks import get_service_network_ids
 from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction_checks import get_service_network_ids
 from swarmbus.kit.state.view import StoreView
 
 CONTAINERS_PER_NODE_MAX = 1000

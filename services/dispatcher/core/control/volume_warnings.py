@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.control.duplicate_volumes import (
     stale_copy_remedy,
 )
 from swarmbus.dispatcher.core.control.local_volumes import list_local_volumes
-from swarmbus.dispatcher.core.control.refs import format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list
 from swarmbus.dispatcher.core.tasks import is_global, is_job
 from swarmbus.dispatcher.core.volume_affinity import (
     describe_stale_copy,

@@ -9,7 +9,7 @@ import re
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.refs import find_by_id_or_name
+from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name
 from swarmbus.dispatcher.core.control.results import (
     RequestResult,
     build_idempotent_create,

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmbus.dispatcher.core.orchestrator.task_replacement import plan_task_eviction
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.index import reservable_resources
 from swarmbus.dispatcher.core.tasks import NewId, is_task_active
@@ -22,9 +22,9 @@ from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.specs import GenericResource, Resources
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
-from swarmbus.kit.state.checks import is_being_updated
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.transaction_checks import is_being_updated
 
 
 class ConstraintEnforcer:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from swarmbus.dispatcher.core.planning.loop import get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.tasks import get_job_iteration, is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import (

@@ -14,7 +14,7 @@ from operator import attrgetter
 
 from swarmbus.dispatcher.core.orchestrator.replicated import is_slot_filled
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
     PlannerView,

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop, is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, SlotKey
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks import (
     FUTURE_TOLERANCE_S,

@@ -23,8 +23,8 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.orchestrator.global_mode import affects_placement
-from swarmbus.dispatcher.core.orchestrator.update import is_update_in_progress
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
     PlannerView,

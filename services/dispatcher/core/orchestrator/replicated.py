@@ -21,7 +21,7 @@ from itertools import count, islice
 from operator import itemgetter
 
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_task_for_empty_slot
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
     PlannerView,

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running, plan_task_replacement
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
     PlannerView,

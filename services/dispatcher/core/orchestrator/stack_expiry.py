@@ -25,7 +25,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
 from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
 from swarmbus.kit.model.ids import ConfigId, NodeId

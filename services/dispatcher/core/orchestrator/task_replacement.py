@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, Key, PlannerView, SlotKey, get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, SlotKey, get_slot_key
 from swarmbus.dispatcher.core.tasks import (
     NewId,
     get_job_iteration,

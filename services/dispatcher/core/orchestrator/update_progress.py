@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey, can_node_keep_tasks
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches, run_to_completion
 from swarmbus.dispatcher.core.tasks import (
     get_restart_policy,

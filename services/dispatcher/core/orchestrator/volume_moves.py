@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.task_replacement import build_replacement_task
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
     PlannerView,
@@ -38,7 +38,7 @@ from swarmbus.dispatcher.core.tasks import NewId, get_task_finish_time, is_job, 
 from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts, volume_pins_slot
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Secret, Service, Task, VolumeMove
-from swarmbus.kit.model.security.move_secrets import get_volume_move_secret_ids
+from swarmbus.kit.model.security.volume_move_secrets import get_volume_move_secret_ids
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import build_local_volume_id, get_volume_key
 from swarmbus.kit.model.workloads.system_tasks import MoveReceive, MoveSend, classify_system_task

@@ -6,8 +6,8 @@ from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence, Va
 from math import inf
 from typing import Generic, TypeVar, cast
 
-from swarmbus.dispatcher.core.planning.loop import SlotKey
-from swarmbus.dispatcher.core.planning.slots import ServiceSlotsView, TaskSlotIndex
+from swarmbus.dispatcher.core.planning.control_loop import SlotKey
+from swarmbus.dispatcher.core.planning.slot_index import ServiceSlotsView, TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices, iter_batches, run_to_completion
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Object, Service, SpecVersion, Task

@@ -25,8 +25,8 @@ from typing import cast
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges, get_change_action
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, IndependentTaskWrites
-from swarmbus.dispatcher.core.planning.slots import TaskSlotIndex
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, IndependentTaskWrites
+from swarmbus.dispatcher.core.planning.slot_index import TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.planning.transactions import (
     AtomicWriteGroup,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from swarmbus.dispatcher.core.planning.loop import Key
+from swarmbus.dispatcher.core.planning.control_loop import Key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.kit.state.transaction import BYTES_MAX, Action, ConflictReason, Op, TxConflict, TxResult

@@ -1,6 +1,6 @@
 """Cooperative time slicing. Long-running work is a generator that yields at safe points, so that other work can run.
 
-A pass of the control loops works this way (see ``core/planning/passes.py``). The dispatcher runs the generator for a
+A pass of the control loops works this way (see ``core/planning/loop_runner.py``). The dispatcher runs the generator for a
 limited time before it lets the event loop run. Other callers run it to completion.
 
 Invariant: the data that the work reads doesn't change until the work finishes, so the result doesn't depend on where it

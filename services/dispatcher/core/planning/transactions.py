@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from swarmbus.kit.model.objects import Object, Task
-from swarmbus.kit.state.packed import TaskWritePacker, is_packable
+from swarmbus.kit.state.packed_task_writes import TaskWritePacker, is_packable
 from swarmbus.kit.state.tables import Table, encode_object
 from swarmbus.kit.state.transaction import Action, Op, build_remove_op, build_update_op, create
 

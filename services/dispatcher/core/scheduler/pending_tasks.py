@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
-from swarmbus.dispatcher.core.planning.slots import SLOTS_PER_SPAN
+from swarmbus.dispatcher.core.planning.slot_index import SLOTS_PER_SPAN
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Task

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.scheduler.node_index.preempt import Eviction, PreemptionCandidate, select_evictions
 from swarmbus.dispatcher.core.scheduler.node_index.priority_usage import ResourceUsageByPriority
@@ -38,7 +38,13 @@ def find_evictions(
 
     return (
         yield from select_evictions(
-            fleet, fleet.usage, group, wanted, iter_preemptible_tasks, budget, within=~scheduler.evictions.nodes_being_freed()
+            fleet,
+            fleet.usage,
+            group,
+            wanted,
+            iter_preemptible_tasks,
+            budget,
+            within=~scheduler.evictions.nodes_being_freed(),
         )
     )
 

@@ -14,16 +14,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from swarmbus.dispatcher.core.planning.loop import IndependentTaskWrites, Key, PlannerView, ReconcilePlan
+from swarmbus.dispatcher.core.planning.control_loop import IndependentTaskWrites, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches, run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.build import build
 from swarmbus.dispatcher.core.scheduler.node_index.failures import FAILURES_MAX
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
-from swarmbus.dispatcher.core.scheduler.passes import ALL, EXPLAIN, PREEMPTED_REASON, SchedulingPass
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, EXPLAIN, PREEMPTED_REASON, SchedulingPass
 from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId

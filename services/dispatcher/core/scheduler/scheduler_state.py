@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec import Struct, field
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import driver_capability_name, plugin_capability_name

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_task_forwarded_ports, overlay_namespace_address
-from swarmbus.dispatcher.core.sessions.slot_names import SlotDnsNames, is_task_on_live_node
+from swarmbus.dispatcher.core.sessions.slot_dns_names import SlotDnsNames, is_task_on_live_node
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.overlay import (
     OverlayNetwork,
@@ -295,7 +295,8 @@ def _build_network_entry(view: StoreView, network_id: NetworkId) -> _OverlayTabl
     if not _is_overlay_network(view, network_id):
         return None
     return _OverlayTableEntry(
-        frozenset((network_id,)), to_overlay_network(view.networks[network_id], encrypted=_is_overlay_encrypted(view.cluster))
+        frozenset((network_id,)),
+        to_overlay_network(view.networks[network_id], encrypted=_is_overlay_encrypted(view.cluster)),
     )
 
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import reduce
 from typing import NamedTuple, Protocol
 
-from swarmbus.kit.model.languages.template_reader import (
+from swarmbus.kit.model.languages.template_parser import (
     Action,
     BadTemplate,
     Block,

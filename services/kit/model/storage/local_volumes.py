@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
-from swarmbus.kit.model.languages.template_reader import split_literal_text
+from swarmbus.kit.model.languages.template_parser import split_literal_text
 from swarmbus.kit.model.languages.wildcards import matches_literal_parts
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Mount, TaskSpec

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from swarmbus.kit.model.languages.template_reader import (
+from swarmbus.kit.model.languages.template_parser import (
     BadTemplate,
     Budget,
     Literal,

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.languages.hostname import HOSTNAME_MAX
 from swarmbus.kit.model.languages.template_language import Names, expand_template, expand_valid_templates
-from swarmbus.kit.model.languages.template_reader import BadTemplate, Budget, TemplateTooLarge
+from swarmbus.kit.model.languages.template_parser import BadTemplate, Budget, TemplateTooLarge
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Mount, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import NAME_MAX

@@ -178,7 +178,9 @@ def validate_cluster_spec(spec: ClusterSpec) -> tuple[Problem, ...]:
     problems.check_minimum("orchestration.archive_nodes_after_s", absence.archive_nodes_after_s, 0, "0 means never")
     problems.check_minimum("orchestration.ghost_nodes_after_s", absence.ghost_nodes_after_s, 0, "0 means never")
     scheduling = spec.scheduling
-    problems.check_minimum("scheduling.evictions_max", scheduling.evictions_max, 0, "0 means that no task is ever evicted")
+    problems.check_minimum(
+        "scheduling.evictions_max", scheduling.evictions_max, 0, "0 means that no task is ever evicted"
+    )
     problems.check_minimum("scheduling.moves_max", scheduling.moves_max, 0, "0 means that no task is ever moved")
     problems.check_minimum("scheduling.moves_interval_s", scheduling.moves_interval_s, 0)
     for field, factor in (("cpu", scheduling.cpu_overcommit), ("memory", scheduling.memory_overcommit)):

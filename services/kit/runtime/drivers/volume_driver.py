@@ -15,7 +15,7 @@ import msgspec
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.storage.volumes import AccessMode, CapacityRange, Topology, TopologyRequirement
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.drivers.driver_program import (
+from swarmbus.kit.runtime.drivers.driver_executable import (
     STEP_S,
     find_driver_executable,
     list_driver_names,

@@ -15,11 +15,17 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import filters
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
 from swarmbus.dispatcher.core.scheduler.node_index.filters import nodes_matching_constraint
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
+from swarmbus.dispatcher.core.scheduler.node_index.rejection_reasons import (
+    REASONS,
+    NodeRejectionReason,
+    count_rejections,
+    describe_capability,
+)
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
     CPU,
     GENERIC,
@@ -27,12 +33,6 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import (
     GroupKey,
     ResourceRequirement,
     SchedulingGroup,
-)
-from swarmbus.dispatcher.core.scheduler.node_index.why import (
-    REASONS,
-    NodeRejectionReason,
-    count_rejections,
-    describe_capability,
 )
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.backup_stores import find_backup_store_outage
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.control.diagnosis.volumes import diagnose_volume_wait
-from swarmbus.dispatcher.core.control.refs import format_full_task_name
+from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
 from swarmbus.dispatcher.core.orchestrator.restart import job_reschedule_time
-from swarmbus.dispatcher.core.planning.loop import PlannerView, get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, get_slot_key
 from swarmbus.dispatcher.core.tasks import (
     get_restart_policy,
     get_virtual_ip_networks,

@@ -21,8 +21,8 @@ from swarmbus.dispatcher.core.control.duplicate_volumes import (
     list_volume_copies,
     stale_copy_remedy,
 )
-from swarmbus.dispatcher.core.control.refs import format_name_list
-from swarmbus.dispatcher.core.planning.loop import PlannerView, can_node_keep_tasks
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks import is_global, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
     describe_stale_copy,

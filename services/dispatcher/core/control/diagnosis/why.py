@@ -24,7 +24,7 @@ from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyz
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.diagnosis.volumes import tasks_waiting_for_node
-from swarmbus.dispatcher.core.control.refs import (
+from swarmbus.dispatcher.core.control.object_lookup import (
     find_node,
     find_service,
     find_task,
@@ -33,8 +33,8 @@ from swarmbus.dispatcher.core.control.refs import (
 )
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
-from swarmbus.dispatcher.core.orchestrator.update import WAITING
-from swarmbus.dispatcher.core.planning.loop import Key, PlannerView, can_node_keep_tasks
+from swarmbus.dispatcher.core.orchestrator.rolling_update import WAITING
+from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
@@ -55,7 +55,7 @@ from swarmbus.kit.model.workloads.system_tasks import Backup, classify_system_ta
 from swarmbus.kit.state.view import StoreView
 
 _FAILED_TASK_PATTERN = re.compile(r"termination of task (\w+)")
-"""Matches the task ID in the status message of a failed update (``orchestrator/update.py``)."""
+"""Matches the task ID in the status message of a failed update (``orchestrator/rolling_update.py``)."""
 _UPDATE_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 FINDINGS_MAX = 20
 """The maximum number of findings in a reply."""

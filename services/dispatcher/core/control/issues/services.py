@@ -17,9 +17,9 @@ from swarmbus.dispatcher.core.control.diagnosis.why import (
     why_no_eligible_node,
 )
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
-from swarmbus.dispatcher.core.control.refs import format_full_task_name
+from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.control.services import compute_service_status
-from swarmbus.dispatcher.core.planning.loop import get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.tasks import is_job
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.diagnosis import Finding

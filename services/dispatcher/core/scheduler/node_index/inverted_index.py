@@ -227,7 +227,11 @@ class NodeAddressIndex:
 
     def _index_pending_nodes(self) -> None:
         """Index the rows that were added since the last query."""
-        fresh = [entry for row, address in self.unindexed.pop_all() if (entry := _build_address_entry(address, row)) is not None]
+        fresh = [
+            entry
+            for row, address in self.unindexed.pop_all()
+            if (entry := _build_address_entry(address, row)) is not None
+        ]
         if fresh:
             self._sorted += fresh
             self._sorted.sort()

@@ -114,7 +114,9 @@ def plan_eviction_on_node(
     wanted = dict(missing)
     victims: list[PreemptionCandidate] = []
     lower = [tenant for tenant in tenants if tenant.group.priority < group.priority]
-    lower.sort(key=lambda tenant: (tenant.group.priority, -_shortfall_fraction_freed(tenant.group, wanted), tenant.task))
+    lower.sort(
+        key=lambda tenant: (tenant.group.priority, -_shortfall_fraction_freed(tenant.group, wanted), tenant.task)
+    )
     for tenant in lower:
         if all(amount <= 0 for amount in missing.values()):
             break

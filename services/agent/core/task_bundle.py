@@ -27,7 +27,7 @@ from swarmbus.agent.core.templates import (
 )
 from swarmbus.kit.messages.overlay import JoinedNetwork, JoinNetworks, JoinNetworksReply, to_overlay_network
 from swarmbus.kit.model.ids import NodeId, TaskId
-from swarmbus.kit.model.languages.template_reader import Budget
+from swarmbus.kit.model.languages.template_parser import Budget
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task
 from swarmbus.kit.model.specs import ConfigSpec, ContainerSpec, FileTarget, Mount, Platform, SecretSpec

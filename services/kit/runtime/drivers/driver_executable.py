@@ -76,7 +76,9 @@ async def run_driver_step(program: Path, step: str, request: bytes, step_s: floa
         async with asyncio.timeout(step_s):
             process.stdin.write(request)
             process.stdin.close()
-            data, stderr = await asyncio.gather(_read_limited_output(process.stdout), _read_limited_output(process.stderr))
+            data, stderr = await asyncio.gather(
+                _read_limited_output(process.stdout), _read_limited_output(process.stderr)
+            )
             has_exited = await process.wait() is not None
     except TimeoutError:
         raise DeadlineExceeded(f"{program.name} {step} timed out after {step_s:g} s") from None

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import socket
 
-from swarmbus.gateway.core import proxy_header
+from swarmbus.gateway.core import proxy_protocol
 from swarmbus.gateway.core.load_balancer import BackendTarget
-from swarmbus.gateway.core.proxy_header import Address, InvalidHeader
+from swarmbus.gateway.core.proxy_protocol import Address, InvalidHeader
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
@@ -140,8 +140,8 @@ class TcpProxyFlow(BackendDialer):
         del events
         assert isinstance(self._client, socket.socket), "other gateways never send a PROXY header"
         try:
-            data = self._client.recv(proxy_header.HEADER_BYTES_MAX, socket.MSG_PEEK)
-            header = proxy_header.parse(data) if data else None
+            data = self._client.recv(proxy_protocol.HEADER_BYTES_MAX, socket.MSG_PEEK)
+            header = proxy_protocol.parse(data) if data else None
             if data and header is None:
                 return
         except BlockingIOError:

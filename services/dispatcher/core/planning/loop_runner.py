@@ -25,7 +25,7 @@ from collections.abc import Generator, Iterable, Sequence
 from itertools import islice
 from typing import TypeVar, cast
 
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     ControlLoop,
     IndependentTaskWrites,
@@ -38,7 +38,7 @@ from swarmbus.dispatcher.core.planning.rejected_writes import (
     RejectedWriteTracker,
     rejection_from_conflict,
 )
-from swarmbus.dispatcher.core.planning.slots import TaskSlotIndex
+from swarmbus.dispatcher.core.planning.slot_index import TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices, run_to_completion
 from swarmbus.dispatcher.core.planning.transactions import WriteKey
 from swarmbus.kit.model.objects import Task

@@ -17,12 +17,12 @@ from swarmbus.dispatcher.core.orchestrator.lost_nodes import LostNodeLoop
 from swarmbus.dispatcher.core.orchestrator.rebalance import RebalanceLoop
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.orchestrator.restart import TaskRestartLoop
+from swarmbus.dispatcher.core.orchestrator.rolling_update import RollingUpdateLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.dispatcher.core.orchestrator.task_reaper import TaskReaper
-from swarmbus.dispatcher.core.orchestrator.update import RollingUpdateLoop
 from swarmbus.dispatcher.core.orchestrator.version_gc import SecretConfigVersionCollector, SpecVersionCollector
 from swarmbus.dispatcher.core.orchestrator.volume_moves import VolumeMoveLoop
-from swarmbus.dispatcher.core.planning.loop import ControlLoop
+from swarmbus.dispatcher.core.planning.control_loop import ControlLoop
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.tasks import NewId
 

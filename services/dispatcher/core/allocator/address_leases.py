@@ -15,7 +15,7 @@ from ipaddress import ip_address
 
 from msgspec import Struct, field
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.networking.subnets import DealtRange, allocatable_range, format_ip_address

@@ -14,7 +14,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import cast
 
-from swarmbus.dispatcher.core.planning.loop import SlotKey, get_slot_key
+from swarmbus.dispatcher.core.planning.control_loop import SlotKey, get_slot_key
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Task

@@ -15,11 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.dispatcher.core.planning.loop import PlannerView, SlotKey
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL
+from swarmbus.dispatcher.core.scheduler.node_index.rejection_reasons import (
+    count_rejections,
+    format_unschedulable_message,
+)
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement, Reservation
-from swarmbus.dispatcher.core.scheduler.node_index.why import count_rejections, format_unschedulable_message
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.kit.model.ids import NodeId, TaskId

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.groups import Command
+from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.kit.model.storage.volume_backups import BACKUP_SERVER_SECRET, PREFLIGHT, VOLUME_PATH_VARIABLE
 
@@ -74,7 +74,7 @@ def _add_backup_store_arguments(parser: CommandParser) -> None:
 
 
 async def _serve_backup_store(_: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.addons.volume_backups.repository import serve  # noqa: PLC0415 - loaded only for this subcommand
+    from swarmbus.addons.volume_backups.restic_rest_server import serve  # noqa: PLC0415 - loaded only for this subcommand
 
     serve(flags.port, Path(flags.directory), Path(os.environ["SWARMBUS_SECRETS_DIR"], BACKUP_SERVER_SECRET))
 

@@ -23,7 +23,7 @@ from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit, des
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.orchestrator.task_replacement import may_still_be_running
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
-from swarmbus.dispatcher.core.planning.loop import (
+from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     IndependentTaskWrites,
     Key,
@@ -34,8 +34,8 @@ from swarmbus.dispatcher.core.planning.loop import (
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import iter_matching_mount_sources, normalize_mount_source
+from swarmbus.dispatcher.core.scheduler.replacement_dry_run import TaskReplacementDryRun
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.scheduler.trial_replacement import TaskReplacementDryRun
 from swarmbus.dispatcher.core.secret_rotation import rotation_rollback_writes
 from swarmbus.dispatcher.core.specs import get_unstored_spec_version, roll_back_service
 from swarmbus.dispatcher.core.tasks import (

@@ -8,16 +8,16 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.loop import AtomicWriteStep, IndependentTaskWrites, Key, PlannerView
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, IndependentTaskWrites, Key, PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.dispatcher.core.scheduler.node_index.queue import GroupClass, compute_equivalence_key, is_scarce
-from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement
-from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
-from swarmbus.dispatcher.core.scheduler.node_index.why import (
+from swarmbus.dispatcher.core.scheduler.node_index.rejection_reasons import (
     NO_SUITABLE_NODE,
     count_rejections,
     format_unschedulable_message,
 )
+from swarmbus.dispatcher.core.scheduler.node_index.reservations import Placement
+from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, SchedulingGroup
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState

@@ -40,9 +40,9 @@ from swarmbus.gateway.plane.messages import (
     WorkerCountersRequest,
     WorkerHealthReport,
 )
-from swarmbus.gateway.shell import plane_process
+from swarmbus.gateway.shell import data_plane_process
 from swarmbus.gateway.shell.acme_tls_alpn import build_challenge_responses
-from swarmbus.gateway.shell.kernel_plane import NftablesDataPlane
+from swarmbus.gateway.shell.data_plane_routes import get_local_task_ports, to_data_plane_route
 from swarmbus.gateway.shell.listeners import (
     ADDRESS_UNAVAILABLE_ERRORS,
     BindAddress,
@@ -50,8 +50,8 @@ from swarmbus.gateway.shell.listeners import (
     get_bind_addresses,
     resolve_host,
 )
-from swarmbus.gateway.shell.plane_problems import PortProblemTracker
-from swarmbus.gateway.shell.plane_routes import get_local_task_ports, to_data_plane_route
+from swarmbus.gateway.shell.nftables_data_plane import NftablesDataPlane
+from swarmbus.gateway.shell.port_problems import PortProblemTracker
 from swarmbus.gateway.shell.shared_ports import ShareablePortCache
 from swarmbus.gateway.shell.transparent_proxy import TransparentProxyRules
 from swarmbus.gateway.shell.worker_link import SILENT_S, WorkerLink
@@ -245,7 +245,7 @@ class DataPlaneWorkerPool:
         for (path, pid), has_exited in zip(workers, ended, strict=True):
             if not has_exited:
                 self._log.warning("killing data plane worker that did not exit after the drain period", plane_pid=pid)
-                plane_process.kill_worker(path, pid)
+                data_plane_process.kill_worker(path, pid)
         await self._names.remove_rules()
 
     async def detach(self, back_within_s: float = 0.0) -> None:
@@ -303,7 +303,7 @@ class DataPlaneWorkerPool:
                     future.set_result(message)
             case WorkerHealthReport():
                 if faults := self.problems.apply(number, message):
-                    log_lines = plane_process.last_log_lines(self._links[number].path)
+                    log_lines = data_plane_process.last_log_lines(self._links[number].path)
                     self._log.error(
                         "proxied connections dropped because of an internal error", count=faults, last_words=log_lines
                     )
