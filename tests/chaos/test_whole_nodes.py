@@ -58,7 +58,9 @@ def test_history_is_linearizable_during_network_partitions(swarm: Swarm) -> None
                 node.end()
 
 
-def test_stale_manager_waits_for_manager_with_missing_writes(swarm: Swarm, tmp_path: Path) -> None:
+def test_manager_restored_from_old_disk_waits_for_manager_that_has_acknowledged_writes(
+    swarm: Swarm, tmp_path: Path
+) -> None:
     up_to_date, restored, lagging = three_managers(swarm)
     store, snapshot = restored.state_dir / "raft", tmp_path / "snapshot"
     restored.kill()

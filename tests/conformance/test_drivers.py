@@ -337,7 +337,7 @@ def test_exit_code_and_logs_are_preserved_when_agent_is_down(bench: Bench) -> No
     run_async(scenario())
 
 
-def test_recovered_orphans_can_be_discarded(bench: Bench) -> None:
+def test_driver_can_discard_orphaned_tasks_found_during_recovery(bench: Bench) -> None:
     async def scenario() -> None:
         async with bench.driver() as driver:
             await started(driver, bench.bundle(STUBBORN))

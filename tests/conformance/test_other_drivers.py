@@ -51,7 +51,7 @@ def run_suite(site: Path, *, unload: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_external_rig_replaces_builtin_rigs(tmp_path: Path) -> None:
+def test_conformance_suite_runs_against_third_party_driver(tmp_path: Path) -> None:
     done = run_suite(tmp_path, unload="pass")
     assert "2 passed" in done.stdout, done.stdout + done.stderr
     done = run_suite(tmp_path, unload="[await self.discard(found) async for found in self.recover()]")

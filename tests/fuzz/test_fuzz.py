@@ -24,6 +24,6 @@ def test_parser_returns_or_raises_declared_error(target: Target) -> None:
     fuzz()
 
 
-def test_every_message_is_fuzzed() -> None:
+def test_fuzz_targets_cover_message_types_and_have_unique_names() -> None:
     assert len(MESSAGES) > 100
     assert len({target.name for target in TARGETS}) == len(TARGETS)

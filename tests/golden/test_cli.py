@@ -151,7 +151,7 @@ def text(lines: list[str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def test_service_ls() -> None:
+def test_service_ls_output_matches_golden_file() -> None:
     status = ServiceStatus(service_id=WEB, desired=3, running=2)
     check_golden(
         "cli/service-ls.txt",
@@ -159,38 +159,38 @@ def test_service_ls() -> None:
     )
 
 
-def test_service_ls_untruncated_with_color() -> None:
+def test_untruncated_colored_service_ls_output_matches_golden_file() -> None:
     status = ServiceStatus(service_id=WEB, desired=3, running=3)
     rows = build_service_rows([service()], [status], no_trunc=True)
     check_golden("cli/service-ls-whole.txt", text(format_table_lines(SERVICE_HEADER, rows, color=True)))
 
 
-def test_service_ps() -> None:
+def test_service_ps_output_matches_golden_file() -> None:
     rows = build_task_rows(tasks(), names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False)
     check_golden("cli/service-ps.txt", text(format_table_lines(TASK_HEADER, rows)))
 
 
-def test_service_ps_without_names() -> None:
+def test_service_ps_shows_ids_when_names_are_not_resolved() -> None:
     rows = build_task_rows(tasks(), names={}, nodes={}, now=NOW, no_trunc=True)
     check_golden("cli/service-ps-ids.txt", text(format_table_lines(TASK_HEADER, rows)))
 
 
-def test_node_ls() -> None:
+def test_node_ls_output_matches_golden_file() -> None:
     check_golden(
         "cli/node-ls.txt",
         text(format_table_lines(NODE_HEADER, build_node_rows(nodes(), local_node_id=ALPHA, now=NOW, no_trunc=False))),
     )
 
 
-def test_service_inspect() -> None:
+def test_service_inspect_output_matches_golden_file() -> None:
     check_golden("cli/service-inspect.txt", text(format_service_details(service())))
 
 
-def test_node_inspect() -> None:
+def test_node_inspect_output_matches_golden_file() -> None:
     check_golden("cli/node-inspect.txt", text(format_node_details(nodes()[0])))
 
 
-def test_task_inspect() -> None:
+def test_task_inspect_output_matches_golden_file() -> None:
     template = SpecVersion(
         id=build_spec_version_id(WEB, 2),
         service_id=WEB,
@@ -202,7 +202,7 @@ def test_task_inspect() -> None:
     check_golden("cli/task-inspect.txt", text(format_task_details(reply, service_name="web", nodes=NODES)))
 
 
-def test_extensions_and_resources() -> None:
+def test_extension_and_resource_command_output_matches_golden_files() -> None:
     kind = Extension(
         id=ExtensionId("e" * 25),
         meta=META,
@@ -225,7 +225,7 @@ def test_extensions_and_resources() -> None:
     check_golden("cli/resource-inspect.txt", text(resource.format_resource_details(item)))
 
 
-def test_cluster_inspect() -> None:
+def test_cluster_inspect_output_matches_golden_file() -> None:
     cluster = Cluster(
         id=ClusterId("c" * 25),
         meta=META,
@@ -234,7 +234,7 @@ def test_cluster_inspect() -> None:
     check_golden("cli/cluster-inspect.txt", text(format_cluster_details(cluster)))
 
 
-def test_service_as_json() -> None:
+def test_service_json_output_matches_golden_file() -> None:
     check_golden("cli/service.json", to_json(service()) + "\n")
 
 
@@ -263,7 +263,7 @@ def progress(stage: Stage) -> Progress:
     return Progress(service_id=WEB, name="web", stage=stage, done=1, desired=4, slots=slots, message="")
 
 
-def test_progress_on_terminal() -> None:
+def test_terminal_progress_output_matches_golden_file() -> None:
     check_golden("cli/progress.txt", text(render_progress_frame(progress(Stage.WORKING), width=60, color=False)))
 
 
@@ -274,7 +274,7 @@ def test_progress_of_many_tasks_is_collapsed() -> None:
 
 
 @pytest.mark.parametrize("stage", list(Stage))
-def test_progress_without_terminal(stage: Stage) -> None:
+def test_non_terminal_progress_output_matches_golden_file(stage: Stage) -> None:
     step = replace(progress(stage), message="the update is paused" if stage is Stage.FAILED else "")
     check_golden(f"cli/progress-{stage.value}.txt", text([format_overall_progress(step), *format_slot_reasons(step)]))
 
@@ -283,7 +283,7 @@ def test_progress_without_terminal(stage: Stage) -> None:
     ("name", "args"),
     [("top", ["--help"]), ("service", ["service", "--help"]), ("service-create", ["service", "create", "--help"])],
 )
-def test_help(name: str, args: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_output_matches_golden_file(name: str, args: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     if sys.version_info >= (3, 13):
         pytest.skip("argparse formats flags with a value differently from Python 3.13 on")
     assert main(args) == 0

@@ -31,7 +31,7 @@ def disk(tmp_path: Path) -> Iterator[SmallDisk]:
             stop_all(state_dir / "worker", state_dir / "run" / "taskd.sock")
 
 
-def test_full_disk_delays_statuses_but_loses_none(disk: SmallDisk) -> None:
+def test_full_agent_disk_delays_task_status_reports_but_loses_none(disk: SmallDisk) -> None:
     directory = disk.directory
 
     async def scenario() -> None:

@@ -49,7 +49,7 @@ async def one_process(tmp_path: Path, *command: str) -> AsyncIterator[ScriptedDi
         stop_all(tmp_path / "worker", tmp_path / "run" / "taskd.sock")
 
 
-def test_exec_shell_with_terminal(tmp_path: Path) -> None:
+def test_exec_runs_interactive_shell_with_terminal_size_and_exit_code(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_process(tmp_path, "sleep", "1000000") as dispatcher:
             exec_id = dispatcher.open_exec(ONE, RunCommand(argv=("sh",), terminal=True, input=True))
@@ -96,7 +96,7 @@ def test_files_are_copied_into_and_out_of_task(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_port_forward_stats_and_attach(tmp_path: Path) -> None:
+def test_process_task_supports_port_forward_stats_and_attach(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_process(tmp_path, "python3", "-c", SERVER) as dispatcher:
             watching = dispatcher.open_exec(ONE, Attach())

@@ -20,7 +20,7 @@ esac
 """
 
 
-def test_cluster_volume_create_inspect_and_remove(tmp_path: Path) -> None:
+def test_cluster_volume_can_be_created_inspected_and_removed(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with Swarm(tmp_path) as swarm:
         node = swarm.node("n1")

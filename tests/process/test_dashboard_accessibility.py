@@ -232,7 +232,9 @@ def button_labels(page: Page) -> list[str]:
     return [each.inner_text() for each in page.get_by_role("button").all()]
 
 
-def test_viewer_is_offered_no_changes(dashboard: Dashboard, browser: Browser, tmp_path: Path) -> None:
+def test_dashboard_shows_no_editing_controls_to_viewer_role(
+    dashboard: Dashboard, browser: Browser, tmp_path: Path
+) -> None:
     with BlockingClient(tmp_path / "control.sock") as client:
         token = client.users.create("vic", UserRole.VIEWER, lasts_s=86400.0).token
     page = opened(browser, dashboard.address)
@@ -248,7 +250,9 @@ def test_viewer_is_offered_no_changes(dashboard: Dashboard, browser: Browser, tm
         expect(page.locator("#new, .scale, main form, #panel form")).to_have_count(0)
 
 
-def test_operator_is_offered_only_permitted_actions(dashboard: Dashboard, browser: Browser, tmp_path: Path) -> None:
+def test_dashboard_shows_operator_role_only_permitted_actions(
+    dashboard: Dashboard, browser: Browser, tmp_path: Path
+) -> None:
     """Only admins may change web, because a native process can access its nodes.
 
     The operator signs in with the full credential.

@@ -53,7 +53,7 @@ def with_long_values(server: ControlServer, service: Service) -> None:
     server.commit(build_update_op(replace(service, spec=replace(service.spec, task=task))))
 
 
-def test_change_is_previewed_and_stored_as_version(dashboard: Dashboard, browser: Browser) -> None:
+def test_service_edit_is_previewed_and_appears_in_version_history(dashboard: Dashboard, browser: Browser) -> None:
     dashboard.web.call(lambda server: with_long_values(server, service_in(server, "cache")))
     before = dashboard.service("cache").spec.task.container
     page = opened(browser, dashboard.address)

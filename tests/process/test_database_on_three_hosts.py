@@ -61,7 +61,7 @@ class Shop:
         return results[-1]
 
 
-def test_no_order_is_lost_after_each_host_is_powered_off(tmp_path: Path) -> None:
+def test_database_loses_no_committed_write_when_each_host_is_powered_off_in_turn(tmp_path: Path) -> None:
     if (
         reason := docker_engine.missing()
         or unavailable_reason()

@@ -308,7 +308,9 @@ def test_image_health_check_delays_ready_and_stops_unhealthy_task(engine: Docker
     run_async(scenario())
 
 
-def test_spec_health_check_runs_in_agent_first_then_in_engine(engine: DockerEngine, tmp_path: Path) -> None:
+def test_health_check_is_run_by_agent_until_healthy_and_then_by_docker_engine(
+    engine: DockerEngine, tmp_path: Path
+) -> None:
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:
             check = HealthCheck(test=("CMD", "test", "-e", "/tmp/well"), interval_s=0.2, timeout_s=5, retries=2)

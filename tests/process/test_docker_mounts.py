@@ -73,7 +73,7 @@ def test_existing_volume_with_other_options_is_reported_and_keeps_data(engine: D
     run_async(scenario())
 
 
-def test_short_bind_mount_uses_existing_source_or_creates_it(engine: DockerEngine, tmp_path: Path) -> None:
+def test_short_syntax_bind_mount_uses_existing_source_or_creates_it(engine: DockerEngine, tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "file").write_text("from the node")
         async with node_on(engine, tmp_path / "state") as node:

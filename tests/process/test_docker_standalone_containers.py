@@ -55,7 +55,7 @@ async def prepare_placeholder(node: Node) -> Controller:
     return controller
 
 
-def test_placeholder_task_lasts_from_before_container_creation_until_removal(
+def test_network_attachment_task_runs_until_standalone_container_is_removed(
     engine: DockerEngine, tmp_path: Path
 ) -> None:
     async def scenario() -> None:
@@ -81,7 +81,9 @@ def test_placeholder_task_lasts_from_before_container_creation_until_removal(
     run_async(scenario(), timeout_s=60)
 
 
-def test_placeholder_task_does_not_wait_for_already_removed_container(engine: DockerEngine, tmp_path: Path) -> None:
+def test_network_attachment_task_completes_when_container_is_already_removed(
+    engine: DockerEngine, tmp_path: Path
+) -> None:
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:
             placeholder = await prepare_placeholder(node)
@@ -95,7 +97,7 @@ def test_placeholder_task_does_not_wait_for_already_removed_container(engine: Do
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_standalone_container_keeps_running_without_network_after_placeholder_removal(
+def test_standalone_container_runs_without_network_after_attachment_task_is_removed(
     engine: DockerEngine, tmp_path: Path, *, is_known: bool
 ) -> None:
     """The container's address may be allocated to another task next."""

@@ -58,7 +58,7 @@ def test_container_volume_moves_to_engine_on_other_node(cluster: DockerMoveClust
 
 @pytest.mark.system
 @pytest.mark.parametrize("side", ["source", "target"])
-def test_move_rejects_volume_that_engine_mounts_on_demand(
+def test_volume_move_rejects_docker_volume_that_is_mounted_only_while_in_use(
     cluster: DockerMoveCluster, tmp_path: Path, side: str
 ) -> None:
     """The volume's own directory is empty whenever no container uses it, so its data isn't there to copy or replace."""
@@ -88,7 +88,7 @@ def test_move_rejects_volume_that_engine_mounts_on_demand(
 
 
 @pytest.mark.parametrize("which", ["source", "target", "leader"])
-def test_container_keeps_all_data_when_node_dies_during_last_pass(cluster: DockerMoveCluster, which: str) -> None:
+def test_volume_move_loses_no_data_when_node_dies_during_final_sync(cluster: DockerMoveCluster, which: str) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.source if which == "leader" else cluster.leader, last=True) as progress:
         getattr(cluster, which).kill()

@@ -24,7 +24,7 @@ def findings_about(findings: Sequence[dict[str, str]], about: str) -> str:
     return "\n".join(f"{each['level']} {each['what']}" for each in findings if each["about"] == about)
 
 
-def test_doctor_reports_healthy_worker_lost_manager_and_port_in_use(tmp_path: Path) -> None:
+def test_doctor_passes_on_healthy_worker_and_detects_port_conflict_and_unreachable_manager(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         manager = swarm.start("n1")
         worker = swarm.join("n2", role="worker")

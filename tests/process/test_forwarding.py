@@ -67,7 +67,7 @@ def _host() -> Iterator[None]:
             ip("netns", "del", namespace)
 
 
-def test_forwarding_isolates_neighbors_and_covers_interfaces_added_later() -> None:
+def test_ip_forwarding_does_not_route_between_host_networks_but_allows_new_interfaces() -> None:
     forwarding = IpForwarding()
     run_on_host(forwarding.start)
     assert is_forwarding_enabled()
@@ -87,7 +87,7 @@ def test_forwarding_isolates_neighbors_and_covers_interfaces_added_later() -> No
     assert not is_forwarding_enabled()
 
 
-def test_forwarding_leaves_existing_router_unchanged() -> None:
+def test_ip_forwarding_setup_keeps_host_routing_when_forwarding_was_already_enabled() -> None:
     in_network(HOST_NAMESPACE, lambda: SWITCH.write_text("1"))
     for _ in range(2):
         run_on_host(IpForwarding().start)

@@ -55,7 +55,7 @@ def test_gateway_applies_and_acknowledges_route_table_and_reports_traffic(tmp_pa
     run_async(scenario())
 
 
-def test_gateway_resyncs_after_route_gap_and_resends_missed_reports(tmp_path: Path) -> None:
+def test_gateway_resyncs_after_missed_route_update_and_retries_acknowledgment(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with gateway(tmp_path / "n1") as harness, tasks("a", "b") as (a, b):

@@ -118,14 +118,14 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoNodes]:
             nodes.close()
 
 
-def test_first_client_uses_gateway_and_later_clients_use_overlay_path(nodes: TwoNodes) -> None:
+def test_first_client_is_relayed_by_remote_gateway_and_later_clients_use_overlay(nodes: TwoNodes) -> None:
     nodes.show()
     assert nodes.visit() == "gateway", "the gateway must be used until the overlay path is verified"
     nodes.wait_for_route("room")
     assert [nodes.visit() for _ in range(5)] == ["room"] * 5
 
 
-def test_task_receives_client_address_on_both_paths(nodes: TwoNodes) -> None:
+def test_task_receives_client_address_through_overlay_and_through_remote_gateway(nodes: TwoNodes) -> None:
     own = nodes.one.addr
     nodes.show()
     nodes.wait_for_route("room")
@@ -137,12 +137,12 @@ def test_task_receives_client_address_on_both_paths(nodes: TwoNodes) -> None:
         assert nodes.visit().startswith(f"{route_name}PROXY TCP4 {own} {own} ")
 
 
-def test_transparent_port_uses_gateway_on_task_node(nodes: TwoNodes) -> None:
+def test_transparent_proxy_port_is_relayed_by_gateway_on_task_node(nodes: TwoNodes) -> None:
     nodes.show(ingress=IngressConfig(transparent=True))
     assert nodes.visit() == "gateway"
 
 
-def test_dead_forwarded_port_causes_no_client_error(nodes: TwoNodes) -> None:
+def test_client_falls_back_to_remote_gateway_when_overlay_port_is_closed(nodes: TwoNodes) -> None:
     nodes.show(forwarded_port=FORWARDED_PORT + 1)
     assert [nodes.visit() for _ in range(3)] == ["gateway"] * 3
 
@@ -159,7 +159,7 @@ def test_connections_to_removed_node_are_reset(nodes: TwoNodes) -> None:
             sock.recv(99)
 
 
-def test_lost_overlay_path_causes_no_client_error(nodes: TwoNodes) -> None:
+def test_client_falls_back_to_remote_gateway_when_overlay_drops_packets(nodes: TwoNodes) -> None:
     """Packets are dropped silently. This must be the last test, because the route isn't retried for a while."""
     nodes.show()
     assert nodes.visit() == "room"

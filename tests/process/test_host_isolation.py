@@ -49,7 +49,7 @@ def tcp_check(port: int, retries: int) -> HealthCheck:
     return HealthCheck(test=("TCP", str(port)), interval_s=0.05, retries=retries)
 
 
-def test_fake_task_does_not_expose_host_port(tmp_path: Path) -> None:
+def test_fake_driver_task_gives_no_access_to_host_port(tmp_path: Path) -> None:
     async def scenario(port: int) -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             endpoint = EndpointSpec(ports=(PortConfig(name="web", target_port=port),))
@@ -112,14 +112,14 @@ def test_native_process_exposes_only_ports_it_listens_on(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("protocol", [Protocol.TCP, Protocol.UDP])
-def test_gateway_tries_loopback_only_for_tasks_on_host_network(protocol: Protocol) -> None:
+def test_gateway_falls_back_to_loopback_address_only_for_host_network_tasks(protocol: Protocol) -> None:
     native = backend("native", TASK_PORTS.start, addr=OTHER_HOST)
     container = replace(backend("container", TASK_PORTS.start + 1, addr=OTHER_HOST), is_isolated=True)
     endpoints = to_data_plane_route(route(80, native, container, protocol=protocol), NODE, 1).endpoints
     assert [endpoint.loopback for endpoint in endpoints] == [HOST, ""]
 
 
-def test_published_port_does_not_intercept_task_on_loopback(tmp_path: Path) -> None:
+def test_published_port_does_not_capture_traffic_for_other_task_with_same_port_number(tmp_path: Path) -> None:
     async def scenario() -> None:
         public, assigned = free_port(), free_port(TASK_PORTS)
         victim = NamedTask("victim")

@@ -23,7 +23,7 @@ from tests.support.running import run_async
 pytestmark = pytest.mark.process
 
 
-def test_unknown_peers_on_peer_listener_do_not_block_gateways(tmp_path: Path) -> None:
+def test_idle_unauthenticated_connections_to_mesh_port_do_not_block_other_gateways(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("far") as (far,):

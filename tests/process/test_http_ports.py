@@ -279,7 +279,7 @@ def test_task_closing_connection_between_requests_causes_no_client_error(tmp_pat
     run_async(scenario())
 
 
-def test_dead_task_fails_over_and_no_task_returns_error(tmp_path: Path) -> None:
+def test_request_fails_over_from_dead_task_and_gets_503_when_no_task_is_left(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, http_tasks("dead", "well") as (dead, well):

@@ -43,7 +43,7 @@ def impostor(command: Sequence[str], **options: Any) -> Iterator[subprocess.Pope
         yield process
 
 
-def test_process_with_invalid_name_does_not_break_scans() -> None:
+def test_proc_scan_handles_process_name_with_invalid_bytes() -> None:
     rename = r"printf 'a\377\033[2J' > /proc/$$/comm"
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -55,7 +55,7 @@ def test_process_with_invalid_name_does_not_break_scans() -> None:
             assert describe_port_owner(port) == f"a\ufffd?[2J, process {process.pid}"
 
 
-def test_task_id_inside_another_variable_does_not_make_process_a_member(tmp_path: Path) -> None:
+def test_process_is_not_matched_to_task_when_task_id_is_inside_another_env_variable(tmp_path: Path) -> None:
     task = f"task-{os.getpid()}-{tmp_path.name}"
     with impostor(["/bin/sh", "-c", WAIT], env={"HTTP_REFERER": f"{processes.TASK_ID_VARIABLE}={task}"}):
         assert processes.find_task_pids(task, 0) == []
@@ -64,7 +64,7 @@ def test_task_id_inside_another_variable_does_not_make_process_a_member(tmp_path
 @pytest.mark.system
 @needs_root
 @pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed")
-def test_signal_and_exec_ignore_container_with_task_id_in_environment() -> None:
+def test_signal_and_exec_do_not_target_unrelated_container_with_same_task_id_variable() -> None:
     sandbox = ("bwrap", "--unshare-pid", "--ro-bind", "/", "/", "--proc", "/proc", "--dev", "/dev", "--")
     task = f"boxed-{os.getpid()}"
 
@@ -86,7 +86,7 @@ def test_signal_and_exec_ignore_container_with_task_id_in_environment() -> None:
 
 @pytest.mark.system
 @needs_root
-def test_process_of_another_user_is_not_a_displaced_taskd(tmp_path: Path) -> None:
+def test_stale_taskd_cleanup_does_not_kill_lookalike_process_of_another_user(tmp_path: Path) -> None:
     for name in ("ours", "theirs"):
         (tmp_path / name).mkdir()
         (tmp_path / name / ".lock").touch()
@@ -99,7 +99,7 @@ def test_process_of_another_user_is_not_a_displaced_taskd(tmp_path: Path) -> Non
 
 @pytest.mark.system
 @needs_root
-def test_same_path_in_other_mount_namespace_is_not_lock_holder(tmp_path: Path) -> None:
+def test_lock_holder_scan_ignores_same_path_in_other_mount_namespace(tmp_path: Path) -> None:
     lock = tmp_path / ".children"
     script = f'mount -t tmpfs none "$0" && exec 3> "$0/.children" && {WAIT}'
     with lock.open("w"), impostor(["unshare", "--mount", "sh", "-c", script, str(tmp_path)]):
@@ -109,7 +109,7 @@ def test_same_path_in_other_mount_namespace_is_not_lock_holder(tmp_path: Path) -
 @pytest.mark.system
 @needs_root
 @pytest.mark.parametrize("is_container", [False, True])
-def test_only_own_tunnel_gets_larger_buffers(is_container: bool) -> None:
+def test_wireguard_buffer_tuning_skips_lookalike_process_in_container(is_container: bool) -> None:
     tunnel = f"test{os.getpid()}"
     command = ["bash", "-c", f'exec -a wireguard-go sh -c "{WAIT}" {tunnel}']
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
@@ -127,7 +127,7 @@ def public_dir() -> Iterator[Path]:
         yield Path(name)
 
 
-def test_working_directory_next_to_planted_certificate_is_not_a_node(public_dir: Path) -> None:
+def test_shared_port_scan_ignores_node_directory_that_is_world_writable(public_dir: Path) -> None:
     run_dir = make_run_dir(public_dir, CLUSTER)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = f"{server.getsockname()[1]}/tcp"
@@ -150,7 +150,7 @@ def test_socket_name_with_line_breaks_does_not_break_swarmctl() -> None:
         assert all(path.startswith("/") for path in find_control_sockets())
 
 
-def test_swarmctl_ignores_sockets_that_others_could_have_planted(public_dir: Path) -> None:
+def test_swarmctl_socket_discovery_ignores_world_writable_directories(public_dir: Path) -> None:
     (public_dir / "run").mkdir()
     control = str(public_dir / "control.sock")
     with listening(str(public_dir / "run" / "supervisor.sock")):

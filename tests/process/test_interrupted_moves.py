@@ -208,7 +208,7 @@ def test_new_leader_continues_move(cluster: MoveCluster, last: bool) -> None:
     cluster.check()
 
 
-def test_second_move_replaces_first(cluster: MoveCluster) -> None:
+def test_volume_move_fails_and_keeps_source_when_another_client_cancels_it(cluster: MoveCluster) -> None:
     cluster.assign_roles()
     with moving(cluster, cluster.leader, last=False) as move_result:
         # a second move starts by doing the same
@@ -234,7 +234,7 @@ def test_database_keeps_data_when_move_command_is_killed(cluster: MoveCluster) -
 
 @pytest.mark.netns
 @pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "namespaces work")
-def test_database_resumes_within_seconds_when_network_fails_during_last_pass(
+def test_database_resumes_on_source_node_when_network_fails_during_final_sync(
     tmp_path: Path,
 ) -> None:
     with BridgedHosts(3) as cables, Swarm(tmp_path) as swarm:

@@ -195,7 +195,9 @@ def test_service_cannot_publish_port_that_node_uses(hosts: BridgedHosts, tmp_pat
 
 
 @pytest.mark.system
-def test_draining_task_gets_no_new_connections_after_table_is_confirmed(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_nftables_sends_no_new_connections_to_draining_task_after_route_update(
+    hosts: BridgedHosts, tmp_path: Path
+) -> None:
     async def scenario(node: Node) -> None:
         await node.running.show(route(PORT, node.one.backend(), node.two.backend(), ingress=NFT))
         await node.running.show(route(PORT, node.one.backend(draining=True), node.two.backend(), ingress=NFT))
@@ -209,7 +211,9 @@ def test_draining_task_gets_no_new_connections_after_table_is_confirmed(hosts: B
 
 
 @pytest.mark.system
-def test_gateway_serves_nft_port_when_node_has_no_task(hosts: BridgedHosts, tmp_path: Path) -> None:
+def test_nftables_port_falls_back_to_userspace_proxy_when_node_has_no_local_task(
+    hosts: BridgedHosts, tmp_path: Path
+) -> None:
     async def scenario(node: Node) -> None:
         await node.running.show(route(PORT, node.one.backend(node="elsewhere"), ingress=NFT))
         assert await node.probe() == ("one", node.address)

@@ -118,7 +118,7 @@ def test_tasks_get_stop_signal_and_grace_period_when_node_leaves(swarm: Swarm, t
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "an engine can be started")
-def test_down_with_tasks_uses_engine_of_node_unless_flag_overrides_it(swarm: Swarm) -> None:
+def test_supervisor_down_stops_containers_on_configured_engine_unless_flag_overrides_it(swarm: Swarm) -> None:
     with docker_engine() as engine:
         address = ("--engine-addr", f"unix://{engine.socket}")
         node = swarm.start("n1", *address)

@@ -216,7 +216,7 @@ def test_client_waits_until_remote_gateway_learns_of_task(tmp_path: Path) -> Non
     run_async(scenario())
 
 
-def test_table_is_confirmed_after_pending_connections_to_draining_task_finish(tmp_path: Path) -> None:
+def test_route_update_is_acknowledged_after_pending_connections_to_draining_task_finish(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("old", "new") as (old, new):
@@ -242,7 +242,7 @@ def test_table_is_confirmed_after_pending_connections_to_draining_task_finish(tm
     run_async(scenario())
 
 
-def test_gateway_of_other_cluster_or_root_is_not_used(tmp_path: Path) -> None:
+def test_peer_gateway_with_certificate_of_other_cluster_or_ca_is_not_used(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("far", "near") as (far, near):
@@ -271,7 +271,7 @@ def test_gateway_of_other_cluster_or_root_is_not_used(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_private_task_is_never_dialed_in_plaintext(tmp_path: Path) -> None:
+def test_remote_task_is_not_dialed_in_plaintext_when_its_gateway_is_unknown(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("a") as (task,):
@@ -312,7 +312,7 @@ def test_caller_without_certificate_gets_no_response(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_peer_gateway_reaches_only_tasks_routed_to_node(tmp_path: Path) -> None:
+def test_gateway_relays_peer_connections_only_to_its_local_tasks(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("a", "elsewhere") as (task, elsewhere):

@@ -80,7 +80,7 @@ def test_udp_clients_fail_over_when_remote_node_is_gone(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_task_not_routed_to_node_gets_no_datagrams(tmp_path: Path) -> None:
+def test_gateway_does_not_relay_peer_datagrams_to_task_on_third_node(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, udp_tasks("stray", "well") as (stray, well):

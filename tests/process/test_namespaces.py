@@ -56,11 +56,11 @@ def _require_namespaces() -> None:
         pytest.skip(reason)
 
 
-def test_node_with_private_mounts_finds_namespace_after_restart() -> None:
+def test_network_namespace_is_found_after_restart_in_private_mount_namespace() -> None:
     assert run_script(f'{UNIT} "$1" -c "$2"; {UNIT} "$1" -c "$3"; "$1" -c "$3"') == ["True", "True"]
 
 
-def test_stale_namespace_name_is_reused() -> None:
+def test_network_namespace_is_created_when_stale_file_has_its_name() -> None:
     assert run_script('touch /run/netns/room; "$1" -c "$3"; "$1" -c "$2"; "$1" -c "$3"') == ["False", "True"]
 
 

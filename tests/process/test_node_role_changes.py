@@ -223,7 +223,7 @@ def test_demotion_that_would_lose_quorum_is_rejected(cluster: RoleCluster) -> No
     cluster.set_managers("n1")
 
 
-def test_removed_node_n5_is_rejected_immediately_and_exits_with_reason(cluster: RoleCluster) -> None:
+def test_removed_node_is_rejected_immediately_and_exits_with_reason(cluster: RoleCluster) -> None:
     cluster.set_managers("n1", "n2")
     leader_node = cluster.node("n1")
     gone = cluster.swarm.join("n5", via=leader_node)
@@ -243,7 +243,7 @@ def test_removed_node_n5_is_rejected_immediately_and_exits_with_reason(cluster: 
     cluster.set_managers("n1")
 
 
-def test_down_node_n6_is_removable_without_force_but_manager_is_not(cluster: RoleCluster) -> None:
+def test_down_worker_is_removable_without_force_but_manager_must_be_demoted_first(cluster: RoleCluster) -> None:
     cluster.set_managers("n1", "n2")
     leader_node = cluster.node("n1")
     assert "demote it first" in leader_node.swarmctl("node", "rm", "--force", "n2", code=1)

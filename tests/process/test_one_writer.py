@@ -38,7 +38,7 @@ def state_dir(tmp_path: Path) -> Iterator[Path]:
     stop_all(tmp_path / "worker", tmp_path / "run" / "taskd.sock")
 
 
-def test_successor_writes_only_after_predecessor_exits(state_dir: Path) -> None:
+def test_replacement_task_writes_to_volume_only_after_old_task_exits(state_dir: Path) -> None:
     data = state_dir / "worker" / "volumes" / "slow"
     mount = Mount(type=MountType.VOLUME, source="slow", target="/data")
     container = ContainerSpec(

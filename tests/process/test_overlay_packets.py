@@ -200,7 +200,7 @@ def sent_bytes(machine: Machine) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("prefix", ["10.0.1.", "fd05:1::"])
-def test_task_without_engine_reaches_other_tasks(setup: OverlaySetup, prefix: str) -> None:
+def test_native_process_task_reaches_other_tasks_over_overlay(setup: OverlaySetup, prefix: str) -> None:
     for host in ("11", "12", "13"):
         assert probe(setup.alone, f"{prefix}{host}") == f"{prefix}{host}"
     assert probe(setup.alone, f"{prefix}3") == f"{prefix}11", "a task must be reachable by virtual IP"
@@ -210,7 +210,7 @@ def test_task_without_engine_reaches_other_tasks(setup: OverlaySetup, prefix: st
         probe(setup.alone, f"{prefix}99")
 
 
-def test_task_without_engine_is_reachable_from_node_and_reaches_external_networks(setup: OverlaySetup) -> None:
+def test_native_process_task_is_reachable_from_node_and_reaches_external_networks(setup: OverlaySetup) -> None:
     one, two = setup.machines.machines
     assert probe(one.space, "10.0.1.13") == "10.0.1.13", "the gateway must be able to reach the task"
     setup.serve(two.space, two.addr)
@@ -222,7 +222,7 @@ def test_task_without_engine_is_reachable_from_node_and_reaches_external_network
     assert probe(setup.alone, two.addr) == two.addr
 
 
-def test_bridge_address_is_stable_when_ports_are_added_and_removed(setup: OverlaySetup) -> None:
+def test_bridge_mac_address_is_stable_when_interfaces_are_added_and_removed(setup: OverlaySetup) -> None:
     """A bridge without its own MAC address uses the lowest address of its ports."""
     one = setup.machines.machines[0]
     bridge = one.kernel.get_bridge_name(setup.machines.networks[0].id)
@@ -289,7 +289,7 @@ def test_gateway_reaches_only_published_ports_of_other_node(setup: OverlaySetup)
             sock.connect(("10.0.1.12", 80))  # the task's own address, with the gateway as the source
 
 
-def test_only_gateways_reach_forwarded_ports(setup: OverlaySetup) -> None:
+def test_overlay_forwarded_ports_accept_gateways_but_not_tasks_or_host(setup: OverlaySetup) -> None:
     """Neither a task nor the host can connect, although the host's packets reach the overlay namespace."""
     one, two = setup.machines.machines
     device = next(field for field in devices(one.space).split() if field.startswith("sbu")).partition("@")[0]
@@ -459,7 +459,7 @@ def test_restarted_overlay_process_adopts_state_and_removes_stale_entries(setup:
     machines.publish_table()
 
 
-def test_exited_task_without_engine_is_detected_afterward(setup: OverlaySetup) -> None:
+def test_overlay_detects_namespace_of_exited_native_process_task(setup: OverlaySetup) -> None:
     overlay_namespace, processes = setup.machines.machines[0].kernel.netns, list[subprocess.Popen[bytes]]()
     in_network(setup.alone, lambda: processes.append(subprocess.Popen(["sleep", "60"])))
     with processes[0] as process:

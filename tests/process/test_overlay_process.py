@@ -188,7 +188,7 @@ def test_unusable_network_does_not_block_other_networks(node: Node) -> None:
     node.run(scenario())
 
 
-def test_networks_are_kept_when_process_exits_before_receiving_tasks(node: Node) -> None:
+def test_networks_are_kept_when_overlay_process_exits_before_receiving_task_list(node: Node) -> None:
     async def scenario() -> None:
         leader = Leader(node.wires)
         listener = await leader.lead(1)
@@ -204,7 +204,7 @@ def test_networks_are_kept_when_process_exits_before_receiving_tasks(node: Node)
     node.run(scenario())
 
 
-def test_only_current_epoch_is_acknowledged_and_retried_until_accepted(node: Node) -> None:
+def test_overlay_acknowledges_only_current_table_epoch_and_retries_until_accepted(node: Node) -> None:
     async def scenario() -> None:
         leader = Leader(node.wires)
         leader.acks_to_reject = 1
@@ -228,7 +228,7 @@ def test_only_current_epoch_is_acknowledged_and_retried_until_accepted(node: Nod
     node.run(scenario())
 
 
-def test_exiting_task_leaves_reused_address_to_new_task(node: Node) -> None:
+def test_old_task_cleanup_keeps_route_of_new_task_with_same_address(node: Node) -> None:
     """The next task is on a new network with the same subnet, which is created while the old network's tasks are still
     stopping.
     """

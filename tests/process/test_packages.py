@@ -60,7 +60,9 @@ def callers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("package", CALLERS)
-def test_package_is_dependency_and_does_its_job_at_run_time(package: str, callers: dict[str, set[str]]) -> None:
+def test_each_required_package_is_declared_and_called_by_running_cluster(
+    package: str, callers: dict[str, set[str]]
+) -> None:
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert package in {Requirement(each).name for each in dependencies}
     for call, processes in CALLERS[package].items():

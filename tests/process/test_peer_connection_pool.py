@@ -90,7 +90,7 @@ def test_reused_connection_never_leaks_data_of_previous_client(tmp_path: Path) -
     run_async(scenario())
 
 
-def test_peer_connection_is_reused_after_rejected_client(tmp_path: Path) -> None:
+def test_gateway_connection_is_reused_after_remote_task_refuses_client(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("dead", "well") as (dead, well):
@@ -107,7 +107,7 @@ def test_peer_connection_is_reused_after_rejected_client(tmp_path: Path) -> None
     run_async(scenario())
 
 
-def test_peer_gateway_failure_reaches_all_waiting_clients(tmp_path: Path) -> None:
+def test_all_queued_clients_fail_over_when_peer_gateway_stops(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with two_nodes(tmp_path) as nodes, tasks("far", "near") as (far, near):

@@ -177,7 +177,7 @@ def test_draining_task_keeps_connections_and_gets_no_new_ones(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_removed_task_is_reported_until_last_connection_closes(tmp_path: Path) -> None:
+def test_connection_count_of_removed_task_is_reported_until_it_reaches_zero(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("old", "new") as (old, new):
@@ -305,7 +305,7 @@ def test_killed_worker_is_replaced_while_new_clients_wait(tmp_path: Path) -> Non
     run_async(scenario())
 
 
-def test_gateway_crash_drops_no_connections_and_successor_adopts_plane(tmp_path: Path) -> None:
+def test_gateway_crash_drops_no_connections_and_new_gateway_adopts_data_plane(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with tasks("a", "b") as (a, b):
@@ -331,7 +331,7 @@ def test_gateway_crash_drops_no_connections_and_successor_adopts_plane(tmp_path:
     run_async(scenario())
 
 
-def test_unadopted_data_plane_exits_automatically(tmp_path: Path) -> None:
+def test_orphaned_data_plane_exits_when_no_gateway_reconnects(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with tasks("a") as (task,):
@@ -348,7 +348,7 @@ def test_unadopted_data_plane_exits_automatically(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_drain_rejects_new_clients_finishes_open_connections_and_exits(tmp_path: Path) -> None:
+def test_data_plane_shutdown_rejects_new_clients_and_finishes_open_connections(tmp_path: Path) -> None:
     may_respond = asyncio.Event()
 
     async def respond_slowly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -426,7 +426,7 @@ def test_removed_route_closes_port(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("protocol", [Protocol.TCP, Protocol.UDP])
-def test_port_of_node_in_other_cluster_counts_as_in_use(tmp_path: Path, protocol: Protocol) -> None:
+def test_port_published_by_other_cluster_on_same_host_is_reported_as_in_use(tmp_path: Path, protocol: Protocol) -> None:
     async def scenario() -> None:
         port = free_port()
         first, second = make_run_dir(tmp_path / "1", "cluster-1"), make_run_dir(tmp_path / "2", "cluster-2")
@@ -446,7 +446,7 @@ def test_port_of_node_in_other_cluster_counts_as_in_use(tmp_path: Path, protocol
     run_async(scenario())
 
 
-def test_nodes_on_one_address_share_port(tmp_path: Path) -> None:
+def test_nodes_of_one_cluster_on_same_host_share_published_port(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         first, second = (make_run_dir(tmp_path / name, CLUSTER) for name in "12")

@@ -101,7 +101,9 @@ def test_http_task_receives_proxy_header_only_before_first_request(tmp_path: Pat
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"])
-def test_trusted_balancer_proxy_header_reaches_task_once(tmp_path: Path, version: str) -> None:
+def test_proxy_protocol_header_from_trusted_balancer_is_forwarded_without_duplicate(
+    tmp_path: Path, version: str
+) -> None:
     async def scenario() -> None:
         port = free_port()
         ingress = IngressConfig(proxy_from=(LOOPBACK_NETWORK,), proxy_to=ProxyVersion.V2)
@@ -274,7 +276,7 @@ def test_floating_address_is_served_immediately_after_moving_to_node(tmp_path: P
         in_network(hosts.namespace(0), lambda: run_async(scenario(hosts, "10.77.0.99")))
 
 
-def test_published_ports_leave_file_descriptors_for_node_callers(tmp_path: Path) -> None:
+def test_published_port_stays_closed_when_listener_limit_is_reached(tmp_path: Path) -> None:
     async def scenario() -> None:
         first, second = free_port(), free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -288,7 +290,7 @@ def test_published_ports_leave_file_descriptors_for_node_callers(tmp_path: Path)
     run_async(scenario())
 
 
-def test_port_stays_closed_on_unlisted_node(tmp_path: Path) -> None:
+def test_published_port_stays_closed_on_node_outside_its_node_list(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, tasks("a") as (task,):
@@ -426,7 +428,7 @@ def test_udp_clients_are_balanced_and_stay_with_their_task(tmp_path: Path) -> No
     run_async(scenario())
 
 
-def test_next_datagram_leaves_draining_task(tmp_path: Path) -> None:
+def test_udp_client_switches_to_new_task_when_its_task_drains(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         async with plane(tmp_path) as running, udp_tasks("old", "new") as (old, new):

@@ -206,7 +206,7 @@ def test_no_message_sequence_crashes_worker(tmp_path: Path) -> None:
     run_async(scenario(), timeout_s=30.0 + STEPS / 20)
 
 
-def test_fault_affects_only_its_own_connection(tmp_path: Path) -> None:
+def test_data_plane_exception_closes_only_affected_connection(tmp_path: Path) -> None:
     async def scenario() -> None:
         good, bad = free_port(), free_port()
         async with worker(tmp_path) as gateway:
@@ -246,7 +246,7 @@ def test_unresponsive_worker_is_replaced_and_reported(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_loopback_only_task_is_reachable_on_its_node(tmp_path: Path) -> None:
+def test_task_listening_only_on_loopback_is_reachable_through_published_port(tmp_path: Path) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"here:" + await reader.readline())
 
@@ -300,7 +300,7 @@ def test_worker_exits_when_its_listener_is_shut_down_externally(tmp_path: Path) 
     run_async(scenario())
 
 
-def test_worker_reports_unserved_clients_with_reason(tmp_path: Path) -> None:
+def test_data_plane_worker_reports_why_port_could_not_serve_clients(tmp_path: Path) -> None:
     async def scenario() -> None:
         port, secure = free_port(), free_port()
         async with worker(tmp_path) as gateway:

@@ -33,7 +33,9 @@ def volumes(node: SwarmNode) -> set[str]:
         return {each.volume.name for each in client.volumes.list_local() if each.volume.held.made_at}
 
 
-def test_preview_environment_expires_with_volume_and_original_stays(node: SwarmNode, tmp_path: Path) -> None:
+def test_expired_preview_environment_is_removed_with_its_volume_and_base_stack_stays(
+    node: SwarmNode, tmp_path: Path
+) -> None:
     file = tmp_path / "stack.yaml"
     file.write_text(FILE)
     deploy = ("stack", "deploy", "-q", "-c", str(file))
@@ -56,7 +58,7 @@ def test_preview_environment_expires_with_volume_and_original_stays(node: SwarmN
     assert volumes(node) == {"site_data"}
 
 
-def test_ci_creates_preview_environments_under_its_own_names(node: SwarmNode, tmp_path: Path) -> None:
+def test_ci_credential_creates_preview_environments_matching_its_stack_pattern(node: SwarmNode, tmp_path: Path) -> None:
     file, credential = tmp_path / "stack.yaml", tmp_path / "ci.credential"
     file.write_text("services: {web: {x-driver: fake, image: x}}")
     stacks = ("--stack", "shop", "--stack", "shop-pr-*")

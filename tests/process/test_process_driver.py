@@ -223,7 +223,7 @@ def lines_until_now(shop: ProcessDriverHarness, task_id: str) -> list[str]:
     return [line.data.decode() for line in LogReader(shop.state_dir / "worker/tasks" / task_id).read()]
 
 
-def test_payload_templates_expand_ports_variables_and_secrets() -> None:
+def test_config_templates_expand_ports_variables_and_secrets() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         secret = Secret(id=SecretId("s1"), spec=SecretSpec(annotations=Annotations(name="key"), data=b"hush"))
         text = b'slot {{.Task.Slot}} port {{.Task.Port}} {{env "COLOUR"}} {{secret "key"}}'
@@ -590,7 +590,7 @@ def test_process_task_supports_signals_and_stats() -> None:
     run(work)
 
 
-def test_fingerprint_reports_node_capabilities() -> None:
+def test_driver_fingerprint_reports_health_kill_method_and_unenforced_limits() -> None:
     async def work(shop: ProcessDriverHarness) -> None:
         async for fingerprint in shop.driver.fingerprint():
             assert fingerprint.healthy

@@ -107,7 +107,7 @@ def test_each_task_has_own_user_and_reads_only_own_secrets(is_sandboxed: bool) -
 
 
 @pytest.mark.parametrize("is_sandboxed", SANDBOX_MODES)
-def test_executables_run_from_inaccessible_directories_that_command_references(
+def test_isolated_task_can_run_scripts_from_private_directory_named_in_its_spec(
     is_sandboxed: bool, tmp_path: Path
 ) -> None:
     project = tmp_path / "project"

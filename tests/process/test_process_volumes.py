@@ -98,7 +98,7 @@ def test_explicit_user_can_write_to_volume(is_sandboxed: bool) -> None:
 
 @needs_root
 @pytest.mark.parametrize("user", ["65534", ""])
-def test_inaccessible_ancestor_directory_needs_sandbox_or_is_reported(tmp_path: Path, user: str) -> None:
+def test_volume_under_inaccessible_directory_uses_sandbox_or_rejects_task(tmp_path: Path, user: str) -> None:
     private_dir = tmp_path / "home"
     private_dir.mkdir(mode=0o700)
     node = replace(NODE, volumes_dir=str(private_dir / "state" / "worker" / "volumes"))

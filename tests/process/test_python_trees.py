@@ -50,7 +50,7 @@ def build_trees_for_both_architectures(workspace: Path) -> dict[str, Path]:
 
 
 @needs_uv
-def test_python_tree_is_relocatable_and_cached(workspace: Path) -> None:
+def test_bundled_python_environment_is_relocatable_and_cached(workspace: Path) -> None:
     (workspace / "app/requirements.txt").write_text("greet==1.0\n")
     assert has_requirements(workspace / "app")
     tree = build_tree(workspace)
@@ -122,7 +122,7 @@ def test_local_path_requirement_is_rejected(workspace: Path, line: str, hint: st
 
 
 @needs_uv
-def test_each_node_architecture_gets_own_tree(workspace: Path) -> None:
+def test_python_environment_is_built_for_each_node_architecture(workspace: Path) -> None:
     python = f"cp{sys.version_info[0]}{sys.version_info[1]}"
     write_wheel(workspace, "greet", "goodbye", f"{python}-{python}-manylinux_2_28_{FOREIGN_ARCH}")
     (workspace / "app/requirements.txt").write_text("greet==1.0\n")
@@ -200,7 +200,7 @@ def run_greeting(tree: Path) -> str:
 
 
 @needs_uv
-def test_workspace_member_includes_members_it_depends_on(workspace: Path) -> None:
+def test_uv_workspace_package_is_bundled_with_its_workspace_dependencies(workspace: Path) -> None:
     write_wheel(workspace, "other", "hello")
     library = workspace / "app/packages/greet"
     for name, content in {

@@ -105,7 +105,9 @@ def remove_and_recover(node: SwarmNode, before: set[tuple[object, ...]]) -> None
 @pytest.mark.parametrize(
     "bug", ["stall", *(pytest.param(bug, marks=slow) for bug in ("crash", "memory", "deadlock", "endless pass"))]
 )
-def test_safe_mode_names_harmful_service_on_one_manager(cluster: Swarm, source: Path, bug: str) -> None:
+def test_safe_mode_identifies_service_that_breaks_dispatcher_on_single_manager(
+    cluster: Swarm, source: Path, bug: str
+) -> None:
     (node,) = start_managers(cluster, source, 1)
     before = web_tasks(node)
     create_harmful_service(node, bug)
@@ -132,7 +134,9 @@ def test_safe_mode_survives_leader_change(cluster: Swarm, source: Path, bug: str
 
 
 @slow
-def test_safe_mode_starts_after_kills_without_suspect(cluster: Swarm, source: Path) -> None:
+def test_safe_mode_starts_when_dispatcher_is_killed_repeatedly_without_known_cause(
+    cluster: Swarm, source: Path
+) -> None:
     (node,) = start_managers(cluster, source, 1)
     before = web_tasks(node)
     create_harmful_service(node, "kill")
@@ -143,7 +147,7 @@ def test_safe_mode_starts_after_kills_without_suspect(cluster: Swarm, source: Pa
 
 
 @slow
-def test_safe_mode_disables_read_that_stalls(cluster: Swarm, source: Path) -> None:
+def test_safe_mode_rejects_read_request_that_hangs_dispatcher(cluster: Swarm, source: Path) -> None:
     (node,) = start_managers(cluster, source, 1)
     before = web_tasks(node)
     create_harmful_service(node, "read stall")
@@ -177,7 +181,7 @@ def test_safe_mode_ends_automatically_after_false_alarm(cluster: Swarm, source: 
 
 
 @slow
-def test_suspended_dispatcher_is_not_stalled(cluster: Swarm, source: Path) -> None:
+def test_dispatcher_paused_by_sigstop_does_not_trigger_safe_mode(cluster: Swarm, source: Path) -> None:
     nodes = start_managers(cluster, source, 3)
     for _ in range(6):
         leader = cluster.leader()

@@ -385,14 +385,16 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
 TABLES = ("node", "service", "task", "cluster", "secret", "config", "network", "volume", "extension", "resource", "spec", "local_volume")  # fmt: skip
 
 
-def test_every_method_has_test_requests() -> None:
+def test_permission_tests_cover_every_api_method() -> None:
     assert set(REQUESTS) == set(MINIMUM_ROLE), (
         "add requests for each new method that target objects outside the user's stacks"
     )
 
 
 @pytest.mark.parametrize("role", [UserRole.OPERATOR, UserRole.VIEWER])
-def test_no_method_reveals_or_changes_other_stacks(cluster: StackCluster, role: UserRole) -> None:
+def test_stack_scoped_user_cannot_read_or_change_other_stacks_through_any_api_method(
+    cluster: StackCluster, role: UserRole
+) -> None:
     before = state_of(cluster)
     assert leaks_to(cluster.credentials[role], cluster.outside) == {}
     assert state_of(cluster) == before
@@ -526,7 +528,7 @@ BODIES: dict[str, object] = {
 }
 
 
-def test_http_routes_are_discovered() -> None:
+def test_permission_tests_find_http_routes_to_check() -> None:
     assert len(ROUTES) > 50
     assert ("GET", "/ui/me") in ROUTES
 
@@ -589,7 +591,7 @@ def fetch(cluster: StackCluster, method: str, path: str, body: object, token: st
     return reply.status, f"{reply.reason} {dict(reply.getheaders())} {response.decode(errors='replace')}"
 
 
-def test_operator_sees_no_fingerprint_of_system_secret(cluster: StackCluster) -> None:
+def test_operator_role_cannot_see_content_hash_of_system_secret(cluster: StackCluster) -> None:
     """The operator can still deploy a stack file that has the secret."""
     marks = {name: compute_fingerprint(b"weak", name.encode().ljust(16)) for name in ("smtp", "plain")}
     with cluster.node.client() as admin:
@@ -630,7 +632,7 @@ def test_operator_sees_no_fingerprint_of_system_secret(cluster: StackCluster) ->
                 admin.secrets.remove(f"site_{name}")
 
 
-def test_denials_apply_to_docker_api_and_dashboard(cluster: StackCluster) -> None:
+def test_reserved_names_and_labels_are_denied_through_docker_api_and_dashboard(cluster: StackCluster) -> None:
     """A denied label or name stops a deployment before its first write."""
     token, in_site = cluster.tokens[UserRole.OPERATOR], {STACK_LABEL: "site"}
     with cluster.node.client() as admin:

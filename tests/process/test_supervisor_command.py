@@ -175,7 +175,7 @@ def test_damaged_identity_is_rejected_and_unchanged(state_dir: Path) -> None:
     assert (state_dir / "certificates" / "swarm-node.key").read_text() == "junk"
 
 
-def test_root_that_does_not_match_token_is_rejected(state_dir: Path) -> None:
+def test_join_fails_when_root_ca_does_not_match_token(state_dir: Path) -> None:
     listen = free_remote_api()
 
     async def join_with_wrong_root() -> tuple[int, str]:
@@ -195,7 +195,7 @@ def test_root_that_does_not_match_token_is_rejected(state_dir: Path) -> None:
     assert not state_dir.exists()
 
 
-def test_unreachable_join_address_has_own_exit_code(state_dir: Path) -> None:
+def test_join_exits_with_unreachable_code_when_no_manager_responds(state_dir: Path) -> None:
     code, message = up(state_dir, "--join-addr", "127.0.0.1:1", "--join-token", TOKEN)
     assert code == ExitCode.UNREACHABLE
     assert "no manager responded at 127.0.0.1:1" in message

@@ -357,7 +357,7 @@ def test_full_disk_loses_output_but_not_exit_code() -> None:
 
 
 @needs_root
-def test_task_does_not_start_when_start_cannot_be_recorded() -> None:
+def test_task_does_not_start_when_full_disk_prevents_saving_its_state() -> None:
     """Otherwise the task would be killed immediately, and restart every second until space is available."""
 
     async def work(harness: TaskdHarness) -> None:
@@ -518,7 +518,7 @@ def test_taskd_does_not_quit_while_task_is_running() -> None:
     run(work)
 
 
-def test_new_agent_cancels_pending_taskd_quit() -> None:
+def test_reconnecting_agent_cancels_taskd_exit_when_empty_request() -> None:
     async def work(harness: TaskdHarness) -> None:
         version = await harness.client.connect()
         await harness.client.start(harness.shell("last", FOREVER))
@@ -548,7 +548,7 @@ def test_taskd_exits_when_idle() -> None:
     run(work)
 
 
-def test_capabilities_are_available_without_starting_taskd() -> None:
+def test_host_isolation_features_can_be_queried_without_starting_taskd() -> None:
     async def work(harness: TaskdHarness) -> None:
         expected = await harness.client.get_version_and_capabilities()
         assert harness.processes() == []

@@ -102,7 +102,7 @@ def test_exit_code_is_preserved_when_taskd_is_down() -> None:
     run(work)
 
 
-def test_unobserved_exit_is_reported_as_unknown() -> None:
+def test_exit_code_is_unknown_when_task_dies_while_no_process_monitors_it() -> None:
     async def work(harness: TaskdHarness) -> None:
         info = await harness.client.start(harness.shell("unseen", FOREVER))
         version = await harness.client.connect()
@@ -247,7 +247,7 @@ def test_tasks_are_reported_as_exited_after_reboot() -> None:
     run(work)
 
 
-def test_unacknowledged_start_is_rolled_back() -> None:
+def test_taskd_discards_half_started_tasks_after_restart() -> None:
     async def work(harness: TaskdHarness) -> None:
         info = await harness.client.start(harness.shell("half", FOREVER))
         await harness.client.start(harness.shell("damaged", "exit 0"))
@@ -270,7 +270,7 @@ def test_unacknowledged_start_is_rolled_back() -> None:
     run(work)
 
 
-def test_exit_is_unknown_when_unrecorded_status_is_lost() -> None:
+def test_exit_code_is_unknown_when_exit_record_is_missing() -> None:
     async def work(harness: TaskdHarness) -> None:
         await harness.client.start(harness.shell("lost", "echo said; exit 0"))
         await harness.client.wait("lost")
@@ -285,7 +285,7 @@ def test_exit_is_unknown_when_unrecorded_status_is_lost() -> None:
     run(work)
 
 
-def test_taskd_follows_renamed_directory() -> None:
+def test_taskd_keeps_working_when_state_directory_is_renamed() -> None:
     """Otherwise, no task could start on this node until all earlier tasks had exited."""
 
     async def work(harness: TaskdHarness) -> None:

@@ -85,7 +85,7 @@ def found_directories(node_id: str) -> list[str]:
     return [running.state_dir for running in found.values()]
 
 
-def test_dry_run_does_not_execute_program_of_process_with_agent_arguments(real: SwarmNode, state: Path) -> None:
+def test_upgrade_dry_run_does_not_execute_binary_of_process_posing_as_agent(real: SwarmNode, state: Path) -> None:
     with impostor(state, listens=False):
         assert "n1: the node runs from a checkout" in real.swarmctl("node", "upgrade", "--dry-run", code=1)
         assert found_directories(real.status().node_id) == [str(real.state_dir)]
@@ -104,7 +104,7 @@ def test_discovery_skips_state_directory_that_others_can_write(real: SwarmNode, 
         assert found_directories(real.status().node_id) == [str(real.state_dir)]
 
 
-def test_upgrade_rejects_two_candidates_for_one_node(real: SwarmNode, state: Path) -> None:
+def test_upgrade_fails_when_two_processes_claim_same_node_id(real: SwarmNode, state: Path) -> None:
     with impostor(state):
         done = run_swarmctl("-s", real.control_socket, "node", "upgrade", "--dry-run")
     assert done.returncode != 0
@@ -115,7 +115,9 @@ def test_upgrade_rejects_two_candidates_for_one_node(real: SwarmNode, state: Pat
 @needs_root
 @pytest.mark.parametrize("is_locked", [False, True])
 @pytest.mark.parametrize("has_key", [False, True])
-def test_node_of_another_user_must_have_its_private_key(state: Path, is_locked: bool, has_key: bool) -> None:
+def test_upgrade_trusts_process_of_another_user_only_if_it_has_node_private_key(
+    state: Path, is_locked: bool, has_key: bool
+) -> None:
     key, unlock_key = generate_key(), secrets.token_bytes(32)
     node = Node(id=NodeId("abc"), certificate=NodeCertificate(public_key=key.public))
     (state / "certificates" / "swarm-node.crt").write_text(
@@ -130,7 +132,7 @@ def test_node_of_another_user_must_have_its_private_key(state: Path, is_locked: 
         fleet.locate_hosts([node])
 
 
-def test_public_key_derivation_matches_cryptography() -> None:
+def test_x25519_public_key_derivation_matches_cryptography_library() -> None:
     for key in (generate_key() for _ in range(20)):
         assert discovery.x25519_public_key(key.secret) == key.public, key.secret.hex()
 

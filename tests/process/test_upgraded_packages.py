@@ -83,7 +83,7 @@ def machine(tmp_path: Path) -> PackagedHost:
     return PackagedHost(tmp_path)
 
 
-def test_matching_package_is_installed(machine: PackagedHost) -> None:
+def test_deb_package_of_requested_release_is_installed(machine: PackagedHost) -> None:
     assert machine.install_package() == ""
     assert machine.installed_release == "newer"
 
@@ -109,7 +109,7 @@ def test_package_with_missing_dependency_keeps_previous_release(machine: Package
     assert [path.name for path in machine.install_dir.parent.iterdir()] == ["swarmbus"]
 
 
-def test_user_owned_installation_is_run_and_modified_as_that_user() -> None:
+def test_upgrade_runs_as_owning_user_when_installation_is_not_owned_by_root() -> None:
     """Otherwise, anyone with access to a node's user could make root run any executable."""
     assert (
         remote_upgrade.run_as_user([UNPRIVILEGED_UID, UNPRIVILEGED_UID], "id", "-u").stdout == f"{UNPRIVILEGED_UID}\n"

@@ -83,7 +83,7 @@ def test_backup_to_another_node_runs_hooks(swarm: tuple[SwarmNode, SwarmNode], t
     assert log_of(worker) == ["begins"], "the task must keep running"
 
 
-def test_backup_follows_volume_that_links_to_another_disk(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
+def test_backup_follows_volume_symlink_to_another_disk(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
     manager, worker = swarm
     (tmp_path / "disk").mkdir()
     (tmp_path / "disk" / "rows").write_text("precious")
@@ -95,7 +95,9 @@ def test_backup_follows_volume_that_links_to_another_disk(swarm: tuple[SwarmNode
     assert (manager.state_dir / "worker" / "volumes" / "linked-2" / "rows").read_text() == "precious"
 
 
-def test_backup_with_stop_restarts_tasks_afterward(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
+def test_backup_with_stop_flag_stops_tasks_and_restarts_them_afterward(
+    swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path
+) -> None:
     manager, worker = swarm
     before = log_of(worker)
     backups = tmp_path / "backups"
@@ -223,7 +225,7 @@ def run_on_terminal(node: SwarmNode, command: str, reply: str) -> str:
     return done.stderr + done.stdout
 
 
-def test_recovery_steps_from_why_restore_moved_database_when_its_node_is_lost(tmp_path: Path) -> None:
+def test_recovery_steps_printed_by_why_command_restore_database_after_node_loss(tmp_path: Path) -> None:
     with Swarm(tmp_path / "swarm") as cluster:
         manager = cluster.start("n1")
         mount = ("--mount", "type=volume,source=data,target=/data", "--driver", "process")

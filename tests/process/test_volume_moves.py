@@ -70,7 +70,7 @@ def test_volume_move_loses_no_data_of_continuously_writing_task(nodes: dict[str,
 
 
 @pytest.mark.system
-def test_move_keeps_tree_and_user_objects_with_internal_names(nodes: dict[str, SwarmNode]) -> None:
+def test_volume_move_preserves_files_and_user_objects_named_like_its_internal_ones(nodes: dict[str, SwarmNode]) -> None:
     manager, source = nodes["n1"], pinned_node(nodes)
     target = "n3" if source == "n2" else "n2"
     trees = {name: nodes[name].state_dir / "worker/volumes/data/tree" for name in (source, target)}

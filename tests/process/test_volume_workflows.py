@@ -120,7 +120,7 @@ def test_interrupted_move_cleans_up_before_raising(nodes: Nodes, client: Blockin
 
 @pytest.mark.system
 @pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")
-def test_restore_volume_restores_snapshot_from_back_up_volume(
+def test_restore_volume_api_restores_snapshot_created_by_backup_api(
     nodes: Nodes, client: BlockingClient, tmp_path: Path
 ) -> None:
     source, other = route(client)

@@ -168,7 +168,9 @@ def test_dialer_survives_arbitrary_frames_and_completes_all_calls(stream: list[b
 
 
 @given(st.lists(st.binary(max_size=300), max_size=40), st.integers(1, 2000))
-def test_stream_credit_never_exceeds_consumption_or_starves(bodies: list[bytes], window: int) -> None:
+def test_stream_flow_control_returns_only_consumed_credit_and_never_starves_sender(
+    bodies: list[bytes], window: int
+) -> None:
     async def check() -> None:
         returned_credit: list[int] = []
         inbox: Inbox[bytes] = Inbox(window, returned_credit.append, bytes)
@@ -187,7 +189,7 @@ def test_stream_credit_never_exceeds_consumption_or_starves(bodies: list[bytes],
     run_async(check())
 
 
-def test_inbox_detects_sender_that_exceeds_credit() -> None:
+def test_stream_receiver_rejects_sender_that_exceeds_flow_control_credit() -> None:
     inbox: Inbox[bytes] = Inbox(1000, lambda credit: None, bytes)
     for _ in range(7):
         inbox.put(b"x" * 100)

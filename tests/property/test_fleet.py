@@ -218,12 +218,12 @@ def run_history(seed: int) -> Run:
     return run
 
 
-def test_scheduler_plans_match_oracle() -> None:
+def test_scheduler_placements_match_reference_implementation() -> None:
     run_histories(SEED, 3000)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", range(0, 60_000_000, 1_000_000))
-def test_scheduler_plans_match_oracle_in_100k_cases(first: int) -> None:
+def test_scheduler_placements_match_reference_implementation_in_100k_cases(first: int) -> None:
     run_histories(first, 2_000)

@@ -59,7 +59,7 @@ class Case:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_spread_is_optimal_on_tiny_fleet(seed: int) -> None:
+def test_spread_placement_matches_exhaustive_search_on_small_cluster(seed: int) -> None:
     rng = random.Random(seed)
     case = Case(rng, rng.randrange(1, 6), 4)
     distributions = case.distributions()
@@ -86,7 +86,7 @@ def compare_with_flow(seed: int) -> None:
     assert case.cost(case.planned(), 0) == nothing + solver.optimal_cost(), f"seed {seed}"
 
 
-def test_spread_matches_minimum_cost_flow() -> None:
+def test_spread_placement_matches_minimum_cost_flow_solver() -> None:
     first = SEED
     for seed in range(first, first + 200):
         compare_with_flow(seed)
@@ -95,6 +95,6 @@ def test_spread_matches_minimum_cost_flow() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", range(0, 100_000, 10_000))
-def test_spread_matches_minimum_cost_flow_in_100k_cases(first: int) -> None:
+def test_spread_placement_matches_minimum_cost_flow_solver_in_100k_cases(first: int) -> None:
     for seed in range(first, first + 10_000):
         compare_with_flow(seed)

@@ -77,7 +77,7 @@ def test_every_frame_kind_matches_recorded_bytes() -> None:
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 @settings(max_examples=60)
 @given(data=st.data())
-def test_frame_has_same_bytes_and_limits_as_reference(kind: type[frames.Frame], data: st.DataObject) -> None:
+def test_frame_encoding_and_decoding_match_msgspec(kind: type[frames.Frame], data: st.DataObject) -> None:
     frame = data.draw(FRAMES[kind])
     assert encode_frame(frame) == msgspec.msgpack.encode(frame)
     assert_decoded_like_reference(encode_frame(frame))
@@ -91,7 +91,7 @@ def test_frame_has_same_bytes_and_limits_as_reference(kind: type[frames.Frame], 
     damages=DAMAGES,
     cut=st.integers(0, 40),
 )
-def test_changed_frame_is_accepted_or_rejected_like_reference(
+def test_mutated_frame_is_accepted_or_rejected_exactly_as_by_msgspec(
     frame: frames.Frame, extra: list[object], spoils: list, damages: list, cut: int
 ) -> None:
     fields = msgpack.unpackb(encode_frame(frame))
@@ -112,18 +112,18 @@ def test_changed_frame_is_accepted_or_rejected_like_reference(
     [[17, 7, "eA=="], [3, 0, b"bye"], [True, 1, 1], [4.0], [20, True], [20, 7.0], [18, 7, 3, "", {"leader": b"n"}]],
     ids=str,
 )
-def test_field_of_similar_type_is_rejected(fields: list[object]) -> None:
+def test_frame_decoder_rejects_field_with_similar_but_wrong_type(fields: list[object]) -> None:
     with pytest.raises(InvalidArgument):
         decode_frame(msgpack.packb(fields))
 
 
-def test_extension_value_is_not_read_as_array() -> None:
+def test_frame_decoder_rejects_msgpack_extension_in_place_of_array() -> None:
     with pytest.raises(InvalidArgument):
         decode_frame(msgpack.packb(msgpack.ExtType(4, b"x")))
 
 
 @given(kind=st.sampled_from([0, 8, 15, 23, 1 << 40]), fields=st.lists(ANYTHING | st.just("x" * 100), max_size=3))
-def test_unknown_frame_kind_accepts_any_fields(kind: int, fields: list[object]) -> None:
+def test_unknown_frame_kind_decodes_as_unknown_regardless_of_fields(kind: int, fields: list[object]) -> None:
     call = fields[0] if fields and type(fields[0]) is int and 0 < fields[0] < 1 << 53 else 0
     assert decode_frame(msgpack.packb([kind, *fields])) == frames.Unknown(kind=kind, id=call)
 
@@ -131,7 +131,7 @@ def test_unknown_frame_kind_accepts_any_fields(kind: int, fields: list[object]) 
 @pytest.mark.parametrize(
     "head", [b"\x92\x04", b"\x92\x14", b"\x92\x63", b"\x95\x12\x01\x01\xa0\x81\xa1x"], ids=bytes.hex
 )
-def test_nested_arrays_in_large_frame_are_not_built(head: bytes) -> None:
+def test_decoding_frame_with_deeply_nested_arrays_uses_bounded_memory(head: bytes) -> None:
     tree = b"\x90"
     while len(tree) * 15 < BYTES_MAX:
         tree = b"\x9f" + tree * 15

@@ -305,7 +305,7 @@ FEW = settings(max_examples=120, deadline=None, print_blob=True, suppress_health
 
 @FEW
 @given(scenarios)
-def test_any_scenario_converges_to_desired_state(story: list[tuple[str, int, int]]) -> None:
+def test_control_loops_converge_to_desired_state_in_random_scenarios(story: list[tuple[str, int, int]]) -> None:
     run_scenario(story, lambda swarm, rounds: swarm.settle_for(rounds) if rounds < 3 else swarm.advance_time(20))
 
 
@@ -361,7 +361,7 @@ def test_cron_job_runs_once_per_due_time_across_leader_changes() -> None:
     assert sorted(task.job_iteration for task in swarm.tasks()) == list(range(1, 25))
 
 
-def test_each_loop_is_idle_on_converged_cluster() -> None:
+def test_control_loops_plan_no_changes_on_converged_cluster() -> None:
     """A loop plans no steps even when it examines every object."""
     scenario = Scenario()
     for index, name in enumerate(NAMES):

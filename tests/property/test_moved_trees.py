@@ -28,7 +28,7 @@ NEEDS_ROOT = (pytest.mark.system, pytest.mark.skipif(os.geteuid() != 0, reason="
 
 @pytest.mark.parametrize("seed", seeds(SEED, 6))
 @pytest.mark.parametrize("user", ["unprivileged", pytest.param("root", marks=NEEDS_ROOT)])
-def test_moved_tree_equals_source_on_disk(user: str, seed: int) -> None:
+def test_moved_volume_files_match_source_on_disk(user: str, seed: int) -> None:
     rng = random.Random(seed)
     with scratch_directory() as scratch:
         source, destination = scratch / "source", scratch / "volumes" / "data"

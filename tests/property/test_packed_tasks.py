@@ -153,7 +153,9 @@ def run(state: StoreState, number: int, ops: tuple[Op, ...]) -> tuple[TxResult, 
 
 
 @given(scripts)
-def test_packed_writes_match_individual_writes(script: list[tuple[list[Change], TaskStatus | None]]) -> None:
+def test_batched_task_writes_have_same_effect_as_individual_writes(
+    script: list[tuple[list[Change], TaskStatus | None]],
+) -> None:
     one, other, replica = initial_state(), initial_state(), initial_state()
     for number, part in enumerate(script):
         pairs = writes(one, part)
@@ -168,7 +170,7 @@ def test_packed_writes_match_individual_writes(script: list[tuple[list[Change], 
 
 
 @given(scripts.filter(bool))
-def test_rejected_packed_write_has_no_effect(
+def test_rejected_transaction_with_batched_task_writes_has_no_effect(
     script: list[tuple[list[Change], TaskStatus | None]],
 ) -> None:
     state = initial_state()
@@ -183,7 +185,7 @@ def test_rejected_packed_write_has_no_effect(
         state.apply(Transaction(client="c", sequence=2 * number + 1, at=1.0, ops=packed(writes(state, part))))
 
 
-def test_status_columns_cover_every_status_field() -> None:
+def test_task_batch_encoding_accounts_for_every_task_status_field() -> None:
     others = {"applied_by", "applied_at", "saved"}  # shared by all rows, or never packed
     assert {*StatusColumns.__struct_fields__} | others == set(TaskStatus.__struct_fields__)
     task = Task(id=TaskId("t"), service_id=SERVICES[0], spec_version=1)
@@ -205,7 +207,7 @@ def rejection_reason(state: StoreState, op: Op) -> ConflictReason | None:
     return None if conflict is None else conflict.reason
 
 
-def test_packed_tasks_count_toward_operation_limit() -> None:
+def test_each_task_in_batch_counts_toward_transaction_operation_limit() -> None:
     assert rejection_reason(initial_state(), make_pack(OPS_MAX)) is None
     state = initial_state()
     assert rejection_reason(state, make_pack(OPS_MAX + 1)) is ConflictReason.TOO_LARGE
@@ -221,18 +223,18 @@ def _damaged(field: str, value: object) -> bytes:
 @pytest.mark.parametrize(
     ("field", "value"), [("slots", (1,)), ("of", (0, 7)), ("of", (0, -1)), ("of", (0,)), ("services", ())]
 )
-def test_pack_with_mismatched_columns_is_rejected(field: str, value: object) -> None:
+def test_task_batch_with_inconsistent_columns_is_rejected(field: str, value: object) -> None:
     op = Op(action=Action.TASKS, table=Table.TASK, id="t0", object=_damaged(field, value))
     state = initial_state()
     assert rejection_reason(state, op) is ConflictReason.MALFORMED
     assert not state.tasks
 
 
-def test_malformed_pack_is_rejected() -> None:
+def test_undecodable_task_batch_is_rejected() -> None:
     for junk in (b"", b"\xc1", msgspec.msgpack.encode({"births": 1})):
         op = Op(action=Action.TASKS, table=Table.TASK, id="t0", object=junk)
         assert rejection_reason(initial_state(), op) is ConflictReason.MALFORMED
 
 
-def test_empty_packer_produces_no_operation() -> None:
+def test_empty_task_batch_produces_no_store_operation() -> None:
     assert TaskWritePacker().build_operation() is None

@@ -149,7 +149,7 @@ def test_compaction_keeps_entries_after_snapshot(seed: int, keep: int) -> None:
         assert (again.term, again.vote) == (model.log.term, model.log.vote)
 
 
-def test_log_continues_in_preallocated_space_after_kill(tmp_path: Path) -> None:
+def test_raft_log_appends_to_preallocated_segment_after_kill(tmp_path: Path) -> None:
     model = Model(tmp_path, 1, 1 << 20)
     for _ in range(3):
         path, written = model.newest(), model.log.size

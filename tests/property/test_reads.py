@@ -128,7 +128,7 @@ def test_read_index_includes_all_prior_commits(seed: int) -> None:
         group.step()
 
 
-def test_most_reads_succeed() -> None:
+def test_read_index_simulation_completes_enough_reads_to_be_meaningful() -> None:
     groups = [Group(seed) for seed in range(20)]
     for group in groups:
         for _ in range(STEPS):

@@ -214,7 +214,7 @@ def test_failing_update_affects_at_most_parallelism_slots(
     order=st.sampled_from(UpdateOrder),
     full=st.sets(st.sampled_from(("n1", "n2", "n3", "n4")), max_size=3),
 )
-def test_full_nodes_neither_fail_update_nor_exceed_parallelism(
+def test_nodes_with_full_disks_neither_fail_rolling_update_nor_exceed_its_parallelism(
     replicas: int, parallelism: int, order: UpdateOrder, full: set[str]
 ) -> None:
     swarm = Swarm(4)

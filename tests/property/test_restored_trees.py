@@ -119,7 +119,9 @@ def test_restore_keeps_attributes_of_read_only_files(version: str, monkeypatch: 
         assert tree_differences(job.volume, restored) == []
 
 
-def test_restore_sets_aside_link_to_failed_disk(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_renames_dangling_volume_symlink_only_when_requested(
+    version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with backup_job(version, monkeypatch, is_root=False) as job:
         job.save()
         linked = job.volume.with_name("linked")

@@ -72,7 +72,7 @@ def test_route_replica_matches_latest_table(steps: list[tuple[dict[str, Route], 
 
 
 @given(st.lists(st.binary(min_size=1, max_size=4), max_size=5))
-def test_revoked_keys_persist_until_replaced(keys: list[bytes]) -> None:
+def test_route_replica_keeps_revoked_keys_until_update_replaces_them(keys: list[bytes]) -> None:
     replica = RouteTableReplica()
     replica.apply(RouteTable(epoch=1, full=True, revoked=tuple(keys)))
     replica.apply(RouteTable(epoch=2, full=False))

@@ -74,7 +74,7 @@ def running_task(number: int) -> Task:
     return Task(id=TaskId(f"t{number}"), service_id=ServiceId("s"), spec_version=1, slot=number, status=status)
 
 
-def test_frozen_task_table_is_unaffected_by_later_writes() -> None:
+def test_task_table_snapshot_is_unaffected_by_later_writes() -> None:
     table = TaskTable()
     table.put([(None, running_task(number)) for number in range(3)])
     frozen = table.snapshot_all()
@@ -84,7 +84,7 @@ def test_frozen_task_table_is_unaffected_by_later_writes() -> None:
     assert running_task(1) in frozen
 
 
-def test_running_tasks_share_common_fields() -> None:
+def test_task_table_deduplicates_common_fields_of_running_tasks() -> None:
     table = TaskTable()
     table.put([(None, running_task(number)) for number in range(70)])
     stored = table._stored.values()
@@ -92,7 +92,7 @@ def test_running_tasks_share_common_fields() -> None:
     assert len({id(each.form) for each in stored if isinstance(each, CompactTask)}) == 7
 
 
-def test_shared_field_cache_is_bounded() -> None:
+def test_task_table_deduplication_cache_is_bounded() -> None:
     table = TaskTable()
     for number in range(module.TEMPLATES_MAX + 10):
         task = running_task(number)

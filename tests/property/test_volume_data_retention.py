@@ -186,7 +186,7 @@ def test_task_never_starts_without_latest_volume_data(seed: int) -> None:
     assert scenario.moves, "the scenario must move some volumes"
 
 
-def test_unpinned_volumes_are_found_by_services_after_upgrade() -> None:
+def test_services_are_placed_on_nodes_with_their_existing_volumes_after_upgrade() -> None:
     """In an upgraded cluster, volumes and tasks exist before any node reports the volumes' locations."""
     rng = random.Random(1)
     swarm = Swarm(nodes=5)

@@ -280,7 +280,7 @@ class Scenario:
 
 
 @given(seed=st.integers(0, 2**32))
-def test_volumes_stay_safe_and_reach_every_task(seed: int) -> None:
+def test_cluster_volume_invariants_hold_and_every_task_eventually_gets_its_volume(seed: int) -> None:
     note(f"seed {seed}")
     scenario = Scenario(seed)
     for _ in range(ACTIONS):

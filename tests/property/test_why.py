@@ -117,7 +117,7 @@ def first_rejection(swarm: Swarm, node: Node, name: str, demand: Demand) -> str:
 
 @settings(max_examples=150, deadline=None, print_blob=True)
 @given(nodes, demands, demands, st.integers(0, 4), st.integers(1, 6))
-def test_why_matches_brute_force_check_for_pending_task(
+def test_why_command_explains_pending_task_same_as_brute_force_node_check(
     shapes: list[Shape],
     others: Demand,
     demand: Demand,
@@ -154,7 +154,9 @@ def test_why_matches_brute_force_check_for_pending_task(
 
 @settings(max_examples=60, deadline=None, print_blob=True)
 @given(nodes, demands, st.integers(1, 4))
-def test_why_has_no_findings_exactly_when_all_tasks_run(shapes: list[Shape], demand: Demand, replicas: int) -> None:
+def test_why_command_reports_no_problems_exactly_when_all_tasks_run(
+    shapes: list[Shape], demand: Demand, replicas: int
+) -> None:
     swarm = swarm_of(shapes)
     create_service(swarm, "web", replicas, demand)
     reply = why(PendingState(swarm.state), "web", swarm.now)

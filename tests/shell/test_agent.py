@@ -71,7 +71,7 @@ def test_agent_reports_node_description(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_paused_agent_does_not_start_reassigned_task(tmp_path: Path) -> None:
+def test_agent_does_not_start_assigned_task_after_its_node_was_marked_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(make_task(), specs=(make_spec(),))
@@ -410,7 +410,7 @@ def test_heartbeats_follow_requested_period(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_assignment_gap_triggers_full_resync(tmp_path: Path) -> None:
+def test_missed_assignment_message_triggers_full_resync(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):
             dispatcher.assign(make_task(1), specs=(make_spec(),))
@@ -495,7 +495,7 @@ def test_manager_list_is_forwarded_to_supervisor(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_renewal_keeps_session_unless_role_changed_or_certificate_expired(tmp_path: Path) -> None:
+def test_certificate_renewal_keeps_session_unless_role_changed_or_certificate_expired(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_world(tmp_path) as world, world.agent():
             now = SystemClock().wall()
@@ -568,7 +568,7 @@ def test_log_tail_sends_only_last_lines(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_last_log_lines_precede_stop(tmp_path: Path) -> None:
+def test_last_log_lines_query_excludes_output_written_after_stop_signal(tmp_path: Path) -> None:
     """Long shutdown output would otherwise hide the reason that the task was stopped."""
 
     async def scenario() -> None:
@@ -654,7 +654,7 @@ def test_slow_log_reader_uses_bounded_memory_and_loses_nothing(tmp_path: Path) -
     run_async(scenario())
 
 
-def test_unknown_out_of_order_message_is_not_applied(tmp_path: Path) -> None:
+def test_out_of_sequence_assignment_message_is_not_applied(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (app, dispatcher):
             dispatcher.assign(make_task(1), specs=(make_spec(),))

@@ -12,7 +12,7 @@ from swarmbus.kit.model.specs import VolumeCopy
 from tests.support.file_trees import scratch_directory, unprivileged
 
 
-def test_stop_backup_reads_volume_in_place_when_its_parent_is_read_only() -> None:
+def test_offline_backup_reads_volume_in_place_when_parent_directory_is_read_only() -> None:
     with scratch_directory() as scratch, unprivileged():
         volume = Path(scratch, "mnt", "disk")
         volume.mkdir(parents=True)

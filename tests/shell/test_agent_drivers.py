@@ -190,7 +190,7 @@ def test_driver_loads_when_installed_and_tasks_outlive_its_removal(tmp_path: Pat
     run_async(scenario())
 
 
-def test_driver_importing_former_package_name_loads(site: Path) -> None:
+def test_driver_that_imports_legacy_package_name_loads_with_warning(site: Path) -> None:
     """Runs in a subprocess, because the imported modules stay loaded."""
     install(site, "paper", PAPER.replace("from swarmbus.", "from services."))
     script = (
@@ -241,7 +241,7 @@ def test_driver_hanging_on_load_does_not_block_other_tasks(tmp_path: Path, site:
     run_virtual(scenario)
 
 
-def test_driver_listing_and_discard_are_retried(tmp_path: Path, site: Path) -> None:
+def test_orphaned_task_cleanup_is_retried_when_driver_fails_to_list_or_discard(tmp_path: Path, site: Path) -> None:
     install(site, "muddled", MUDDLED)
 
     async def scenario(loop: VirtualLoop) -> None:
@@ -263,7 +263,7 @@ def test_driver_listing_and_discard_are_retried(tmp_path: Path, site: Path) -> N
     run_virtual(scenario)
 
 
-def test_ending_tasks_fails_while_driver_cannot_list_them(tmp_path: Path, site: Path) -> None:
+def test_stop_all_tasks_reports_failure_while_driver_cannot_list_tasks(tmp_path: Path, site: Path) -> None:
     install(site, "muddled", MUDDLED)
     settings = AgentSettings(drivers=("muddled",), state_dir=tmp_path)
     orphan = tmp_path / "worker" / "muddled" / task_id(1)
@@ -274,7 +274,7 @@ def test_ending_tasks_fails_while_driver_cannot_list_them(tmp_path: Path, site: 
     assert not orphan.exists()
 
 
-def test_ending_tasks_fails_while_engine_is_down(tmp_path: Path, site: Path) -> None:
+def test_stop_all_tasks_reports_failure_while_container_engine_is_down(tmp_path: Path, site: Path) -> None:
     """Containers outlive their engine, and their owner couldn't be identified after the node has left."""
     install(site, "absent", ABSENT)
     settings = AgentSettings(drivers=("absent",), state_dir=tmp_path)
@@ -292,7 +292,7 @@ def test_ending_tasks_fails_while_engine_is_down(tmp_path: Path, site: Path) -> 
     run_async(scenario())
 
 
-def test_task_is_removed_only_after_start_is_canceled(tmp_path: Path, site: Path) -> None:
+def test_agent_cancels_in_progress_start_before_removing_task(tmp_path: Path, site: Path) -> None:
     install(site, "sluggish", SLUGGISH)
 
     async def scenario() -> None:

@@ -77,7 +77,7 @@ def test_volumes_are_reported_before_task_statuses(tmp_path: Path) -> None:
     in_virtual_time(tmp_path, scenario)
 
 
-def test_removed_volume_is_reported_but_unavailable_volume_is_not(tmp_path: Path) -> None:
+def test_agent_reports_volume_as_removed_only_when_deleted_not_when_unavailable(tmp_path: Path) -> None:
     volumes = tmp_path / "worker" / "volumes"
     for name in ("one", "two", "three"):
         (volumes / name).mkdir(parents=True)
@@ -99,7 +99,7 @@ def test_removed_volume_is_reported_but_unavailable_volume_is_not(tmp_path: Path
     in_virtual_time(tmp_path, scenario)
 
 
-def test_older_leader_gets_one_volume_report_and_all_task_statuses(tmp_path: Path) -> None:
+def test_agent_keeps_reporting_task_statuses_when_leader_lacks_volume_reports(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         world.dispatcher.volume_error = Unimplemented("session.tell_volumes is not implemented")
         async with world.agent():
@@ -158,7 +158,7 @@ def test_removing_symlinked_volume_keeps_its_target(tmp_path: Path) -> None:
     in_virtual_time(tmp_path, scenario)
 
 
-def test_volume_size_is_reported_later(tmp_path: Path) -> None:
+def test_volume_is_reported_first_and_its_size_after_measurement(tmp_path: Path) -> None:
     volume = tmp_path / "worker" / "volumes" / "data"
     volume.mkdir(parents=True)
     (volume / "file").write_bytes(random.Random(1).randbytes(3 << 20))
@@ -180,7 +180,7 @@ def deep(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["rm", "-rf", str(tmp_path / "top")], check=True)
 
 
-def test_clear_without_root_removes_directory_without_search_permission() -> None:
+def test_non_root_volume_cleanup_removes_directory_without_execute_permission() -> None:
     with scratch_directory() as scratch, unprivileged():
         (scratch / "top" / "listed" / "inner").mkdir(parents=True)
         (scratch / "top" / "listed").chmod(0o600)

@@ -25,7 +25,7 @@ SOCKET = "/overlay.sock"
 
 
 @pytest.mark.system
-def test_task_joining_during_resync_is_not_treated_as_removed() -> None:
+def test_task_attached_to_network_during_overlay_resync_is_not_treated_as_removed() -> None:
     if reason := missing_overlay_requirement():
         pytest.skip(reason)
 
@@ -71,7 +71,7 @@ def test_task_joining_during_resync_is_not_treated_as_removed() -> None:
 
 
 @pytest.mark.system
-def test_task_exiting_during_join_leaves_its_networks() -> None:
+def test_task_is_detached_from_networks_when_it_exits_during_attachment() -> None:
     if reason := missing_overlay_requirement():
         pytest.skip(reason)
 
@@ -108,7 +108,7 @@ def test_task_exiting_during_join_leaves_its_networks() -> None:
 
 
 @pytest.mark.system
-def test_agent_stays_idle_when_unneeded_overlay_process_exits() -> None:
+def test_agent_does_not_busy_loop_when_unneeded_overlay_process_exits() -> None:
     if reason := missing_overlay_requirement():
         pytest.skip(reason)
 
@@ -149,7 +149,7 @@ def test_agent_stays_idle_when_unneeded_overlay_process_exits() -> None:
 
 
 @pytest.mark.system
-def test_task_exiting_while_overlay_is_down_leaves_its_networks() -> None:
+def test_task_is_detached_from_networks_when_it_exits_while_overlay_process_is_down() -> None:
     if reason := missing_overlay_requirement():
         pytest.skip(reason)
 
@@ -217,7 +217,7 @@ def test_unavailable_network_does_not_block_resync_of_other_tasks() -> None:
 
 
 @pytest.mark.system
-def test_task_exiting_while_agent_is_down_leaves_its_networks(tmp_path: Path) -> None:
+def test_task_is_detached_from_networks_when_it_exits_while_agent_is_down(tmp_path: Path) -> None:
     if reason := missing_overlay_requirement():
         pytest.skip(reason)
 

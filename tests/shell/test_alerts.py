@@ -160,7 +160,7 @@ def test_unresponsive_receiver_blocks_neither_checks_nor_other_receivers() -> No
     run_async(scenario())
 
 
-def test_departing_leader_records_in_flight_deliveries() -> None:
+def test_leader_records_in_flight_alert_deliveries_before_stepping_down() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
@@ -201,7 +201,7 @@ def test_notification_is_not_sent_when_leadership_is_lost_after_check() -> None:
     run_async(scenario())
 
 
-def test_finish_cancels_delivery_after_timeout() -> None:
+def test_alert_sender_shutdown_cancels_delivery_after_timeout() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm, http_receiver() as receiver:
             receiver.is_silent = True
@@ -216,7 +216,7 @@ def test_finish_cancels_delivery_after_timeout() -> None:
     run_async(scenario())
 
 
-def test_destination_has_current_mail_password_only_for_email() -> None:
+def test_only_email_alert_destination_gets_current_smtp_password() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm:
             client, state = swarm.client, swarm.server.state
@@ -234,7 +234,7 @@ def test_destination_has_current_mail_password_only_for_email() -> None:
     run_async(scenario())
 
 
-def test_alert_manages_its_own_secret_but_never_user_secrets() -> None:
+def test_alert_creates_and_removes_its_own_secret_without_touching_user_secrets() -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm:
             alerts, state = swarm.client.alerts, swarm.server.state
@@ -291,7 +291,7 @@ def test_alert_ignores_foreign_secret_with_same_name() -> None:
         ("ops", "mailto:a@example.org", {"understands": AlertFormat.SLACK}),
     ],
 )
-def test_undeliverable_alert_is_rejected(name: str, to: str, more: dict[str, object]) -> None:
+def test_alert_creation_rejects_invalid_settings(name: str, to: str, more: dict[str, object]) -> None:
     async def scenario() -> None:
         async with alert_cluster() as swarm:
             with pytest.raises(InvalidArgument):

@@ -214,7 +214,7 @@ def test_incompatible_python_is_rejected_with_reason(images: Images, tmp_path: P
                 programs(tmp_path).get(name, ignore_progress)
 
 
-def test_partial_application_is_rebuilt_and_unused_one_is_removed(images: Images, tmp_path: Path) -> None:
+def test_application_cache_rebuilds_partial_entries_and_removes_unused_ones(images: Images, tmp_path: Path) -> None:
     app = make_app_dir(tmp_path, run="one")
     cache = programs(tmp_path)
     (tmp_path / "programs/pieces/.half-1").mkdir(parents=True)
@@ -231,7 +231,7 @@ def test_partial_application_is_rebuilt_and_unused_one_is_removed(images: Images
     assert len(list((tmp_path / "programs/pieces").iterdir())) == 1
 
 
-def test_partially_removed_tree_is_not_treated_as_complete(tmp_path: Path) -> None:
+def test_killed_directory_removal_leaves_no_partial_directory_at_original_path(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     tree.mkdir()
     for number in range(FILES):
@@ -279,7 +279,7 @@ def test_download_does_not_start_when_application_exceeds_free_space(images: Ima
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_store_created_by_root_belongs_to_node_user(tmp_path: Path) -> None:
+def test_image_store_created_by_root_is_owned_by_node_user(tmp_path: Path) -> None:
     os.chown(tmp_path, UNPRIVILEGED_USER.uid, UNPRIVILEGED_USER.gid)
     BlobStore(tmp_path / "volumes/images").open()
     assert {each.stat().st_uid for each in tmp_path.rglob("*")} == {UNPRIVILEGED_USER.uid}
@@ -412,11 +412,13 @@ def test_deeply_nested_application_is_rejected(images: Images, tmp_path: Path) -
         programs(tmp_path).get(upload_layers(images, [member("a/" * 300 + "file")]), ignore_progress)
 
 
-def test_node_limits_match_sender_limits() -> None:
+def test_application_size_limits_on_node_match_limits_of_uploader() -> None:
     assert APP_LIMITS == (sender.BYTES_MAX, sender.FILES_MAX)
 
 
-def test_container_image_and_missing_application_are_reported(images: Images, tmp_path: Path) -> None:
+def test_application_download_fails_for_container_image_or_unreachable_image_server(
+    images: Images, tmp_path: Path
+) -> None:
     with pytest.raises(Rejected, match="is a container image"):
         programs(tmp_path).get(images.store_archive(archive({"os": "linux"}, {"a": member("a")})), ignore_progress)
     name = images.upload(make_app_dir(tmp_path, run="one"))

@@ -132,7 +132,7 @@ def enforce_file_modes(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("PATH", f"{wrapper.parent}:{os.environ['PATH']}")
 
 
-def test_only_complete_snapshots_count_and_are_retained(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_backup_snapshots_are_not_listed_or_retained(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     job.run_restic("backup", "--host", "data", "--time", "2020-01-01 01:00:00", "data")  # as earlier releases did
     [old] = job.stored_ids()
     killed = ("--tag", restic.PENDING, "--time", "2020-01-01 02:00:00")
@@ -165,7 +165,7 @@ def test_retention_spares_snapshots_of_other_jobs(job: Job, monkeypatch: pytest.
     assert job.stored_ids() == {old, made.id}
 
 
-def test_backup_succeeds_when_files_vanish(job: Job) -> None:
+def test_backup_succeeds_when_files_are_deleted_while_it_runs(job: Job) -> None:
     churn = """
 import itertools, os
 for n in itertools.count():
@@ -183,7 +183,7 @@ for n in itertools.count():
     assert job.run_restic("dump", made.id, "/data/table") == "rows"
 
 
-def test_lock_is_a_warning_and_not_damage(job: Job) -> None:
+def test_locked_restic_repository_causes_warning_instead_of_corruption_error(job: Job) -> None:
     first = job.save()
     holder = job.command("backup", "--stdin", "--host", "other")
     with subprocess.Popen(holder, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
@@ -210,7 +210,9 @@ def test_lock_is_a_warning_and_not_damage(job: Job) -> None:
     assert job.stored_ids() == {newest.id}, "no marker outlives its snapshot"
 
 
-def test_damage_fails_every_run_until_a_full_check_passes(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_repository_fails_every_backup_until_full_check_passes(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for number in range(3):  # a sample of 5% reads one of these packs
         (job.volume / "table").write_bytes(os.urandom(50_000))
         job.run_restic("backup", "--host", "data", "--time", f"2020-01-0{number + 1} 01:00:00", "data")
@@ -237,7 +239,7 @@ def test_damage_fails_every_run_until_a_full_check_passes(job: Job, monkeypatch:
     assert job.stored_ids() == {made.id}
 
 
-def test_weekly_check_is_repeated_after_it_fails(job: Job) -> None:
+def test_weekly_repository_check_runs_again_on_next_backup_after_failure(job: Job) -> None:
     (job.volume / "table").write_bytes(os.urandom(50_000))
     job.save()
     restic.verify_all_backup_data(job.repository())
@@ -248,7 +250,7 @@ def test_weekly_check_is_repeated_after_it_fails(job: Job) -> None:
             job.save(weeks_later=1)
 
 
-def test_store_errors_name_their_cause_and_path(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_store_errors_include_cause_and_path(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     job.save()
     real_open, real_fsync = Path.open, os.fsync
 
@@ -272,7 +274,7 @@ def test_store_errors_name_their_cause_and_path(job: Job, monkeypatch: pytest.Mo
     assert "word" not in job.message().replace("password", "")
 
 
-def test_missing_repository_is_created_only_once(job: Job) -> None:
+def test_deleted_backup_repository_is_reported_instead_of_recreated(job: Job) -> None:
     job.repository().open()
     shutil.rmtree(job.stored)
     with pytest.raises(Unavailable, match="is missing from n2:/backups"):

@@ -193,7 +193,7 @@ def test_rejection_reason_is_reported(tmp_path: Path) -> None:
         dial(str(tmp_path / "a.sock"))
 
 
-def test_unusable_paths_fail_with_exact_errors_and_leak_nothing(tmp_path: Path) -> None:
+def test_dial_to_unusable_socket_path_reports_cause_and_leaks_nothing(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(str(tmp_path / "stale.sock"))
     before = set(os.listdir("/proc/self/fd")), set(os.listdir("/proc/self/task"))
@@ -209,7 +209,9 @@ def test_unusable_paths_fail_with_exact_errors_and_leak_nothing(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", ["@control", "café", os.fsdecode(b"\xff")], ids=["at sign", "UTF-8", "not UTF-8"])
-def test_path_always_names_file(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_dial_treats_socket_path_with_special_characters_as_file_name(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     monkeypatch.chdir(tmp_path)
     Path(name).symlink_to(node.path)
     with closing(dial(name)) as connection:

@@ -121,7 +121,7 @@ def test_malformed_body_is_rejected_with_field_path(run: Run) -> None:
     run(check)
 
 
-def test_mismatched_call_and_stream_kinds_are_rejected(run: Run) -> None:
+def test_calling_streaming_method_as_unary_or_vice_versa_is_rejected(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(InvalidArgument, match="wrong kind of method"):
             await on.connection.call_raw(COUNT.name, encode(Word(number=1)), timeout_s=5)
@@ -210,7 +210,7 @@ def test_closed_stream_leaves_no_reference_cycles(run: Run) -> None:
         gc.enable()
 
 
-def test_item_larger_than_window_is_delivered(run: Run) -> None:
+def test_stream_item_larger_than_flow_control_window_is_delivered(run: Run) -> None:
     async def check(on: Line) -> None:
         async with on.connection.open(COUNT, Word(number=4, data=b"x" * 5000)) as items:
             assert [len(item.data) async for item in items] == [5000] * 4
@@ -218,7 +218,7 @@ def test_item_larger_than_window_is_delivered(run: Run) -> None:
     run(check, Limits(window_bytes=1000))
 
 
-def test_idle_consumer_stops_producer_after_one_window(run: Run) -> None:
+def test_stream_producer_pauses_after_one_flow_control_window_when_consumer_is_idle(run: Run) -> None:
     limits = Limits(window_bytes=64 << 10)
 
     async def check(on: Line) -> None:
@@ -259,7 +259,7 @@ def test_concurrent_streams_apply_backpressure_without_disconnecting(run: Run) -
     run(check, Limits(outbox_bytes_max=1 << 20))
 
 
-def test_casts_arrive_in_order(run: Run) -> None:
+def test_one_way_messages_arrive_in_order(run: Run) -> None:
     async def check(on: Line) -> None:
         assert all(on.connection.cast(NOTIFY, Word(number=n)) for n in range(200))
         await eventually(lambda: len(on.handlers.notified) == 200)
@@ -268,7 +268,7 @@ def test_casts_arrive_in_order(run: Run) -> None:
     run(check)
 
 
-def test_rejected_cast_does_not_affect_connection(run: Run) -> None:
+def test_rejected_one_way_message_does_not_affect_connection(run: Run) -> None:
     async def check(on: Line) -> None:
         on.connection.cast(NOTIFY, Word(number=1, data=b"x"))
         unknown = type(NOTIFY)(name="test.nobody", message=Word, owner=NOTIFY.owner)
@@ -279,7 +279,7 @@ def test_rejected_cast_does_not_affect_connection(run: Run) -> None:
     run(check)
 
 
-def test_call_limit_rejects_excess_and_counts_canceled_calls_until_done(run: Run) -> None:
+def test_concurrent_call_limit_rejects_excess_calls_with_retry_delay(run: Run) -> None:
     async def check(on: Line) -> None:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(on.connection.call(SLOW, Word())) for _ in range(4)]
@@ -332,7 +332,7 @@ def test_oversized_response_fails_only_its_call(run: Run) -> None:
     run(check, Limits(frame_bytes_max=100_000))
 
 
-def test_all_validation_problems_arrive_up_to_limit(run: Run) -> None:
+def test_error_response_carries_all_validation_problems_unless_too_large(run: Run) -> None:
     async def check(on: Line) -> None:
         with pytest.raises(InvalidArgument) as caught:
             await on.connection.call(FAIL, Word(text="problems", number=5))
@@ -439,7 +439,7 @@ def test_draining_listener_finishes_calls_and_rejects_new_ones(run: Run) -> None
     run(check)
 
 
-def test_drain_times_out(run: Run) -> None:
+def test_listener_close_cancels_running_calls_after_drain_timeout(run: Run) -> None:
     async def check(on: Line) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(_expect_unavailable(on, executed=True))
@@ -481,7 +481,7 @@ def test_handler_cancellation_is_reported_as_canceled_call(run: Run) -> None:
     run(check)
 
 
-def test_prompt_call_delivers_immediate_and_deferred_results_and_errors(run: Run) -> None:
+def test_callback_style_handler_delivers_immediate_and_deferred_results_and_errors(run: Run) -> None:
     async def check(on: Line) -> None:
         assert await on.connection.call(PROMPT, Word(number=1)) == Word(number=1)
         for text in ("raise", "fail"):
@@ -501,7 +501,7 @@ def test_prompt_call_delivers_immediate_and_deferred_results_and_errors(run: Run
     run(check, Limits(frame_bytes_max=100_000))
 
 
-def test_timed_out_prompt_call_releases_its_slot(run: Run) -> None:
+def test_timed_out_call_to_callback_style_handler_frees_its_concurrency_slot(run: Run) -> None:
     async def check(on: Line) -> None:
         results: list[Word | SwarmError] = []
         on.connection.start_call(PROMPT, Word(text="later"), results.append, timeout_s=0.05)
@@ -515,7 +515,7 @@ def test_timed_out_prompt_call_releases_its_slot(run: Run) -> None:
     run(check, Limits(calls_max=1))
 
 
-def test_draining_listener_waits_for_prompt_calls(run: Run) -> None:
+def test_draining_listener_waits_for_callback_style_handlers(run: Run) -> None:
     async def check(on: Line) -> None:
         results: list[Word | SwarmError] = []
         on.connection.start_call(PROMPT, Word(text="later"), results.append)
@@ -532,7 +532,7 @@ def test_draining_listener_waits_for_prompt_calls(run: Run) -> None:
     run(check)
 
 
-def test_start_call_callback_receives_connection_loss(run: Run) -> None:
+def test_callback_of_pending_call_receives_error_when_connection_closes(run: Run) -> None:
     async def check(on: Line) -> None:
         results: list[Word | SwarmError] = []
         on.connection.start_call(SLOW, Word(), results.append)

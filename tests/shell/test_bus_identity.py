@@ -80,7 +80,7 @@ async def assert_rejected(on: World, identity: Identity, error: type[SwarmError]
     await eventually(lambda: not on.listener.connections)
 
 
-def test_demotion_ends_manager_calls_and_keeps_other_calls() -> None:
+def test_demotion_aborts_manager_only_calls_and_keeps_other_calls() -> None:
     async def check() -> None:
         async with world() as on:
             connection = await on.dial(on.authority.manager("manager-2"))
@@ -172,7 +172,7 @@ def test_malformed_certificate_is_rejected() -> None:
     run_async(check())
 
 
-def test_anonymous_caller_reaches_only_open_methods_and_exposes_its_key() -> None:
+def test_anonymous_caller_can_call_only_public_methods_and_is_identified_by_key() -> None:
     async def check() -> None:
         async with world() as on:
             joiner = Identity.joining(on.authority.pem)
@@ -193,7 +193,7 @@ def test_anonymous_caller_reaches_only_open_methods_and_exposes_its_key() -> Non
     run_async(check())
 
 
-def test_roles_limit_methods_and_internal_methods_are_not_remote() -> None:
+def test_remote_calls_are_limited_by_role_and_cannot_reach_internal_methods() -> None:
     async def check() -> None:
         async with world() as on:
             worker = await on.dial(on.authority.worker())
@@ -209,7 +209,7 @@ def test_roles_limit_methods_and_internal_methods_are_not_remote() -> None:
     run_async(check())
 
 
-def test_only_forwarding_manager_can_name_another_caller() -> None:
+def test_only_forwarding_manager_can_call_on_behalf_of_another_node() -> None:
     async def check() -> None:
         async with world() as on:
             other_caller = Caller(node_id="worker-7", role=WORKER, cluster_id=CLUSTER)
@@ -367,7 +367,7 @@ def test_renewed_certificate_applies_to_new_peers_and_keeps_connections() -> Non
     run_async(check())
 
 
-def test_listener_presents_certificate_matching_its_bound_key() -> None:
+def test_listener_keeps_certificate_of_its_original_key_when_identity_changes() -> None:
     async def check() -> None:
         async with world() as on:
             on.server.set_identity(on.authority.manager("manager-1"))

@@ -223,7 +223,7 @@ def test_oldest_idle_peer_is_evicted_at_limit(tmp_path: Path) -> None:
     [b"\x01\x01x" + message(b"y"), message(bytes(10_001)), message(b"\xc1"), message(HELLO)],
     ids=lambda data: str(len(data)),
 )
-def test_protocol_violation_is_reported_and_ends_peer_calls(rude: bytes, tmp_path: Path) -> None:
+def test_protocol_violation_sends_goaway_and_cancels_calls_of_that_peer(rude: bytes, tmp_path: Path) -> None:
     async def check() -> None:
         path = tmp_path / "a.sock"
         async with listening(path, Limits(frame_bytes_max=10_000)) as (listener, handlers):
@@ -599,7 +599,9 @@ def test_reply_is_delivered_when_listener_exits_before_it_is_read(tmp_path: Path
 
 
 @pytest.mark.parametrize("name", ["@a.sock", "*", "caf\u00e9 \udcff"], ids=["at", "star", "bytes"])
-def test_socket_path_has_no_special_characters(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_treats_special_characters_in_socket_path_literally(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def check() -> None:
         async with listening(Path(name)), aclosing_bus() as bus:
             assert await (await bus.dial(LocalAddress(path=name))).call(ECHO, Word()) == Word()
@@ -690,7 +692,7 @@ def test_socket_file_is_private_and_removed_on_close(tmp_path: Path) -> None:
     run_async(check())
 
 
-def test_live_socket_path_is_kept_and_stale_one_is_replaced(tmp_path: Path) -> None:
+def test_listen_rejects_socket_path_in_use_and_replaces_stale_socket_file(tmp_path: Path) -> None:
     async def check() -> None:
         path = str(tmp_path / "a.sock")
         first, second = ZmqBus(clock=SystemClock()), ZmqBus(clock=SystemClock())
@@ -709,7 +711,7 @@ def test_live_socket_path_is_kept_and_stale_one_is_replaced(tmp_path: Path) -> N
     run_async(check())
 
 
-def test_exactly_one_concurrent_claim_gets_socket_path(tmp_path: Path) -> None:
+def test_exactly_one_concurrent_listener_binds_socket_path(tmp_path: Path) -> None:
     async def check() -> None:
         path = str(tmp_path / "a.sock")
         bus = ZmqBus(clock=SystemClock())

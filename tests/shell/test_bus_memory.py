@@ -84,7 +84,7 @@ def test_silent_partition_is_detected_by_heartbeats_and_dials_time_out() -> None
     run_scenario(scenario)
 
 
-def test_cut_breaks_connections_immediately_and_allows_new_ones() -> None:
+def test_simulated_connection_reset_breaks_open_connections_and_allows_new_ones() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         connection = await on.client.dial(address)
         on.network.cut("two", "one")
@@ -95,7 +95,7 @@ def test_cut_breaks_connections_immediately_and_allows_new_ones() -> None:
     run_scenario(scenario)
 
 
-def test_local_path_is_visible_only_on_its_host() -> None:
+def test_simulated_unix_socket_is_reachable_only_from_its_host() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         await on.server.listen_local("/run/a.sock", on.handlers.table(trusted=True))
         neighbor = MemoryBus(on.network, host="one", process="ca")
@@ -123,7 +123,7 @@ def test_revoked_keys_and_workers_posing_as_managers_are_rejected() -> None:
     run_scenario(scenario)
 
 
-def test_set_identity_updates_caller() -> None:
+def test_handler_sees_new_caller_identity_after_set_identity() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         identity = Authority().worker("w7")
         on.client.set_identity(identity)
@@ -152,7 +152,7 @@ def test_join_endpoint_responds_until_closed() -> None:
     run_scenario(scenario)
 
 
-def test_frames_held_by_short_partition_arrive_in_order() -> None:
+def test_frames_queued_during_short_partition_arrive_in_order() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         connection = await on.client.dial(address)
         on.network.partition("one", "two")
@@ -167,7 +167,7 @@ def test_frames_held_by_short_partition_arrive_in_order() -> None:
     run_scenario(scenario)
 
 
-def test_stall_affects_only_one_direction() -> None:
+def test_simulated_one_way_stall_delivers_requests_but_not_replies() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         connection = await on.client.dial(address)
         on.network.stall("one", "two")
@@ -214,7 +214,7 @@ def test_vanished_host_is_detected_only_by_heartbeats() -> None:
     run_scenario(scenario)
 
 
-def test_frames_can_be_lost_and_duplicated() -> None:
+def test_simulated_network_can_drop_and_duplicate_frames() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         connection = await on.client.dial(address)
         copies = iter([0, 2, 1])
@@ -227,7 +227,7 @@ def test_frames_can_be_lost_and_duplicated() -> None:
     run_scenario(scenario)
 
 
-def test_handler_runs_in_context_of_receiving_bus() -> None:
+def test_handler_sees_context_variables_of_server_not_caller() -> None:
     async def scenario(on: World, address: RemoteAddress) -> None:
         location: contextvars.ContextVar[str] = contextvars.ContextVar("place", default="outside")
         seen: list[str] = []

@@ -82,7 +82,7 @@ class RawPeer:
         self.context.destroy(0)
 
 
-def test_message_received_before_send_is_still_read() -> None:
+def test_incoming_message_is_read_when_send_consumes_edge_triggered_event() -> None:
     """zmq.FD is edge-triggered and a send consumes the edge, so a naive reader always hangs here."""
 
     async def check() -> None:
@@ -147,7 +147,7 @@ def test_authenticated_peer_without_hello_is_closed_after_timeout() -> None:
     run_async(check())
 
 
-def test_reused_descriptor_is_not_mistaken_for_expired_connection() -> None:
+def test_handshake_timeout_does_not_close_new_connection_that_reuses_descriptor() -> None:
     async def check() -> None:
         near, far = socket.socketpair()
         has_caught_up = asyncio.Event()
@@ -167,7 +167,7 @@ def test_reused_descriptor_is_not_mistaken_for_expired_connection() -> None:
     run_async(check())
 
 
-def test_descriptor_operations_do_not_leak_when_number_is_reused_for_file(tmp_path: Path) -> None:
+def test_socket_helpers_leak_nothing_when_descriptor_is_reused_for_regular_file(tmp_path: Path) -> None:
     with (tmp_path / "file").open("w") as file:
         before = open_descriptors()
         for _ in range(5):
@@ -308,7 +308,7 @@ def test_peer_that_never_reads_is_disconnected_at_outbox_limit() -> None:
     run_async(check())
 
 
-def test_stream_to_idle_reader_buffers_one_window() -> None:
+def test_stream_buffers_at_most_one_flow_control_window_for_idle_reader() -> None:
     async def check() -> None:
         async with listening() as (authority, manager, listener, handlers):
             peer = RawPeer(manager, authority.worker(), listener.endpoint)

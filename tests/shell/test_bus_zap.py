@@ -81,7 +81,7 @@ def _arrives(zap: zmq.Socket[bytes], server: zmq.Socket[bytes], *, handler: bool
         (1, b"cluster", True, False, False),
     ],
 )
-def test_libzmq_admission_of_unknown_peer(
+def test_libzmq_admits_or_rejects_unknown_peer_depending_on_zap_configuration(
     enforce: int, domain: bytes, handler: bool, curve_admitted: bool, null_admitted: bool
 ) -> None:
     for mechanism, expected in (("CURVE", curve_admitted), ("NULL", null_admitted)):

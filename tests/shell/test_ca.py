@@ -240,7 +240,7 @@ def test_bootstrap_is_rejected_when_node_has_identity(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_token_sets_role_and_certificate_matches_connection_key(tmp_path: Path) -> None:
+def test_join_token_determines_role_and_certificate_is_issued_for_connection_key(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             tokens = (await ca.bootstrap()).root_ca.join_tokens
@@ -309,7 +309,7 @@ def test_caller_without_authenticated_key_gets_no_certificate(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_renewal_uses_observed_role(tmp_path: Path) -> None:
+def test_renewed_certificate_has_current_role_of_node(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running_ca(tmp_path) as ca:
             token = (await ca.bootstrap()).root_ca.join_tokens.worker
@@ -378,7 +378,7 @@ def test_node_gets_tls_certificate_until_removed(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_externally_certified_key_is_recertified_before_expiry(tmp_path: Path) -> None:
+def test_intermediate_certificate_from_external_ca_is_renewed_before_expiry(tmp_path: Path) -> None:
     async def scenario() -> None:
         authority, clock = Authority(tmp_path / "outside", days=30), OffsetClock()
         with signing(authority, tmp_path / "outside") as url:

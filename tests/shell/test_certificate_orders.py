@@ -239,7 +239,9 @@ def test_dns_driver_validates_wildcard_and_removes_record(tmp_path: Path, monkey
 
 
 @pytest.mark.system
-def test_misrouted_name_does_not_block_other_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_domain_pointing_to_wrong_address_does_not_block_other_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario() -> None:
         async with swarm(authority, port) as (harness, store):
             harness.write(

@@ -83,7 +83,7 @@ def test_service_create_get_scale_list_and_remove() -> None:
     run(work)
 
 
-def test_unexecuted_call_is_retried() -> None:
+def test_client_retries_call_that_server_did_not_execute() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         server.fail_before["control.create_service"] = deque([NOT_RUN, NOT_RUN])
         await client.services.create(web())
@@ -121,7 +121,7 @@ def test_create_retried_after_unknown_outcome_creates_one_service() -> None:
     run(work)
 
 
-def test_duplicate_name_fails_immediately() -> None:
+def test_create_with_duplicate_service_name_fails_without_retry() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         await client.services.create(web())
         with pytest.raises(AlreadyExists):
@@ -178,7 +178,7 @@ def test_update_fails_after_repeated_conflicts() -> None:
     run(work)
 
 
-def test_remove_succeeds_when_unknown_outcome_was_applied() -> None:
+def test_remove_succeeds_when_it_was_applied_but_response_was_lost() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         await client.services.create(web())
         server.fail_after["control.remove_service"] = deque([MAYBE_RUN])
@@ -189,7 +189,7 @@ def test_remove_succeeds_when_unknown_outcome_was_applied() -> None:
     run(work)
 
 
-def test_rejection_reports_maybe_executed_only_after_unknown_outcome() -> None:
+def test_error_is_flagged_maybe_executed_only_when_earlier_attempt_had_unknown_outcome() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         rejection = FailedPrecondition("this node is a worker")
         for errors in ([rejection], [MAYBE_RUN, rejection]):
@@ -211,7 +211,7 @@ def test_rejection_reports_maybe_executed_only_after_unknown_outcome() -> None:
     run(work)
 
 
-def test_maybe_executed_is_preserved_when_socket_becomes_unavailable() -> None:
+def test_error_keeps_maybe_executed_flag_when_retries_find_socket_unavailable() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         unavailable = Unavailable(f"nobody listens on {SOCKET}", Details(retry_ms=1))
         server.fail_after["control.create_service"] = deque([MAYBE_RUN])
@@ -227,7 +227,7 @@ def test_maybe_executed_is_preserved_when_socket_becomes_unavailable() -> None:
     run(work, timeout_s=0.3)
 
 
-def test_update_retries_share_client_timeout() -> None:
+def test_client_timeout_covers_all_update_retries_together() -> None:
     clock = ManualClock()
 
     class SlowRejections(deque[SwarmError]):
@@ -269,7 +269,7 @@ def test_no_retry_is_sent_after_timeout() -> None:
     run(work, timeout_s=0.2)
 
 
-def test_timeout_during_retry_reports_previous_rejection() -> None:
+def test_timeout_during_retry_raises_error_of_previous_attempt() -> None:
     async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
         slow = DeadlineExceeded("too slow", Details(maybe_executed=True))
         server.fail_before["control.create_service"] = deque([NOT_RUN, slow])

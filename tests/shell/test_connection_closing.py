@@ -147,7 +147,9 @@ def test_truncated_response_resets_half_closed_client(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("settings", [PortSettings(), HTTP], ids=["tcp", "http"])
-def test_response_before_end_of_request_is_delivered(scene: Scene, settings: PortSettings) -> None:
+def test_early_http_response_is_delivered_before_request_body_is_fully_sent(
+    scene: Scene, settings: PortSettings
+) -> None:
     scene.route(settings)
     client = scene.connect_client(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\n")
     task = scene.accept_task_connection()
@@ -199,7 +201,7 @@ def test_truncated_response_without_length_resets_client_on_node_shutdown(scene:
         client.recv(1)
 
 
-def test_non_idempotent_request_avoids_connection_that_may_be_closing(scene: Scene) -> None:
+def test_post_request_does_not_reuse_idle_backend_connection_that_may_be_closing(scene: Scene) -> None:
     scene.route(HTTP)
     client = scene.connect_client(POST)
     task = scene.accept_task_connection()
@@ -242,7 +244,7 @@ def test_lost_node_causes_no_client_errors_regardless_of_task_count(scene: Scene
     assert any(target.connections for target in back), "clients must be sent to the recovered node again"
 
 
-def test_retry_after_unresponsive_task_skips_its_neighbors(scene: Scene) -> None:
+def test_retry_after_unresponsive_task_skips_other_tasks_on_same_node(scene: Scene) -> None:
     with socket.socket() as silent, ExitStack() as queue:
         silent.bind((HOST, 0))
         silent.listen(0)

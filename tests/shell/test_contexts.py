@@ -68,7 +68,7 @@ def test_context_skips_host_without_running_node(node: ServedSocket, capsys: Tex
     assert "m1: no node is responding; m2: no node is responding" in capsys.readouterr().err
 
 
-def test_switching_back_to_local_node(node: ServedSocket, capsys: Text) -> None:
+def test_commands_use_local_node_with_socket_flag_or_local_context(node: ServedSocket, capsys: Text) -> None:
     assert main(["context", "add", "prod", "ssh://gone"]) == CommandExitCode.OK
     assert main(["-s", node.path, "service", "ls"]) == CommandExitCode.OK
     assert "through" not in capsys.readouterr().err
@@ -102,7 +102,7 @@ def test_unknown_context_error_mentions_context(node: ServedSocket, capsys: Text
     assert "there is no context 'prdo' either" in capsys.readouterr().err
 
 
-def test_context_completion_does_not_offer_names_from_other_cluster(
+def test_shell_completion_offers_no_local_object_names_when_remote_context_is_selected(
     node: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with BlockingClient(node.path) as client:

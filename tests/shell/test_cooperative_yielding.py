@@ -25,7 +25,7 @@ def test_other_tasks_run_before_long_work_finishes() -> None:
     assert asyncio.run(scenario()) == "done"
 
 
-def test_table_reaches_oldest_gc_generation_before_it_grows() -> None:
+def test_time_slicing_promotes_new_containers_to_oldest_gc_generation() -> None:
     table: list[int] = []
 
     def work() -> Slices[None]:

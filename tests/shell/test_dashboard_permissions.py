@@ -49,7 +49,7 @@ def first_state(address: str, **headers: str) -> str:
         return str(feed.readline().decode())
 
 
-def test_dashboard_state_includes_values_only_with_token(address: str) -> None:
+def test_dashboard_state_includes_sensitive_values_only_with_token(address: str) -> None:
     assert VALUE not in first_state(address)
     assert VALUE in first_state(address, **TOKEN)
 

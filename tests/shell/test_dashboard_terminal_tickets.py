@@ -45,7 +45,7 @@ async def read_messages(session: ClientSession, address: str, name: str, **heade
         return [message.data async for message in websocket]
 
 
-def test_ticket_opens_one_terminal_as_requesting_user(dashboard: tuple[WebHarness, str, str]) -> None:
+def test_terminal_ticket_is_single_use_and_runs_as_requesting_user(dashboard: tuple[WebHarness, str, str]) -> None:
     web, address, task = dashboard
 
     async def scenario() -> None:

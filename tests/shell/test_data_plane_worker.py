@@ -221,7 +221,7 @@ def test_final_task_data_arrives_after_close_or_reset(nodes: Nodes, reads_all: b
     ("version", "length", "received"),
     [("1.1", "Content-Length: 9", b"half"), ("1.1", "X: y", b"4\r\nhalf\r\n"), ("1.0", "X: y", None)],
 )
-def test_truncated_response_is_forwarded_as_far_as_received(
+def test_truncated_backend_response_is_forwarded_up_to_point_of_truncation(
     nodes: Nodes, version: str, length: str, received: bytes | None
 ) -> None:
     """``received`` is None if the client couldn't distinguish a truncated response from a complete one."""
@@ -421,7 +421,7 @@ def tls_handshake(port: int, name: str, protocol: str) -> tuple[x509.Certificate
         return x509.load_der_x509_certificate(secured.getpeercert(binary_form=True)), secured.selected_alpn_protocol()
 
 
-def test_shared_tls_port_terminates_or_passes_through(nodes: Nodes) -> None:
+def test_shared_port_terminates_or_passes_through_tls_by_server_name(nodes: Nodes) -> None:
     task = BackendTarget("t", HOST, nodes.tcp, local=True)
     ends = {"is_tls": True, "tls_ends": True}
     site = HTTP._replace(hosts=["site.example"], hsts_s=60, tls_pem=web_certificate("site.example").decode(), **ends)
@@ -466,7 +466,7 @@ def test_remote_tasks_are_reached_through_their_gateway(nodes: Nodes, tmp_path: 
     assert nodes.near.ports.connections.mesh.calls == 1, "consecutive clients must reuse one connection"
 
 
-def test_task_not_listening_is_problem_only_when_no_other_serves(nodes: Nodes, tmp_path: Path) -> None:
+def test_non_listening_task_is_reported_only_when_no_other_task_can_serve_client(nodes: Nodes, tmp_path: Path) -> None:
     root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
         node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))
@@ -487,7 +487,7 @@ def test_task_not_listening_is_problem_only_when_no_other_serves(nodes: Nodes, t
             assert nodes.far.ports.get_failure_reasons_by_route() == problems
 
 
-def test_relayed_connection_waits_for_route(nodes: Nodes, tmp_path: Path) -> None:
+def test_connection_from_peer_gateway_waits_until_route_arrives(nodes: Nodes, tmp_path: Path) -> None:
     root = create_root_ca(SystemClock().wall())
     for number, node in enumerate((nodes.near, nodes.far), 1):
         node.ports.connections.mesh.set_tls_identity(identity(tmp_path / f"n{number}", root, f"n{number}"))

@@ -32,7 +32,7 @@ def test_first_node_on_host_claims_default_socket(tmp_path: Path) -> None:
             client.connect(str(link))
 
 
-def test_live_claim_is_preserved_and_stale_claim_is_replaced(tmp_path: Path) -> None:
+def test_default_socket_link_is_kept_while_its_node_runs_and_replaced_when_stale(tmp_path: Path) -> None:
     link = tmp_path / "control.sock"
     first, second = tmp_path / "n1.sock", tmp_path / "n2.sock"
     with listening(first):
@@ -43,7 +43,7 @@ def test_live_claim_is_preserved_and_stale_claim_is_replaced(tmp_path: Path) -> 
     assert os.readlink(link) == str(second)
 
 
-def test_node_releases_only_its_own_claim(tmp_path: Path) -> None:
+def test_node_removes_default_socket_link_only_when_it_owns_it(tmp_path: Path) -> None:
     link = tmp_path / "control.sock"
     with listening(tmp_path / "n1.sock"):
         claim_default_symlink(str(tmp_path / "n1.sock"), link)
@@ -54,14 +54,14 @@ def test_node_releases_only_its_own_claim(tmp_path: Path) -> None:
     assert not link.is_symlink()
 
 
-def test_claim_rejects_symlinked_directory(tmp_path: Path) -> None:
+def test_default_socket_link_is_not_created_in_symlinked_directory(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "swarmbus").symlink_to(tmp_path / "elsewhere")
     assert not claim_default_symlink(str(tmp_path / "n1.sock"), tmp_path / "swarmbus" / "control.sock")
     assert not (tmp_path / "elsewhere" / "control.sock").is_symlink()
 
 
-def test_claim_is_restored_when_user_logs_in_again(tmp_path: Path) -> None:
+def test_default_socket_link_is_recreated_when_user_logs_in_again(tmp_path: Path) -> None:
     """The user's last logout removes the directory while the node keeps running."""
     session = tmp_path / "user"
     link, target = session / "swarmbus" / "control.sock", str(tmp_path / "node.sock")

@@ -55,7 +55,9 @@ def changes(result: DeployResult) -> set[str]:
 
 
 @pytest.mark.parametrize("ttl_s", [None, 3600])
-def test_deploy_plans_once_and_uses_ids_of_new_objects(server: ControlServer, ttl_s: float | None) -> None:
+def test_deploy_computes_one_plan_and_services_reference_newly_created_objects(
+    server: ControlServer, ttl_s: float | None
+) -> None:
     for environment in {}, {"PASSWORD": "two", "SETTINGS": "two"}, {"PASSWORD": "three", "TAG": "2"}:
         with recorded_plans() as plans:
             (web,) = deploy(environment=environment, ttl_s=ttl_s).services

@@ -78,7 +78,7 @@ def test_service_runs_on_agents_and_port_routes_to_tasks(tmp_path: Path) -> None
     run_async(scenario())
 
 
-def test_request_before_term_starts_is_served_when_it_does(tmp_path: Path) -> None:
+def test_request_sent_before_leadership_starts_is_served_once_it_starts(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             routes = swarm.watch_routes()
@@ -132,7 +132,7 @@ def test_stale_reads_are_rejected_until_log_replay_completes(tmp_path: Path) -> 
     run_async(scenario())
 
 
-def test_session_reports_only_node_and_root_changes(tmp_path: Path) -> None:
+def test_agent_session_stream_sends_only_node_and_root_ca_changes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -262,7 +262,7 @@ def test_node_cannot_report_status_of_foreign_task(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_status_regression_is_dropped(tmp_path: Path) -> None:
+def test_task_status_update_to_earlier_state_is_ignored(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -328,7 +328,7 @@ def test_leadership_loss_ends_calls_with_new_leader_address(tmp_path: Path) -> N
     run_async(scenario())
 
 
-def test_finished_term_is_garbage_collected(tmp_path: Path) -> None:
+def test_leader_state_is_freed_when_leadership_is_lost(tmp_path: Path) -> None:
     def terms() -> int:
         return sum(isinstance(each, LeaderTerm) for each in gc.get_objects())
 
@@ -417,7 +417,7 @@ class DeposedLeaderStore(OneMemberStore):
         return await super()._barrier(context, request)
 
 
-def test_deposed_leader_rejects_nothing_based_on_stale_state(tmp_path: Path) -> None:
+def test_deposed_leader_redirects_requests_instead_of_validating_against_stale_state(tmp_path: Path) -> None:
     async def scenario() -> None:
         members = DeposedLeaderStore("manager")
         async with house(tmp_path, store=members) as swarm:

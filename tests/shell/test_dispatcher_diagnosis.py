@@ -53,7 +53,7 @@ def run(directory: Path, scenario: Callable[[DispatcherHarness], object]) -> Non
     asyncio.run(main())
 
 
-def test_history_records_actor_change_and_previous_value(tmp_path: Path) -> None:
+def test_history_records_who_changed_object_and_previous_value(tmp_path: Path) -> None:
     async def scenario(swarm: DispatcherHarness) -> None:
         await swarm.start_agent("n1")
         made = (await swarm.create(a_service_spec(replicas=1))).service
@@ -129,7 +129,7 @@ def test_events_are_ordered_resumable_and_include_actors(tmp_path: Path) -> None
     run(tmp_path, scenario)
 
 
-def test_why_reports_what_service_waits_for(tmp_path: Path) -> None:
+def test_why_command_reports_what_blocks_pending_service(tmp_path: Path) -> None:
     async def scenario(swarm: DispatcherHarness) -> None:
         await swarm.create(a_service_spec(replicas=2))
         await eventually(lambda: [t for t in swarm.store.state.tasks.values() if t.status.error])
@@ -142,7 +142,7 @@ def test_why_reports_what_service_waits_for(tmp_path: Path) -> None:
     run(tmp_path, scenario)
 
 
-def test_leader_lists_issues(tmp_path: Path) -> None:
+def test_issue_list_reports_unscheduled_service_and_full_disk(tmp_path: Path) -> None:
     async def scenario(swarm: DispatcherHarness) -> None:
         await swarm.create(a_service_spec())
         await eventually(lambda: [t for t in swarm.store.state.tasks.values() if t.status.error])

@@ -122,7 +122,7 @@ def test_service_inspect_returns_original_spec_and_defaults_on_request(client: d
     assert full["UpdateConfig"]["Parallelism"] == full["RollbackConfig"]["Parallelism"] == 1
 
 
-def test_service_is_stored_without_spelled_out_field_with_older_manager(
+def test_service_write_omits_list_of_explicit_defaults_when_manager_is_older(
     web: WebHarness, client: docker.DockerClient
 ) -> None:
     policy = {"Condition": "any", "Delay": 5_000_000_000}

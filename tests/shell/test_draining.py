@@ -117,7 +117,7 @@ def test_unresponsive_gateway_delays_stop_by_three_seconds_at_most(tmp_path: Pat
     run_async(scenario())
 
 
-def test_open_connections_get_drain_timeout_of_port(tmp_path: Path) -> None:
+def test_task_stop_waits_for_open_connections_within_port_drain_timeout(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -133,7 +133,7 @@ def test_open_connections_get_drain_timeout_of_port(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_reregistered_agent_gets_stop_order_only_after_gateways(tmp_path: Path) -> None:
+def test_reregistered_agent_gets_task_shutdown_only_after_gateways_drain_it(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -170,7 +170,7 @@ def test_task_without_published_port_stops_immediately(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_new_leader_waits_for_nodes_on_task_overlay_network() -> None:
+def test_new_leader_delays_task_stop_until_overlay_peers_can_reconnect() -> None:
     """Those nodes still route to the task according to the previous leader's table."""
     network, service, nodes = NetworkId("back"), ServiceId("web"), (NodeId("n1"), NodeId("n2"))
     spec = a_service_spec("web", task=TaskSpec(networks=(NetworkAttachmentConfig(target=network),)))

@@ -60,7 +60,7 @@ def accept() -> None:
         ((), [], Unavailable),
     ],
 )
-def test_managers_are_tried_in_order_and_rejection_must_be_unanimous(
+def test_certificate_request_tries_managers_in_order_and_is_denied_only_if_all_deny(
     tmp_path: Path,
     responses: tuple[Callable[[], None], ...],
     expected_calls: list[str],

@@ -72,7 +72,9 @@ def accepts(root: RootCaMaterial, anchor: bytes) -> bool:
     return Identity(key, signed.certificate, anchor).node_id == "n"
 
 
-def test_certified_key_signs_for_nodes_trusting_only_external_root(tmp_path: Path, authority: Authority) -> None:
+def test_intermediate_from_external_ca_issues_certificates_valid_under_external_root(
+    tmp_path: Path, authority: Authority
+) -> None:
     async def scenario() -> None:
         with signing(authority, tmp_path) as url:
             root = await certify(tmp_path, authority.pem, ExternalCa(url=url, ca_cert=authority.pem))

@@ -122,7 +122,7 @@ def memory_contains(pid: int, needle: bytes) -> bool:
     return False
 
 
-def test_forked_fork_server_does_not_retain_supervisor_secrets() -> None:
+def test_fork_server_memory_does_not_contain_supervisor_secrets() -> None:
     token = "SWMTKN-1-" + "".join(random.Random(1).choices("abcdefgh", k=40))
     environment = {**clean_environment(), "SWARMBUS_JOIN_TOKEN": token}
     with subprocess.Popen(
@@ -222,7 +222,7 @@ def test_child_exits_when_stopped_before_startup(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_signal_for_failed_start_does_not_reach_next_process(tmp_path: Path) -> None:
+def test_stop_request_for_child_that_failed_to_start_does_not_affect_next_child(tmp_path: Path) -> None:
     async def scenario() -> None:
         family = ProbeChildren(tmp_path)
         await family.lock.acquire()

@@ -151,7 +151,7 @@ async def check_work(swarm: DispatcherHarness, name: str) -> None:
     await eventually(lambda: len(swarm.running(name)) == 1)
 
 
-def test_lists_larger_than_two_frames_block_no_client_or_leader(tmp_path: Path) -> None:
+def test_clients_and_new_leader_work_when_object_lists_exceed_frame_size(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with asyncio.timeout(scaled(60)), house(tmp_path) as swarm:
             await wait_for_leader(swarm)

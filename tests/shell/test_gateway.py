@@ -247,7 +247,7 @@ REMOVE = control.RemoveServiceRequest(service_id=ServiceId("web"))
 BEAT = session.Heartbeat(session_id=SessionId("s"))
 
 
-def test_control_socket_user_on_leader_acts_as_that_manager(tmp_path: Path) -> None:
+def test_control_socket_caller_gets_identity_of_local_manager(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path, 1) as (leader,):
             user = await leader.user()
@@ -461,7 +461,7 @@ def test_error_reports_maybe_executed_after_ambiguous_attempt(tmp_path: Path) ->
     run_async(scenario())
 
 
-def test_dispatcher_restart_delays_user_and_fails_node_call(tmp_path: Path) -> None:
+def test_user_call_waits_and_agent_call_fails_while_dispatcher_restarts(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path, 1) as (leader,):
             user, agent = await leader.user(), await leader.node(worker_caller())
@@ -536,7 +536,7 @@ def test_join_endpoint_serves_current_roots_and_managers(tmp_path: Path) -> None
     run_async(scenario())
 
 
-def test_worker_refers_user_to_managers(tmp_path: Path) -> None:
+def test_worker_rejects_control_calls_and_lists_manager_addresses(tmp_path: Path) -> None:
     async def scenario() -> None:
         network = MemoryNetwork()
         bus = MemoryBus(network, worker_caller(), host="10.0.1.1")

@@ -60,7 +60,7 @@ async def settled() -> None:
         await asyncio.sleep(0)
 
 
-def test_viewers_share_one_measurement_until_last_disconnects() -> None:
+def test_dashboard_viewers_share_one_task_stats_stream_until_last_disconnects() -> None:
     async def scenario() -> None:
         inside = FakeExec()
         gauge, _ = make_gauge(inside)
@@ -78,7 +78,7 @@ def test_viewers_share_one_measurement_until_last_disconnects() -> None:
     asyncio.run(scenario())
 
 
-def test_measurements_respect_per_node_and_total_limits() -> None:
+def test_task_stats_collection_respects_per_node_and_total_concurrency_limits() -> None:
     async def scenario() -> None:
         inside = FakeExec()
         gauge, _ = make_gauge(inside)
@@ -94,7 +94,7 @@ def test_measurements_respect_per_node_and_total_limits() -> None:
     asyncio.run(scenario())
 
 
-def test_tasks_beyond_concurrency_limit_are_measured_in_turns() -> None:
+def test_task_stats_are_collected_in_turns_when_tasks_exceed_concurrency_limit() -> None:
     async def scenario() -> None:
         inside = FakeExec()
         gauge, clock = make_gauge(inside)
@@ -111,7 +111,7 @@ def test_tasks_beyond_concurrency_limit_are_measured_in_turns() -> None:
     asyncio.run(scenario())
 
 
-def test_unmeasurable_task_is_retried_after_long_delay() -> None:
+def test_failed_task_stats_collection_is_retried_after_long_delay() -> None:
     async def scenario() -> None:
         inside = FakeExec(rejected=["n-1"])
         gauge, clock = make_gauge(inside)

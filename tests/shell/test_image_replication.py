@@ -30,7 +30,9 @@ PARALLELISM = 4
 
 @pytest.mark.parametrize("size", [200_000, 3_000_000], ids=["small", "large"])
 @pytest.mark.parametrize("is_replicated", [False, True], ids=["one has it", "two have it"])
-def test_first_node_sends_little_more_than_one_copy(tmp_path: Path, size: int, *, is_replicated: bool) -> None:
+def test_source_node_sends_image_about_once_when_many_nodes_download_it(
+    tmp_path: Path, size: int, *, is_replicated: bool
+) -> None:
     rng = Random(1)
     with ImageNodes(tmp_path, 6, ManualClock(0.0)) as swarm:
         first, *others = swarm.nodes
@@ -132,7 +134,7 @@ def test_concurrent_deployments_keep_both_applications_intact(tmp_path: Path) ->
         assert f"sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}" == digest
 
 
-def test_image_in_use_on_node_stays_available_from_its_server(tmp_path: Path) -> None:
+def test_image_used_by_task_is_protected_from_cache_eviction(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app/run").write_text("one")
     with ImageNodes(tmp_path / "nodes", 1, SystemClock()) as swarm:

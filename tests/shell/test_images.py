@@ -61,7 +61,7 @@ async def engine_node(
     return queries
 
 
-def test_image_query_goes_to_capable_manager_and_accepts_only_its_response(tmp_path: Path) -> None:
+def test_image_resolution_goes_to_manager_with_engine_and_accepts_only_its_response(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)

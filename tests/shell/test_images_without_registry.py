@@ -166,7 +166,7 @@ def test_partial_download_is_streamed_to_other_nodes(start: Callable[[int], Imag
     assert source.offsets == [0], "the source must send the blob only once"
 
 
-def test_source_refers_later_requests_to_node_that_fetched_blob(start: Callable[[int], ImageNode]) -> None:
+def test_image_server_defers_downloads_to_peer_that_already_fetched_blob(start: Callable[[int], ImageNode]) -> None:
     source = start(1)
     digest = source.store.put([CONTENT])
 

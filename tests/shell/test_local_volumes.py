@@ -69,7 +69,7 @@ def test_volume_removal_timeout_names_node(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_volume_pin_selects_copy_on_one_node(tmp_path: Path) -> None:
+def test_pinning_volume_to_one_node_unpins_copies_on_other_nodes(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)

@@ -94,7 +94,7 @@ COUNTED = {
 
 @pytest.mark.parametrize("fate", FATES)
 @pytest.mark.parametrize("kind", COUNTED)
-def test_concurrent_increments_both_apply_when_request_is_lost(kind: str, fate: str, tmp_path: Path) -> None:
+def test_concurrent_updates_each_apply_once_when_request_or_reply_is_lost(kind: str, fate: str, tmp_path: Path) -> None:
     ref, make = COUNTED[kind]
 
     async def scenario() -> None:
@@ -142,7 +142,7 @@ def test_retry_does_not_recreate_object_removed_concurrently(tmp_path: Path) -> 
     run_async(scenario())
 
 
-def test_write_outcome_is_unknown_after_too_many_other_writes(tmp_path: Path) -> None:
+def test_lost_request_has_unknown_outcome_after_its_deduplication_record_is_evicted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)

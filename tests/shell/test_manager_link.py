@@ -286,7 +286,7 @@ def test_new_manager_list_interrupts_backoff() -> None:
     run_scenario(scenario)
 
 
-def test_link_keeps_manager_after_application_error() -> None:
+def test_manager_connection_is_kept_after_application_error() -> None:
     async def scenario(managers: Managers) -> None:
         await managers.start(0)
         connection = await managers.link.wait_for_connection()
@@ -298,7 +298,7 @@ def test_link_keeps_manager_after_application_error() -> None:
     run_scenario(scenario, count=1)
 
 
-def test_link_ignores_report_about_replaced_connection() -> None:
+def test_late_failure_of_old_connection_does_not_close_current_manager_connection() -> None:
     async def scenario(managers: Managers) -> None:
         await managers.start(0)
         old = await managers.link.wait_for_connection()

@@ -56,7 +56,7 @@ def test_multipart_response_arrives_intact(kind: str, tmp_path: Path) -> None:
     run(kind, tmp_path, check)
 
 
-def test_older_peer_exchanges_single_frame_response_while_it_fits(tmp_path: Path) -> None:
+def test_peer_without_multipart_support_works_when_response_fits_one_frame(tmp_path: Path) -> None:
     async def check(on: Line) -> None:
         few = replace(LONG, number=1_000)
         expected = replace(EXPECTED, words=EXPECTED.words[:1_000])

@@ -164,7 +164,9 @@ def test_killed_child_is_restarted(tmp_path: Path, child: str) -> None:
     run_async(scenario())
 
 
-def test_child_with_broken_invariant_is_logged_and_restarted(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_child_process_with_failed_assertion_is_logged_and_restarted(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     async def scenario() -> None:
         behave(tmp_path, "dispatcher", "assert")
         node = new_node(tmp_path)

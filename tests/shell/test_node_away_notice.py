@@ -71,7 +71,7 @@ def test_restarting_node_keeps_tasks_while_traffic_moves_to_others(tmp_path: Pat
     run_async(scenario())
 
 
-def test_restarting_node_keeps_traffic_when_it_has_only_task(tmp_path: Path) -> None:
+def test_restarting_node_keeps_receiving_traffic_when_it_runs_only_replica(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path, period_s=PERIOD_S) as swarm:
             await wait_for_leader(swarm)
@@ -86,7 +86,7 @@ def test_restarting_node_keeps_traffic_when_it_has_only_task(tmp_path: Path) -> 
     run_async(scenario())
 
 
-def test_node_is_down_and_tasks_move_when_return_is_overdue(tmp_path: Path) -> None:
+def test_node_is_marked_down_and_tasks_move_when_restart_grace_period_expires(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path, period_s=PERIOD_S) as swarm:
             await wait_for_leader(swarm)
@@ -101,7 +101,7 @@ def test_node_is_down_and_tasks_move_when_return_is_overdue(tmp_path: Path) -> N
     run_async(scenario())
 
 
-def test_node_that_stops_its_tasks_is_not_expected_back(tmp_path: Path) -> None:
+def test_node_is_marked_down_without_grace_period_when_it_stops_with_its_tasks(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path, period_s=PERIOD_S) as swarm:
             await wait_for_leader(swarm)
@@ -113,7 +113,7 @@ def test_node_that_stops_its_tasks_is_not_expected_back(tmp_path: Path) -> None:
     run_async(scenario())
 
 
-def test_agent_sends_away_notice_only_when_node_stops(tmp_path: Path) -> None:
+def test_agent_sends_shutdown_notice_when_node_stops_but_not_when_agent_restarts(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_world(tmp_path) as world:
             async with world.agent():

@@ -30,7 +30,7 @@ def orphan(earlier: ChildProcessFileLock) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_unknown_orphan_is_awaited_and_killed_when_hung(tmp_path: Path, hangs: bool) -> None:
+def test_new_supervisor_waits_for_orphaned_process_and_kills_it_when_hung(tmp_path: Path, hangs: bool) -> None:
     async def scenario() -> None:
         earlier = ChildProcessFileLock(tmp_path)
         await earlier.acquire()

@@ -32,7 +32,7 @@ for address in sys.argv[1:]:
 
 
 @pytest.mark.skipif(unavailable_reason() != "" or shutil.which("unshare") is None, reason="needs network namespaces")
-def test_ports_bind_to_local_address_behind_advertised_address() -> None:
+def test_task_ports_bind_to_local_address_when_advertised_address_is_not_local() -> None:
     expected = {
         "10.9.8.7": "10.9.8.7",
         "127.0.0.5": "127.0.0.5",

@@ -189,12 +189,12 @@ def test_oversized_input_is_rejected(
     assert "is larger than" in error or "is longer than" in error, error
 
 
-def test_backup_header_is_checked_before_reading(served: None, capsys: Capture) -> None:
+def test_backup_verify_rejects_invalid_header_without_reading_whole_file(served: None, capsys: Capture) -> None:
     assert main(["backup", "verify", "/dev/zero"]) == 1
     assert "not a cluster backup" in capsys.readouterr().err
 
 
-def test_supervisor_rejects_endless_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_supervisor_rejects_unlock_key_input_that_exceeds_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(EndlessInput())))
     with pytest.raises(InvalidArgument, match="is longer than"):
         load_secret_files(load_node_settings({"unlock_key_file": "-"}, None), ("unlock_key_file",))

@@ -198,7 +198,9 @@ async def test_quota_limits_objects_and_allows_rotation(swarm: Swarm, client: Cl
 
 
 @with_client
-async def test_quota_check_orders_or_rejects_deployment(swarm: Swarm, client: Client) -> None:
+async def test_quota_check_orders_deployment_steps_to_fit_quota_or_rejects_deployment(
+    swarm: Swarm, client: Client
+) -> None:
     await client.quotas.set("site", QuotaLimits(tasks=4, secrets=1))
     await client.services.create(spec(replicas=4))
 
@@ -234,7 +236,7 @@ async def test_quota_survives_cluster_update_and_restore(swarm: Swarm, client: C
     assert restored.state.cluster.quotas == (Quota(stack="site", limits=QuotaLimits(tasks=0)),)
 
 
-def test_quota_needs_stored_field_that_older_managers_lack() -> None:
+def test_setting_quota_requires_all_managers_to_support_quotas() -> None:
     """The store rejects a field that any member doesn't know, so an older leader can't ignore a quota."""
     (op,) = set_quota(Swarm().state, Quota(stack="site", limits=QuotaLimits(tasks=1))).ops
     assert "Cluster.quotas" in set(required_schema_names(op))
@@ -271,7 +273,7 @@ class DelayingStore(OneMemberStore):
         self._apply(self.delayed.transactions[0])
 
 
-def test_quota_holds_when_abandoned_write_arrives_late(tmp_path: Path) -> None:
+def test_quota_is_not_exceeded_when_timed_out_write_reaches_store_late(tmp_path: Path) -> None:
     async def scene() -> None:
         delaying = DelayingStore()
         async with house(tmp_path, store=delaying) as swarm:
@@ -287,7 +289,7 @@ def test_quota_holds_when_abandoned_write_arrives_late(tmp_path: Path) -> None:
 
 
 @with_client
-async def test_rotation_does_not_enlarge_automatic_rollback(swarm: Swarm, client: Client) -> None:
+async def test_secret_rotation_does_not_let_automatic_rollback_exceed_quota(swarm: Swarm, client: Client) -> None:
     await client.quotas.set("site", QuotaLimits(nano_cpus=4 * CPU))
     key = await client.secrets.create(SecretSpec(annotations=in_stack("site_key"), data=b"1"))
     reference = SecretReference(secret_id=key.id, secret_name=key.name, target=FileTarget(name="key"))
@@ -305,7 +307,7 @@ async def test_rotation_does_not_enlarge_automatic_rollback(swarm: Swarm, client
 
 
 @with_client
-async def test_quota_check_rejects_costly_plan(swarm: Swarm, client: Client) -> None:
+async def test_quota_check_rejects_plan_with_too_many_services_or_constraints(swarm: Swarm, client: Client) -> None:
     await client.quotas.set("site", QuotaLimits(tasks=4))
     constraints = tuple(f"node.labels.a{number}!=b" for number in range(PLANNED_CONSTRAINTS_MAX + 1))
     for services, reason in (

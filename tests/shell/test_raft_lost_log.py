@@ -49,7 +49,7 @@ def test_single_manager_with_lost_log_does_not_bootstrap_empty_cluster(tmp_path:
     run_with_managers(tmp_path, scenario)
 
 
-def test_single_manager_with_only_snapshot_fails_until_forced(tmp_path: Path) -> None:
+def test_single_manager_with_snapshot_but_no_log_requires_force_new_cluster(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         raft_node = await with_snapshot(raft_cluster)
         lose_log(raft_node)

@@ -105,7 +105,7 @@ def test_member_joins_during_writes(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_manager_is_locked_during_writes(tmp_path: Path) -> None:
+def test_autolock_can_be_enabled_during_concurrent_writes(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = raft_cluster.all["a"]
@@ -126,7 +126,7 @@ def test_manager_is_locked_during_writes(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_joiner_fetches_snapshot_when_far_behind(tmp_path: Path) -> None:
+def test_joining_member_fetches_snapshot_when_far_behind(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         client = raft_cluster.all["a"].client()
@@ -146,7 +146,7 @@ def big_node(name: str) -> Op:
     return create(Node(id=NodeId(name), remote_addr="x" * 3000))
 
 
-def test_joiner_gets_vote_only_after_it_knows_other_members(tmp_path: Path) -> None:
+def test_joining_member_becomes_voter_only_after_it_knows_other_members(tmp_path: Path) -> None:
     """Otherwise, if the leader fails, the joiner can't cast its vote, because it doesn't know any of the candidates."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -162,7 +162,7 @@ def test_joiner_gets_vote_only_after_it_knows_other_members(tmp_path: Path) -> N
     run_with_managers(tmp_path, scenario)
 
 
-def test_joiner_gets_vote_only_after_applying_log(tmp_path: Path) -> None:
+def test_joining_member_becomes_voter_only_after_applying_log(tmp_path: Path) -> None:
     """A joiner that runs an older version may exit at any entry, which would leave a single leader without a quorum."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -180,7 +180,7 @@ def test_joiner_gets_vote_only_after_applying_log(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_two_managers_reconnect_when_one_moved_while_both_were_down(tmp_path: Path) -> None:
+def test_two_managers_reconnect_when_one_changed_address_while_both_were_down(tmp_path: Path) -> None:
     """The new address isn't in any log yet, and can't be written until there is a leader."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -199,7 +199,7 @@ def test_two_managers_reconnect_when_one_moved_while_both_were_down(tmp_path: Pa
     run_with_managers(tmp_path, scenario)
 
 
-def test_joiner_finds_leader_whose_address_changed(tmp_path: Path) -> None:
+def test_joining_member_finds_leader_whose_address_changed(tmp_path: Path) -> None:
     """The joiner's part of the log has the old address, but its supervisor knows the new one."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -462,7 +462,7 @@ def test_force_new_cluster_keeps_state_and_applies_only_once(tmp_path: Path) -> 
     run_with_managers(tmp_path, scenario)
 
 
-def test_unreachable_joiner_is_rejected(tmp_path: Path) -> None:
+def test_join_is_rejected_when_new_member_is_unreachable(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         leader = await raft_cluster.leader()
@@ -483,7 +483,7 @@ async def request_join(leader: RaftManager, name: str, raft_addr: str) -> None:
         await connection.close()
 
 
-def test_joiner_with_another_members_address_is_rejected(tmp_path: Path) -> None:
+def test_join_is_rejected_when_address_belongs_to_another_member(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b")
         leader = await raft_cluster.leader()
@@ -493,7 +493,7 @@ def test_joiner_with_another_members_address_is_rejected(tmp_path: Path) -> None
     run_with_managers(tmp_path, scenario)
 
 
-def test_joiner_gets_no_vote_when_it_does_not_catch_up(tmp_path: Path) -> None:
+def test_joining_member_does_not_become_voter_when_it_does_not_catch_up(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         leader = await raft_cluster.leader()

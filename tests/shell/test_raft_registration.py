@@ -16,7 +16,7 @@ from swarmbus.kit.state.transaction import ANY_VERSION, build_update_op, create
 from tests.support.raft_managers import RaftManagers, run_with_managers
 
 
-def test_joiner_retries_with_next_leader_when_its_entry_was_lost(tmp_path: Path) -> None:
+def test_joining_member_retries_with_next_leader_when_membership_entry_is_lost(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b", "c")
         leader, joiner = await raft_cluster.leader(), raft_cluster.add("d")
@@ -43,7 +43,7 @@ def test_joiner_retries_with_next_leader_when_its_entry_was_lost(tmp_path: Path)
     run_with_managers(tmp_path, scenario)
 
 
-def test_changes_without_leader_are_reported_to_next_leader(tmp_path: Path) -> None:
+def test_member_certificate_renewed_while_leaderless_is_registered_with_next_leader(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         first_member, joiner = raft_cluster.all["a"], raft_cluster.add("b")

@@ -67,7 +67,7 @@ def test_snapshot_interval_and_retention_come_from_cluster_settings(tmp_path: Pa
     run_with_managers(tmp_path, scenario)
 
 
-def test_watch_history_is_short_after_snapshot_of_small_state(tmp_path: Path) -> None:
+def test_watch_history_is_trimmed_after_snapshot_when_state_is_small(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()
@@ -99,7 +99,7 @@ class SlowDisk(DurableFileSystem):
         super().replace(path, target)
 
 
-def test_member_continues_when_newer_snapshot_arrives_during_its_own(tmp_path: Path) -> None:
+def test_member_keeps_running_when_newer_snapshot_arrives_while_writing_its_own(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         raft_node = raft_cluster.add("a")
         raft_node.disk = disk = SlowDisk()

@@ -39,7 +39,7 @@ async def grow_and_copy_follower(raft_cluster: RaftManagers, copy: Path) -> tupl
     return leader, restored
 
 
-def test_restored_manager_votes_only_under_new_incarnation(tmp_path: Path) -> None:
+def test_manager_restored_from_old_disk_rejoins_under_new_incarnation_id_before_voting(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         leader, restored = await grow_and_copy_follower(raft_cluster, tmp_path / "copy")
         written = await leader.client().propose([create(Node(id=NodeId("x")))])
@@ -116,7 +116,7 @@ def test_restored_manager_finds_cluster_when_all_known_peers_were_replaced(tmp_p
     run_with_managers(tmp_path / "homes", scenario)
 
 
-def test_manager_restored_to_single_member_state_exits_with_remedy(tmp_path: Path) -> None:
+def test_manager_restored_to_old_single_member_state_exits_with_recovery_instructions(tmp_path: Path) -> None:
     """The manager elects itself, because its member list has no other managers."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -143,7 +143,7 @@ def test_manager_restored_to_single_member_state_exits_with_remedy(tmp_path: Pat
     run_with_managers(tmp_path / "homes", scenario)
 
 
-def test_restored_single_manager_continues_and_rejects_joiner_with_newer_log(tmp_path: Path) -> None:
+def test_restored_single_manager_continues_and_rejects_joining_member_with_newer_log(tmp_path: Path) -> None:
     """A host had started to join the manager, and would keep entries that now conflict with the manager's log."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:
@@ -175,7 +175,7 @@ def test_restored_single_manager_continues_and_rejects_joiner_with_newer_log(tmp
     run_with_managers(tmp_path / "homes", scenario)
 
 
-def test_forced_new_cluster_is_not_treated_as_stale(tmp_path: Path) -> None:
+def test_force_new_cluster_clears_stale_state_flag_of_restored_manager(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         _, restored = await grow_and_copy_follower(raft_cluster, tmp_path / "copy")
         for raft_node in raft_cluster.all.values():

@@ -224,7 +224,7 @@ def test_recover_selects_most_advanced_member(tmp_path: Path, capsys: pytest.Cap
     assert "--state-dir /var/lib/swarmbus" in output
 
 
-def test_recover_advises_removing_marker_of_earlier_forced_recovery(
+def test_recover_advises_deleting_marker_file_of_earlier_force_new_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = create_stores(tmp_path, "a", "b")["a"]

@@ -70,7 +70,7 @@ def test_watchdog_waits_for_dispatcher_that_has_not_started(tmp_path: Path) -> N
     run_with_managers(tmp_path, scenario, dispatcher_silence_s=DISPATCHER_TIMEOUT_S)
 
 
-def test_single_manager_leads_regardless_of_dispatcher(tmp_path: Path) -> None:
+def test_single_manager_stays_leader_when_dispatcher_hangs(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         leader = await raft_cluster.leader()
@@ -83,7 +83,7 @@ def test_single_manager_leads_regardless_of_dispatcher(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario, dispatcher_silence_s=DISPATCHER_TIMEOUT_S)
 
 
-def test_status_watcher_sends_liveness_signals(tmp_path: Path) -> None:
+def test_store_client_sends_heartbeats_while_watching_raft_status(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         received = asyncio.Event()
 

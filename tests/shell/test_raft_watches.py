@@ -76,7 +76,7 @@ def test_full_state_is_built_lazily_with_only_requested_tables() -> None:
     assert [c.id for item in (first, *rest) for c in item.changes] == [f"n{number}" for number in range(5)]
 
 
-def test_empty_state_is_one_item() -> None:
+def test_watch_of_empty_store_sends_single_synced_item() -> None:
     assert list(iter_full_state_watch_items(StoreState().take_snapshot(), NODES)) == [
         store.WatchItem(version=0, reset=True, synced=True)
     ]
@@ -97,7 +97,7 @@ def replica_of(raft_node: RaftManager, *tables: StoreTable) -> StoreReplica:
     return replica
 
 
-def test_filtered_replica_reaches_every_version_and_resumes(tmp_path: Path) -> None:
+def test_table_filtered_replica_tracks_store_version_and_resumes_after_disconnect(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()
@@ -115,7 +115,7 @@ def test_filtered_replica_reaches_every_version_and_resumes(tmp_path: Path) -> N
     run_with_managers(tmp_path, scenario)
 
 
-def test_watcher_is_reset_when_too_far_behind(tmp_path: Path) -> None:
+def test_watcher_gets_full_state_when_too_far_behind(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()
@@ -138,7 +138,7 @@ def test_watcher_is_reset_when_too_far_behind(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_status_change_during_delivery_is_sent_next(tmp_path: Path) -> None:
+def test_status_watch_sends_change_that_occurs_while_previous_status_is_delivered(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()
@@ -170,7 +170,7 @@ class ContentionLock(asyncio.Lock):
         return await super().acquire()
 
 
-def test_state_is_frozen_while_read_in_chunks(tmp_path: Path) -> None:
+def test_replica_defers_updates_while_reader_holds_state_lock(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()
@@ -225,7 +225,7 @@ def test_watcher_version_never_regresses_during_log_replay(tmp_path: Path) -> No
     run_with_managers(tmp_path, scenario)
 
 
-def test_removal_in_one_transaction_may_exceed_frame_size(tmp_path: Path) -> None:
+def test_replica_applies_removal_transaction_larger_than_frame_size(tmp_path: Path) -> None:
     """Removing a config removes all of its versions, and each can be 1 MB."""
 
     async def scenario(raft_cluster: RaftManagers) -> None:

@@ -38,7 +38,7 @@ def store_with(node: Node) -> OneMemberStore:
     return OneMemberStore("manager", state)
 
 
-def test_next_leader_shrinks_oversized_stored_description(tmp_path: Path) -> None:
+def test_new_leader_truncates_oversized_stored_node_description(tmp_path: Path) -> None:
     async def scenario(store: OneMemberStore) -> None:
         async with house(tmp_path, store=store) as swarm:
             await wait_for_leader(swarm)

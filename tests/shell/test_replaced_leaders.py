@@ -110,7 +110,7 @@ def test_stream_from_replaced_leader_is_closed(tmp_path: Path, stream_kind: str,
     run_async(scenario(), timeout_s=10)
 
 
-def test_watch_continues_on_former_leader(tmp_path: Path) -> None:
+def test_store_watch_stays_open_on_manager_that_loses_leadership(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path, 2) as (leader, next_leader):
             user = await leader.user()

@@ -79,7 +79,7 @@ def test_secret_driver_receives_task_details_and_returns_secret(tmp_path: Path) 
         ("head -c 9000000 /dev/zero", "secret token: vault get returned more than 1048576 bytes"),
     ],
 )
-def test_secret_driver_failure_is_temporary(tmp_path: Path, script: str, message: str) -> None:
+def test_secret_driver_failure_raises_retryable_error(tmp_path: Path, script: str, message: str) -> None:
     write_driver(tmp_path, script)
     with pytest.raises(Temporary) as caught:
         run_async(fetch_secret(tmp_path))

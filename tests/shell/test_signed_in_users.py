@@ -75,7 +75,7 @@ def test_dashboard_reports_signed_in_user(dashboard: tuple[WebHarness, str]) -> 
     )
 
 
-def test_requests_are_made_with_only_signed_in_users_identity(dashboard: tuple[WebHarness, str]) -> None:
+def test_http_requests_are_forwarded_with_identity_of_their_own_token(dashboard: tuple[WebHarness, str]) -> None:
     web, address = dashboard
     for token, stamp in ((TOKEN, hash_token(TOKEN)), ("", b""), ("open sesame", b"")):
         web.server.stamps.clear()

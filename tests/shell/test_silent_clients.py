@@ -91,7 +91,7 @@ def is_open(client: socket.socket) -> bool:
         return False
 
 
-def test_only_silent_clients_are_evicted_for_waiting_clients(crowd: Crowd) -> None:
+def test_full_port_evicts_only_clients_that_never_sent_data(crowd: Crowd) -> None:
     active_client = crowd.connect(0, b"hello")
     silent = [crowd.connect(0) for _ in range(CONNECTIONS_MAX)]
     newcomer = crowd.connect(0, b"hello")
@@ -108,14 +108,14 @@ def test_only_silent_clients_are_evicted_for_waiting_clients(crowd: Crowd) -> No
     )
 
 
-def test_silent_clients_stay_connected_when_backlog_is_empty(crowd: Crowd) -> None:
+def test_clients_that_sent_no_data_stay_connected_when_no_others_are_waiting(crowd: Crowd) -> None:
     silent = [crowd.connect(0) for _ in range(CONNECTIONS_MAX * 3 // 4)]
     for _ in range(5):
         crowd.turn(SILENT_S)
     assert all(map(is_open, silent))
 
 
-def test_full_port_leaves_capacity_for_other_ports(crowd: Crowd) -> None:
+def test_port_at_connection_limit_leaves_capacity_for_other_ports(crowd: Crowd) -> None:
     for _ in range(2 * CONNECTIONS_MAX):
         crowd.connect(0, b"hello")
     assert crowd.connections.accepted == CONNECTIONS_MAX * 3 // 4

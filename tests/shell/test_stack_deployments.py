@@ -67,7 +67,7 @@ def test_redeploy_keeps_tasks_of_stack_deployed_without_networks(
     assert after["s_db"] == before["s_db"]
 
 
-def test_stack_rm_keeps_volumes_of_preview_made_permanent_by_other_tools(
+def test_stack_rm_keeps_volumes_when_another_tool_made_preview_environment_permanent(
     served: ControlServer, tmp_path: Path, capsys: Text
 ) -> None:
     """Other tools leave the expiry record in place, which would otherwise cause the volumes to be removed."""
@@ -87,9 +87,7 @@ def test_stack_rm_keeps_volumes_of_preview_made_permanent_by_other_tools(
     assert not [*served.state.services, *served.state.configs]
 
 
-def test_plan_without_changes_lists_only_tasks_of_own_stack(
-    served: ControlServer, tmp_path: Path, capsys: Text
-) -> None:
+def test_stack_plan_queries_only_tasks_of_its_own_stack(served: ControlServer, tmp_path: Path, capsys: Text) -> None:
     served.runs_tasks = True
     file = tmp_path / "stack.yaml"
     file.write_text("services: {web: {image: 'x:1'}}\n")
@@ -101,7 +99,7 @@ def test_plan_without_changes_lists_only_tasks_of_own_stack(
     assert {each.service_ids for each in served.task_filters} == {(services(served)["s_web"].id,)}
 
 
-def test_unchanged_services_share_one_stability_wait(served: ControlServer, tmp_path: Path) -> None:
+def test_deploy_checks_stability_of_unchanged_services_concurrently(served: ControlServer, tmp_path: Path) -> None:
     served.runs_tasks = True
     file = tmp_path / "stack.yaml"
     file.write_text("services:\n" + "".join(f"  s{n}: {{x-driver: process, command: run}}\n" for n in range(30)))
@@ -150,7 +148,7 @@ def test_deploy_does_not_wait_for_service_whose_dependency_failed(
     assert "service 's_web' did not converge" not in stderr
 
 
-def test_services_share_timeout_for_unschedulable_tasks() -> None:
+def test_deploy_shares_one_scheduling_timeout_among_services_without_dependencies() -> None:
     for depends_on, idle_s in ((), 10), ((Dependency(service="db"),), 60):
         step = ServiceStep(verb=PlanAction.CREATE, name="web", spec=a_service_spec(depends_on=depends_on))
         assert _with_remaining_timeout(DeployOptions(), step, waited_s=50).idle_s == idle_s

@@ -26,7 +26,7 @@ async def node_with_network(swarm: DispatcherHarness) -> Agent:
     return await swarm.start_agent("w1", drivers=("docker",))
 
 
-def test_attachment_is_returned_when_node_is_ready_and_released_with_network(tmp_path: Path) -> None:
+def test_container_attachment_waits_for_node_and_network_removal_waits_for_detach(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             agent = await node_with_network(swarm)
@@ -48,7 +48,7 @@ def test_attachment_is_returned_when_node_is_ready_and_released_with_network(tmp
     run_async(scenario())
 
 
-def test_canceled_admission_leaves_no_attachment(tmp_path: Path) -> None:
+def test_canceled_container_attach_request_leaves_no_network_attachment(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             agent = await node_with_network(swarm)

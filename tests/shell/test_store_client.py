@@ -165,7 +165,7 @@ def test_sequence_numbers_are_not_reused_after_memory_snapshot_restore() -> None
     asyncio.run(scenario())
 
 
-def test_pending_transactions_are_maybe_executed_when_client_closes() -> None:
+def test_closing_store_client_fails_pending_transactions_with_unknown_outcome() -> None:
     async def scenario() -> None:
         recorder = Recorder()
         recorder.responds = False
@@ -212,7 +212,9 @@ def test_watchers_retry_when_dial_to_busy_raft_times_out() -> None:
 
 
 @pytest.mark.parametrize(("members", "abandoned_after_s"), [(1, None), (3, STATUS_TIMEOUT_S)])
-def test_hung_raft_process_is_abandoned_only_with_other_members(members: int, abandoned_after_s: float | None) -> None:
+def test_client_abandons_hung_raft_process_only_when_cluster_has_other_members(
+    members: int, abandoned_after_s: float | None
+) -> None:
     group = tuple(store.Member(node_id=NodeId(f"m{number}"), raft_addr="") for number in range(members))
     status_report = store.RaftStatus(
         node_id=group[0].node_id, state="leader", term=1, commit_index=1, applied_index=1, version=1, leader=None,
@@ -267,7 +269,7 @@ def test_invalid_transaction_does_not_affect_rest_of_batch(tmp_path: Path) -> No
     run_with_managers(tmp_path, scenario)
 
 
-def test_client_waits_when_too_far_ahead_of_oldest_transaction() -> None:
+def test_proposal_waits_when_in_flight_transaction_window_is_full() -> None:
     async def scenario() -> None:
         recorder = Recorder()
         bus, client = await with_recorder(recorder)
@@ -291,7 +293,7 @@ def test_client_waits_when_too_far_ahead_of_oldest_transaction() -> None:
     asyncio.run(scenario())
 
 
-def test_outcome_query_reports_result_and_blocks_late_execution(tmp_path: Path) -> None:
+def test_outcome_query_returns_transaction_result_and_prevents_late_commit(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         raft_node = await raft_cluster.leader()
@@ -309,7 +311,7 @@ def test_outcome_query_reports_result_and_blocks_late_execution(tmp_path: Path) 
     run_with_managers(tmp_path, scenario)
 
 
-def test_transaction_outcome_is_unknown_after_eviction(tmp_path: Path) -> None:
+def test_transaction_outcome_is_unknown_after_its_result_is_evicted(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         client = (await raft_cluster.leader()).client()
@@ -320,7 +322,7 @@ def test_transaction_outcome_is_unknown_after_eviction(tmp_path: Path) -> None:
     run_with_managers(tmp_path, scenario)
 
 
-def test_evicted_client_is_not_reported_as_not_executed(tmp_path: Path) -> None:
+def test_transaction_outcome_is_unknown_when_client_record_was_evicted(tmp_path: Path) -> None:
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a")
         client = (await raft_cluster.leader()).client()

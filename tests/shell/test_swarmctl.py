@@ -183,7 +183,7 @@ def test_service_rm_prints_ids_and_continues_after_failure(served: ControlServer
     assert not served.state.services
 
 
-def test_node_subcommands(served: ControlServer, capsys: Text) -> None:
+def test_node_subcommands_list_update_inspect_and_remove_nodes(served: ControlServer, capsys: Text) -> None:
     assert main(["node", "ls"]) == 0
     out = capsys.readouterr().out
     assert "Leader" in out
@@ -268,7 +268,7 @@ def test_commands_name_target_cluster_when_host_has_several(
     assert other.path in captured
 
 
-def test_cluster_subcommands(served: ControlServer, capsys: Text) -> None:
+def test_cluster_subcommands_inspect_update_settings_and_rotate_join_token(served: ControlServer, capsys: Text) -> None:
     assert main(["cluster", "inspect"]) == 0
     assert "SWMTKN-1-w" in capsys.readouterr().out
     assert main(["cluster", "update", "--task-history-limit", "2", "--dispatcher-heartbeat", "3s"]) == 0
@@ -280,7 +280,7 @@ def test_cluster_subcommands(served: ControlServer, capsys: Text) -> None:
     assert capsys.readouterr().out == "SWMTKN-1-w-new\n"
 
 
-def test_task_subcommands(served: ControlServer, capsys: Text) -> None:
+def test_task_subcommands_list_inspect_and_remove_tasks(served: ControlServer, capsys: Text) -> None:
     create("web", "-q")
     capsys.readouterr()
     assert main(["task", "ls", "-q"]) == 0
@@ -855,7 +855,7 @@ def test_container_flags_set_spec_fields(served: ControlServer, args: list[str],
     assert getattr(only_service(served).spec.task.container, field) == value
 
 
-def test_list_settings_are_updated_by_key(served: ControlServer) -> None:
+def test_service_update_adds_replaces_and_removes_list_entries_by_key(served: ControlServer) -> None:
     first = [
         "--generic-resource",
         "gpu=1",

@@ -152,7 +152,9 @@ def test_stack_deploy_changes_only_named_backup_settings(served: ServedSocket, c
     assert format_settings(get_job_settings(job(served).spec)) == expected | {"before": "none", "secrets": "none"}
 
 
-def test_retention_covers_existing_snapshots_only_when_keep_is_named(served: ServedSocket, capsys: Text) -> None:
+def test_retention_applies_to_existing_snapshots_only_when_keep_option_is_given(
+    served: ServedSocket, capsys: Text
+) -> None:
     assert not spares_other_snapshots(job(served).spec)
     assert "are not deleted until you set keep" in back_up(capsys, "--to s3://host/other")
     back_up(capsys, "--schedule @daily")
@@ -165,12 +167,14 @@ def test_retention_covers_existing_snapshots_only_when_keep_is_named(served: Ser
     assert spares_other_snapshots(job(served).spec)
 
 
-def test_backup_job_avoids_name_of_user_service_and_keeps_repository_name(served: ServedSocket) -> None:
+def test_backup_job_gets_numbered_name_when_user_service_has_its_default_name(served: ServedSocket) -> None:
     [(service, backup)] = list_backup_jobs(served.server.state.services.values())
     assert (service.name, backup.repository) == ("backup-data-2", "data")
 
 
-def test_backup_store_is_not_found_by_label(served: ServedSocket, capsys: Text) -> None:
+def test_user_service_with_backup_store_label_is_not_treated_as_backup_store(
+    served: ServedSocket, capsys: Text
+) -> None:
     node = served.server.state.nodes[nodes(served)["alpha"]]
     label = f"{STORE_LABEL}={node.id}:/srv/backup"
     run_cli(capsys, "service", "create", "-d", "--name", "imitation", "--label", label, "busybox")
@@ -178,7 +182,7 @@ def test_backup_store_is_not_found_by_label(served: ServedSocket, capsys: Text) 
     assert find_backup_store(services, node, NodeDestination(node="alpha", path="/srv/backup")) is None
 
 
-def test_lost_backups_are_neither_listed_nor_restored(served: ServedSocket, capsys: Text) -> None:
+def test_backups_stored_on_removed_node_are_neither_listed_nor_restored(served: ServedSocket, capsys: Text) -> None:
     service = job(served)
     status = JobStatus(saved=(SavedVolume(id="0123abcd", at=5.0),))
     served.call(lambda server: server.commit(build_update_op(replace(service, job_status=status))))
@@ -210,7 +214,7 @@ def test_restore_cancels_abandoned_move_of_its_volume(
     assert kinds() & {MoveReceive, Restore} == {Restore}
 
 
-def test_restore_rejects_name_that_two_engines_back_up(served: ServedSocket, capsys: Text) -> None:
+def test_restore_rejects_volume_name_shared_by_docker_and_native_volumes(served: ServedSocket, capsys: Text) -> None:
     add(served, "beta", "data", pinned=True, engine="")
     run_cli(capsys, "volume", "backup", "-d", "node/data", "--to", "s3://host/bucket")
     assert {backup.repository for _, backup in list_backup_jobs(served.server.state.services.values())} == {

@@ -174,7 +174,7 @@ def test_publish_add_keeps_other_ports(served: ControlServer) -> None:
     assert after("--publish-rm", "80", "--publish-add", "9090:80") == [other, (9090, 80, False)]
 
 
-def test_secret_allows_multiple_targets_and_mounts_reject_duplicate_target(
+def test_secret_can_have_multiple_targets_but_duplicate_mount_target_is_rejected(
     served: ControlServer, capsys: Text, tmp_path: Path
 ) -> None:
     (tmp_path / "key").write_text("x")
@@ -371,7 +371,7 @@ def test_read_only_command_retries_during_leader_change(served: ControlServer, c
     assert service(served, "web").id in capsys.readouterr().out
 
 
-def test_maybe_executed_error_has_timeout_exit_code() -> None:
+def test_error_with_unknown_outcome_maps_to_timeout_exit_code() -> None:
     assert exit_code_for_error(Unavailable("lost", Details(maybe_executed=True))) is CommandExitCode.TIMED_OUT
     assert exit_code_for_error(Unavailable("no leader")) is CommandExitCode.UNAVAILABLE
 

@@ -104,7 +104,7 @@ def test_secret_inspect_shows_version_that_each_service_uses(tmp_path: Path) -> 
     assert asyncio.run(scenario()).splitlines()[-1] == "Used by:  web, version 2"
 
 
-def test_client_update_changes_only_labels(tmp_path: Path) -> None:
+def test_config_update_through_client_rejects_data_change(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with cli_context(tmp_path) as (_, context, _):
             spec = ConfigSpec(annotations=Annotations(name="motd"), data=b"x")

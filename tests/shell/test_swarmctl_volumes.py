@@ -55,7 +55,7 @@ def run_cli(capsys: Text, *args: str, code: int = CommandExitCode.OK) -> str:
     return "".join(capsys.readouterr())
 
 
-def test_volume_ls_shows_node_pinning_and_users(served: ServedSocket, capsys: Text) -> None:
+def test_volume_ls_shows_pinned_node_and_services_using_each_volume(served: ServedSocket, capsys: Text) -> None:
     add(served, "alpha", "data", pinned=True, size_bytes=3 << 30)
     for host in ("alpha", "beta"):
         add(served, host, "cache", size_bytes=1 << 20)
@@ -85,7 +85,7 @@ def test_volume_ls_for_scripts_lists_only_cluster_volumes_by_default(served: Ser
     assert run_cli(capsys, "volume", "ls", "--cluster").splitlines() == both[3:]
 
 
-def test_empty_quiet_volume_ls_mentions_local_volumes(served: ServedSocket, capsys: Text) -> None:
+def test_quiet_volume_ls_prints_hint_when_only_local_volumes_exist(served: ServedSocket, capsys: Text) -> None:
     add(served, "alpha", "data")
     assert run_cli(capsys, "volume", "ls", "-q") == "1 local volume not shown: use --local to list local volumes\n"
 
@@ -127,7 +127,7 @@ def test_volume_rm_requires_force_without_terminal(
     assert run_cli(capsys, "volume", "rm", "--on", "beta", "--force", "data") == "data\n"
 
 
-def test_volume_pin_names_services_whose_tasks_use_another_copy(served: ServedSocket, capsys: Text) -> None:
+def test_volume_pin_warns_about_tasks_still_using_copy_on_another_node(served: ServedSocket, capsys: Text) -> None:
     run_cli(capsys, "service", "scale", "-d", "db=1")
     [task] = served.server.state.tasks.values()
     where = {node: host for host, node in nodes(served).items()}[str(task.node_id)]  # type: ignore[index]
@@ -140,7 +140,7 @@ def test_volume_pin_names_services_whose_tasks_use_another_copy(served: ServedSo
     assert "`swarmctl service update --force db`" in output
 
 
-def test_docker_and_node_volumes_with_same_name_get_prefixes(served: ServedSocket, capsys: Text) -> None:
+def test_volume_names_get_prefix_when_docker_and_native_volumes_share_name(served: ServedSocket, capsys: Text) -> None:
     add(served, "beta", "data")
     add(served, "beta", "data", engine="")
     assert run_cli(capsys, "volume", "ls", "--local", "-q") == "node/data\ndocker/data\n"

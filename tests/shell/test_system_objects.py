@@ -219,18 +219,18 @@ def uses_of(name: str) -> Iterator[tuple[Any, Any]]:
 
 
 @pytest.mark.parametrize("name", SYSTEM_SECRETS)
-def test_system_secret_is_denied_for_every_operation(name: str) -> None:
+def test_operator_is_denied_every_operation_on_system_secret(name: str) -> None:
     for user in (OPERATOR, STACK_OPERATOR) if name.startswith("site_") else (OPERATOR,):
         for write in uses_of(name):
             assert f"{name} " in denial(write, user=user).lower(), write
 
 
 @pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])
-def test_ordinary_secret_is_allowed_for_every_operation(user: User) -> None:
+def test_operator_is_allowed_every_operation_on_ordinary_secret(user: User) -> None:
     assert [denial(write, user=user) for write in uses_of("site_plain")] == [""] * 7
 
 
-def test_service_with_system_secret_is_controlled_by_admins() -> None:
+def test_operator_can_scale_but_not_modify_service_that_uses_system_secret() -> None:
     script = Config(id="c1", spec=ConfigSpec(annotations=named("script"), data=b"x"))
     app = service("app", using("site_s3", configs=(ConfigReference(config_id="c1", config_name="script"),)))
     for write in (
@@ -244,12 +244,12 @@ def test_service_with_system_secret_is_controlled_by_admins() -> None:
     assert not denial((OPEN, OpenExec(task_id="id-site_web", act=RunCommand(argv=("sh",)))))
 
 
-def test_rollback_is_checked_as_new_spec() -> None:
+def test_operator_cannot_roll_back_to_spec_that_requires_admin() -> None:
     for old in (service("app", using("backup-key")), service("app", using(), {"swarmbus.backups": "n1:/srv"})):
         assert denial(update("app", rollback=True), service("app", using(), previous_spec=old.spec))
 
 
-def test_system_service_cannot_be_scaled_restarted_or_removed() -> None:
+def test_operator_cannot_scale_restart_or_remove_system_service() -> None:
     spec = Leader()._all(Service)[0].spec
     for write in (
         update("backup-data", spec=replace(spec, task=replace(spec.task, force_update=1))),
@@ -271,12 +271,12 @@ def test_alert_secret_names_are_reserved_but_service_names_are_not() -> None:
     assert not denial(update("images", spec=service("images", using("site_plain")).spec), existing)
 
 
-def test_pending_certificate_of_admin_service_cannot_be_created() -> None:
+def test_operator_cannot_create_tls_secret_that_admin_service_references() -> None:
     site = with_certificate(service("shop", TaskSpec(driver="process")), "shop-tls")
     assert "is read by service shop" in denial(create_secret("shop-tls"), site)
 
 
-def test_ingress_network_cannot_be_removed() -> None:
+def test_operator_cannot_remove_ingress_network() -> None:
     ingress = Network(id="n1", spec=NetworkSpec(annotations=named("ingress"), ingress=True))
     assert denial((networks.REMOVE_NETWORK, networks.RemoveNetworkRequest(network_id="ingress")), ingress)
 
@@ -308,7 +308,7 @@ def test_reserved_label_is_denied_on_every_object(label: str, user: User) -> Non
         assert f"label {label}" in denial(write, stored, user=user), write
 
 
-def test_admin_label_can_be_kept_but_not_changed_or_removed() -> None:
+def test_operator_can_keep_but_not_change_or_remove_admin_only_label() -> None:
     shared = {"swarmbus.shared": "shop"}
     stored = secret("site_shared", shared)
     assert not denial(relabel_secret("site_shared", {**shared, "team": "web"}), stored)
@@ -319,7 +319,7 @@ def test_admin_label_can_be_kept_but_not_changed_or_removed() -> None:
 
 
 @pytest.mark.parametrize("user", [OPERATOR, STACK_OPERATOR])
-def test_labels_of_deployments_are_allowed(user: User) -> None:
+def test_operator_can_set_reserved_labels_that_stack_deploy_uses(user: User) -> None:
     ends = {"swarmbus.ends": "with site"}
     mount = Mount(type=MountType.VOLUME, source="site_data", target="/data", labels={"swarmbus.keep": "no"})
     labels = {**ends, "swarmbus.deployed": "abc", "swarmbus.ingress.80.host": "example.org"}
@@ -331,7 +331,7 @@ def test_labels_of_deployments_are_allowed(user: User) -> None:
         assert not denial(write, user=user)
 
 
-def test_expiry_cannot_remove_what_operator_cannot_remove() -> None:
+def test_operator_cannot_use_stack_expiry_to_remove_protected_objects() -> None:
     assert "swarmbus.ends.volumes" in denial(create_config(expiry(1000.0, "node/site-data")))
     native = service("site_app", TaskSpec(driver="process"), {"swarmbus.ends": "with site"})
     stored = Config(id="c1", spec=expiry(1000.0))
@@ -347,7 +347,7 @@ def _is_module(name: str) -> bool:
         return False
 
 
-def test_every_label_in_source_has_rule() -> None:
+def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
     not_labels = {
         *("swarmbus.drivers", "swarmbus.service", "swarmbus.stand-ins", "swarmbus.deb", "swarmbus.caller"),
         *("swarmbus.kit.model.", "swarmbus.log"),

@@ -68,7 +68,9 @@ def test_systemd_is_notified_when_node_is_ready_and_stopping(notify_socket: sock
 
 
 @pytest.mark.parametrize(("state", "timeout_s"), [("started", 0.01), ("locked", 3600.0)])
-def test_waiting_node_does_not_block_boot(notify_socket: socket.socket, state: str, timeout_s: float) -> None:
+def test_systemd_gets_ready_notification_while_node_still_waits_for_manager(
+    notify_socket: socket.socket, state: str, timeout_s: float
+) -> None:
     async def scenario() -> None:
         status = msgspec.structs.replace(STARTING, state=state)
         systemd = SystemdNotifier(lambda: status, ChangeNotifier(), start_timeout_s=timeout_s)

@@ -199,7 +199,7 @@ def test_temporary_clock_jump_does_not_lock_user_out() -> None:
     run_async(scenario(), timeout_s=10.0)
 
 
-def test_every_checked_method_has_permission_check() -> None:
+def test_every_non_admin_method_has_request_check_or_is_exempt() -> None:
     below_admin = {name for name, role in MINIMUM_ROLE.items() if role is not UserRole.ADMIN}
     assert {method.name for method in REQUESTS} == below_admin - ROLE_IS_ENOUGH, (
         "add a permission check for the new method, or list it in ROLE_IS_ENOUGH"
@@ -208,12 +208,12 @@ def test_every_checked_method_has_permission_check() -> None:
         assert method.name in sent(method, message)
 
 
-def test_method_without_check_is_denied() -> None:
+def test_method_without_permission_check_is_denied_to_non_admins() -> None:
     with pytest.raises(PermissionDenied, match="is for admins only"):
         sent(control.REMOVE_NODE, control.RemoveNodeRequest(node_id=NodeId("n1")))
 
 
-def test_name_is_forwarded_as_id_of_checked_object() -> None:
+def test_gateway_replaces_object_name_with_authorized_id_before_forwarding() -> None:
     for method, object_id in (
         (secrets_configs.ROTATE_SECRET, b"x1"),
         (secrets_configs.REMOVE_SECRET, b"x1"),
@@ -286,7 +286,7 @@ def _in_stack(stack: str) -> Service:
 @pytest.mark.parametrize(
     ("error", "expected_lines"), [(None, [b"before"]), (FailedPrecondition("its node is gone"), [b"before", b"after"])]
 )
-def test_log_stream_closes_when_service_moves_and_reports_errors(
+def test_log_stream_fails_when_service_leaves_allowed_stack_or_backend_errors(
     error: SwarmError | None, expected_lines: list[bytes]
 ) -> None:
     user, clock = msgspec.structs.replace(OPERATOR, stacks=("site",)), ManualClock()

@@ -123,7 +123,7 @@ def test_move_rejects_disk_that_is_too_small(source: Path) -> None:
         assert_rejected_up_front(source, disk / "data", "needs 11 MiB, and 2 MiB are free")
 
 
-def test_sender_reports_disk_that_fills_up_during_pass(source: Path) -> None:
+def test_volume_move_reports_destination_disk_filling_up_during_copy(source: Path) -> None:
     near, far = socket.socketpair()
     with (
         mounted(source.with_name("disk"), "-t", "tmpfs", "-o", "size=2m", "tmpfs") as disk,

@@ -94,7 +94,7 @@ def test_corrupt_upload_and_invalid_path_are_not_stored(server: RepositoryServer
     assert not [path for path in server.directory.rglob("*") if path.name.startswith(".arriving")]
 
 
-def test_ranges_and_head_requests_share_one_connection(server: RepositoryServer) -> None:
+def test_backup_server_serves_range_and_head_requests_on_one_connection(server: RepositoryServer) -> None:
     send_request(server, "POST", "/data/?create=true")
     send_request(server, "POST", "/data/config", b"0123456789")
     with closing(http.client.HTTPConnection(*server.server_address, timeout=scaled(10))) as connection:

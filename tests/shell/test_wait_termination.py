@@ -99,7 +99,7 @@ def test_wait_stops_immediately_with_remedy_when_user_action_is_needed() -> None
     run(work)
 
 
-def test_wait_for_volume_continues_while_other_tasks_progress() -> None:
+def test_service_wait_continues_when_one_task_needs_down_node_and_others_progress() -> None:
     async def work(client: Client, server: ControlServer) -> None:
         server.findings = (
             NODE_DOWN_FINDING,

@@ -69,7 +69,7 @@ def test_plain_tcp_listener_requires_token_for_writes(tcp: int) -> None:
     assert fetch(tcp, "DELETE", "/nodes/beta?force=1", Authorization="Bearer open sesame")[0] == 200
 
 
-def test_socket_replaces_directory_that_engine_created_for_mount(tmp_path: Path) -> None:
+def test_api_socket_replaces_empty_directory_that_docker_created_for_bind_mount(tmp_path: Path) -> None:
     (tmp_path / "docker.sock").mkdir()
     web = WebHarness(tmp_path)
     assert (tmp_path / "docker.sock").is_socket()
@@ -147,7 +147,7 @@ def test_metrics_use_swarmkit_names(tcp: int) -> None:
     assert samples["swarm_node_manager"] == "1"
 
 
-def test_failed_stream_is_aborted(plain: tuple[WebHarness, int]) -> None:
+def test_streaming_response_is_aborted_without_final_chunk_on_error(plain: tuple[WebHarness, int]) -> None:
     web, tcp = plain
     connection = http.client.HTTPConnection("127.0.0.1", tcp, timeout=scaled(10))
     connection.request("GET", "/ui/pictures")
@@ -166,7 +166,7 @@ def test_failed_stream_is_aborted(plain: tuple[WebHarness, int]) -> None:
     assert not rest.endswith(b"\r\n0\r\n\r\n"), "the response must not end with a final chunk"
 
 
-def test_join_tokens_are_hidden_without_token(tcp: int) -> None:
+def test_join_tokens_are_hidden_from_unauthenticated_requests(tcp: int) -> None:
     assert "JoinTokens" not in json.loads(fetch(tcp, "GET", "/swarm")[1])
     assert "JoinTokens" in json.loads(fetch(tcp, "GET", "/swarm", Authorization="Bearer open sesame")[1])
     assert fetch(tcp, "GET", "/swarm/unlockkey")[0] == 403
@@ -175,7 +175,7 @@ def test_join_tokens_are_hidden_without_token(tcp: int) -> None:
 VALUE = "hush-hush"
 
 
-def test_values_and_logs_require_token(plain: tuple[WebHarness, int]) -> None:
+def test_sensitive_spec_values_and_logs_require_bearer_token(plain: tuple[WebHarness, int]) -> None:
     web, tcp = plain
     container = ContainerSpec(
         image="nginx",

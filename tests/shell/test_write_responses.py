@@ -8,7 +8,7 @@ from tests.support.running import run_async
 from tests.support.simulated_control import client_of
 
 
-def test_write_response_has_version_of_own_write() -> None:
+def test_write_response_reflects_that_write_and_not_later_changes() -> None:
     async def scenario() -> None:
         swarm = Swarm(nodes=1)
         async with client_of(swarm) as client:

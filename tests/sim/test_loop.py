@@ -43,7 +43,7 @@ def test_executor_work_runs_inline() -> None:
     assert run_virtual(run_in_executor) == 42
 
 
-def test_stalled_run_fails() -> None:
+def test_simulation_fails_when_event_loop_stalls() -> None:
     async def wait(loop: VirtualLoop) -> None:
         await loop.create_future()
 
@@ -51,7 +51,7 @@ def test_stalled_run_fails() -> None:
         run_virtual(wait)
 
 
-def test_endless_run_stops_at_horizon() -> None:
+def test_endless_simulation_fails_at_virtual_time_limit() -> None:
     async def spin(loop: VirtualLoop) -> None:
         while True:  # noqa: ASYNC110 - endless on purpose
             await asyncio.sleep(1.0)
@@ -60,7 +60,7 @@ def test_endless_run_stops_at_horizon() -> None:
         run_virtual(spin, horizon_s=50.0)
 
 
-def test_halted_party_defers_timers_and_resumes_in_order() -> None:
+def test_paused_simulated_process_defers_timers_until_resumed() -> None:
     async def scenario(loop: VirtualLoop) -> list[float]:
         party, seen = Party(), []
 
@@ -85,7 +85,7 @@ def test_halted_party_defers_timers_and_resumes_in_order() -> None:
     assert run_virtual(scenario) == [1.0, 11.0, 12.0, 13.0]
 
 
-def test_time_advances_when_code_never_waits() -> None:
+def test_virtual_time_advances_during_busy_loop() -> None:
     loop = VirtualLoop(creep_s=0.001)
 
     async def spin() -> None:
@@ -97,7 +97,7 @@ def test_time_advances_when_code_never_waits() -> None:
     loop.close()
 
 
-def test_halt_during_iteration_does_not_skip_other_callbacks() -> None:
+def test_pausing_simulated_process_does_not_skip_callbacks_of_other_processes() -> None:
     async def scenario(loop: VirtualLoop) -> None:
         party = Party()
         events: list[str] = []

@@ -10,5 +10,5 @@ from tests.sim.run import play
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", load_corpus(), ids=lambda seed: str(seed.number))
-def test_saved_seed_passes(seed: Seed) -> None:
+def test_simulation_passes_with_seed_that_once_found_bug(seed: Seed) -> None:
     assert_passed(play(seed.number))

@@ -61,13 +61,13 @@ def test_faults_are_determined_by_seed() -> None:
     assert draw(7, 40.0) != draw(8, 40.0)
 
 
-def test_run_accepts_subset_of_faults() -> None:
+def test_simulation_injects_only_explicitly_listed_faults() -> None:
     cut = Fault(at=1.0, kind="cut", node=0, other=1, seconds=1.0, size=0.0)
     result = play(12, seconds=3.0, faults=(cut,))
     assert_passed(result)
     assert result.seen == {"cut": 1}
 
 
-def test_every_fault_kind_is_eventually_drawn() -> None:
+def test_fault_generator_eventually_produces_every_fault_kind() -> None:
     drawn = {fault.kind for seed in range(60) for fault in draw(seed, 40.0)}
     assert len(drawn) >= 17

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 
-def test_leak() -> None:
+def test_leaks_daemon_and_hangs_to_exercise_runner_cleanup() -> None:
     subprocess.run(["setsid", "--fork", "sleep", "1000"], check=True)
     Path(os.environ["REPORT"]).symlink_to(tempfile.gettempdir())
     signal.pause()

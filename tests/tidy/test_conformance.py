@@ -34,12 +34,12 @@ def named_by(behavior: str) -> list[tuple[str, str]]:
     return named
 
 
-def test_conformance_behaviors_list_tests() -> None:
+def test_every_documented_conformance_behavior_lists_test() -> None:
     assert len(behaviors()) > 100
     assert [behavior for behavior in behaviors() if not named_by(behavior)] == []
 
 
-def test_conformance_listed_tests_exist() -> None:
+def test_tests_listed_on_conformance_page_exist() -> None:
     named = [each for behavior in behaviors() for each in named_by(behavior)]
     missing = [
         f"{file}::{name}" for file, name in named if not (ROOT / "tests" / file).is_file() or name not in names_in(file)

@@ -47,13 +47,13 @@ def unscaled_deadlines(source: str) -> Iterator[ast.expr]:
                 yield deadline
 
 
-def test_deadlines_are_scaled() -> None:
+def test_deadlines_in_tests_scale_with_time_scale_setting() -> None:
     assert len(list(unscaled_deadlines("END_S = 9\nrun(timeout=END_S); p.wait(30); p.wait(scaled(30))"))) == 2
     found = [f"{path}:{each.lineno}" for path in files("*.py") for each in unscaled_deadlines(path.read_text())]
     assert found == [], "wrap these deadlines in tests.support.waiting.scaled"
 
 
-def test_no_test_draws_its_own_seed() -> None:
+def test_randomized_tests_use_shared_seed_setting() -> None:
     unseeded = re.compile(r"SystemRandom|random\.Random\(\)|random\.randrange")
     found = [str(path) for path in files("test_*.py") if unseeded.search(path.read_text())]
     assert found == [], "use tests.support.seeds.SEED"

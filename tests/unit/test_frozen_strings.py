@@ -109,7 +109,7 @@ def string_literals(path: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("text", "path"), [(text, path) for text, paths in FROZEN.items() for path in paths])
-def test_frozen_text_is_unchanged(text: str, path: str) -> None:
+def test_message_strings_parsed_by_other_code_are_unchanged(text: str, path: str) -> None:
     assert any(text in literal for literal in string_literals(path))
 
 
@@ -139,5 +139,5 @@ def test_conflicts_are_translated_to_docker_messages() -> None:
     )
 
 
-def test_dashboard_recognizes_finished_findings() -> None:
+def test_dashboard_matches_prefix_of_findings_that_wait_for_nothing() -> None:
     assert '"nothing: "' in (SOURCE / "web/dashboard/components.js").read_text()

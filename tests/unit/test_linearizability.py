@@ -76,6 +76,6 @@ def test_simulated_register_history_is_accepted_until_corrupted(seed: int) -> No
     assert len(check(history)) == 1
 
 
-def test_keys_are_checked_independently() -> None:
+def test_linearizability_is_checked_independently_per_key() -> None:
     other = Operation(key="other", kind=Kind.READ, called=2, returned=3, value=9)
     assert [violation.key for violation in check([*GOOD["one after another"], other])] == ["other"]

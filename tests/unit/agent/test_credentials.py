@@ -20,11 +20,11 @@ from swarmbus.kit.messages.session import RegistryAuth
         ("node1:5000/app", "node1:5000"),
     ],
 )
-def test_registry_is_first_component_when_it_is_host(image: str, registry: str) -> None:
+def test_registry_is_parsed_from_image_name_when_first_component_is_hostname(image: str, registry: str) -> None:
     assert parse_image_registry(image) == registry
 
 
-def test_credentials_are_found_by_registry_and_replaced_together() -> None:
+def test_registry_credentials_are_looked_up_by_image_and_replaced_as_set() -> None:
     credentials = Credentials()
     credentials.replace((RegistryAuth(registry="a.b", auth="1"), RegistryAuth(registry="docker.io", auth="2")))
     assert [credentials.find(image) for image in ("a.b/app", "nginx", "c.d/app")] == ["1", "2", ""]

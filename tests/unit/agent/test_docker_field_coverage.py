@@ -87,7 +87,7 @@ def engine_config(task: TaskSpec, engine: EngineFeatures) -> object:
 
 @pytest.mark.parametrize("engine", ENGINES.values(), ids=ENGINES)
 @pytest.mark.parametrize(("path", "before", "after"), CHANGES, ids=[path for path, _, _ in CHANGES])
-def test_single_field_reaches_engine_or_is_rejected(
+def test_each_task_spec_field_is_sent_to_docker_engine_or_rejected(
     path: str, before: TaskSpec, after: TaskSpec, engine: EngineFeatures
 ) -> None:
     baseline = engine_config(before, engine)

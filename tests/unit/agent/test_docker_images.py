@@ -76,7 +76,7 @@ def test_tag_is_resolved_for_each_task_despite_local_image() -> None:
     assert engine.pulls == [REGISTRY_TIMEOUT_S, REGISTRY_TIMEOUT_S]
 
 
-def test_digest_is_pulled_once() -> None:
+def test_image_pinned_by_digest_is_pulled_only_once() -> None:
     engine = Engine(ManualClock())
     image = f"{SHOP}@{NEW}"
     assert need(engine, image) == need(engine, image) == [""]

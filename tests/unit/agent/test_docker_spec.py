@@ -78,7 +78,7 @@ def test_image_health_check_uses_specified_timings() -> None:
     assert config["Healthcheck"] == {"Interval": 1_500_000_000, "Retries": 4}
 
 
-def test_tcp_health_check_is_left_to_agent() -> None:
+def test_docker_health_check_is_disabled_when_agent_runs_tcp_check() -> None:
     config = config_of(bundle_of(ContainerSpec(health_check=HealthCheck(test=("TCP", "80")))))
     assert config["Healthcheck"] == {"Test": ["NONE"]}
 
@@ -171,7 +171,7 @@ def _with_default_log_driver(bundle: TaskBundle, driver: DriverConfig) -> TaskBu
     return replace(bundle, task=msgspec.structs.replace(bundle.task, log_driver=driver))
 
 
-def test_mounts_of_each_type() -> None:
+def test_bind_volume_tmpfs_and_secret_mounts_convert_to_docker_config() -> None:
     mounts = (
         Mount(type=MountType.BIND, source="/src", target="/a", read_only=True, propagation="rslave"),
         Mount(type=MountType.VOLUME, source="vol", target="/b", labels={"l": "1"}, volume_driver="local", no_copy=True),
@@ -197,7 +197,7 @@ def test_mountpoint_is_not_created_for_socket() -> None:
     assert [each["BindOptions"]["CreateMountpoint"] for each in made] == [True, False]
 
 
-def test_old_engine_gets_binds_for_mounts_that_create_sources() -> None:
+def test_old_docker_engine_gets_legacy_binds_when_mount_source_must_be_created() -> None:
     mounts = (
         Mount(source="/a", target="/b", create_mountpoint=True, read_only=True, propagation="rslave"),
         Mount(source="/run/x.sock", target="/x", create_mountpoint=True),
@@ -342,7 +342,7 @@ def test_pull_progress_is_reported_once_per_second() -> None:
     assert progress.apply({"status": "Digest: sha256:0"}, 9.0) == ""
 
 
-def test_container_summary_changes_with_state_or_health() -> None:
+def test_container_list_status_ignores_uptime_but_reflects_state_and_health() -> None:
     def condition(state: str, status: str) -> str:
         return msgspec.convert({"Id": "1", "State": state, "Status": status}, ContainerSummary).state_and_health
 
@@ -352,7 +352,7 @@ def test_container_summary_changes_with_state_or_health() -> None:
     assert condition("exited", "Exited (0) 1 second ago") == condition("exited", "Exited (0) 2 seconds ago")
 
 
-def test_task_is_rejected_without_image_or_with_ports_without_network() -> None:
+def test_task_is_rejected_when_image_is_missing_or_ports_have_no_network() -> None:
     spec = make_spec(task=TaskSpec(driver="docker"))
     with pytest.raises(Rejected, match="needs an image"):
         check(build_bundle(make_task(), spec, NodeFacts(id=NODE, hostname="h", platform=Platform())), NEW)
@@ -460,7 +460,9 @@ def test_long_tty_line_has_one_timestamp(length: int, size: int) -> None:
 
 
 @pytest.mark.parametrize(("default_driver", "known"), [("json-file", True), ("local", True), ("journald", False)])
-def test_log_options_without_driver_apply_to_file_based_default(default_driver: str, known: bool) -> None:
+def test_log_options_without_driver_apply_only_when_default_log_driver_is_file_based(
+    default_driver: str, known: bool
+) -> None:
     options = {"max-size": "10m"}
     bundle = bundle_of(ContainerSpec(), TaskSpec(driver="docker", log_driver=DriverConfig(options=options)))
     engine = EngineFeatures(api=(1, 46), log_driver=default_driver)

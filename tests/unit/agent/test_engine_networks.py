@@ -29,7 +29,7 @@ from tests.support.agents import NODE, make_spec, make_task
 
 
 @pytest.mark.parametrize("reserved", [{}, {ROUTER: "10.0.0.254"}])
-def test_engine_cannot_allocate_overlay_addresses_for_any_release(
+def test_overlay_ipam_config_leaves_docker_engine_no_addresses_to_allocate(
     reserved: dict[str, str],
 ) -> None:
     network = Network(
@@ -76,12 +76,12 @@ def test_container_queries_cluster_dns_before_engine() -> None:
     assert resolver(ContainerSpec(dns_search=(".",)), OVERLAY, domains=("lan",)) == [server, "options ndots:0"]
 
 
-def test_resolver_is_unchanged_with_bridge_network_or_custom_mount() -> None:
+def test_resolv_conf_is_not_overridden_with_bridge_network_or_user_mount() -> None:
     assert resolver(ContainerSpec(), OVERLAY, "bridge") == []
     assert resolver(ContainerSpec(mounts=(Mount(source="/srv/resolver", target=RESOLVER),)), OVERLAY) == []
 
 
-def test_search_domains_come_from_last_directive(tmp_path: Path) -> None:
+def test_dns_search_domains_come_from_last_resolv_conf_directive(tmp_path: Path) -> None:
     file = tmp_path / "resolv.conf"
     assert read_search_domains(file) == ()
     file.write_text("domain old\nsearch corp.example lan\nnameserver 10.0.0.1\n")

@@ -177,7 +177,7 @@ def test_invalid_health_check_is_rejected(test: tuple[str, ...]) -> None:
         parse_probe(ContainerSpec(health_check=HealthCheck(test=test)))
 
 
-def test_probe_port_is_found_by_name_target_or_first() -> None:
+def test_health_check_port_resolves_by_name_or_target_port_or_defaults_to_first() -> None:
     ports = (
         PortStatus(name="web", target_port=80, port=20001),
         PortStatus(name="admin", target_port=81, port=20002, address="10.1.2.3"),
@@ -194,7 +194,7 @@ def test_probe_port_is_found_by_name_target_or_first() -> None:
 
 
 @pytest.mark.parametrize("port", ["", "dns", "53"])
-def test_udp_port_does_not_resolve_to_host_tcp_port(port: str) -> None:
+def test_health_check_does_not_probe_host_tcp_port_for_udp_port(port: str) -> None:
     udp = PortStatus(name="dns", target_port=53, port=5432, protocol="udp")
     assert find_port(port, Observed(ports=(udp,), address="172.17.0.2"), "10.0.0.1") == ("172.17.0.2", 53, True)
     assert find_port(port, Observed(ports=(udp,)), "10.0.0.1") == ("10.0.0.1", 5432, False)

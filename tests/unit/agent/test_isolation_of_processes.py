@@ -57,7 +57,7 @@ def test_paths_are_found_in_arguments_and_environment(home_dir: Path, text: str)
         assert home_dir / "shop/server.py" in existing_referenced_paths(container, "/bin")
 
 
-def test_project_is_mounted_without_sibling_directories(home_dir: Path) -> None:
+def test_sandbox_mounts_project_directory_without_its_siblings(home_dir: Path) -> None:
     paths = existing_referenced_paths(
         ContainerSpec(args=("python3", str(home_dir / "shop/server.py")), dir=str(home_dir / "shop/static")), "/bin"
     )
@@ -71,7 +71,7 @@ def test_project_containing_node_state_is_not_mounted(home_dir: Path) -> None:
     assert str(home_dir / "shop") not in mounted_paths((path,), hidden=(home_dir / "shop/state",))
 
 
-def test_arguments_without_private_host_paths_mount_nothing() -> None:
+def test_sandbox_adds_no_mounts_for_system_paths_or_urls_in_arguments() -> None:
     arguments = (
         "/usr/bin/env",
         "/etc/passwd",
@@ -103,7 +103,7 @@ def test_isolation_stored_before_upgrade_is_decoded() -> None:
     assert msgspec.json.decode(stored, type=PreparedTaskRecord).isolation == IsolationSettings(sandboxed=True, uid=7)
 
 
-def test_system_services_cause_no_key_access_warning() -> None:
+def test_key_access_warning_applies_to_unisolated_task_but_not_image_store_service() -> None:
     assert may_read_keys(ContainerSpec(args=("cat",), isolation="none"))
     assert not may_read_keys(build_image_store_spec().task.container)
 
@@ -138,7 +138,7 @@ def assert_work_dir_is_reachable(closed: Path) -> None:
     assert any(arguments[start : start + 4] == opened for start in range(len(arguments)))
 
 
-def test_sandbox_is_never_entered_with_nsenter_target() -> None:
+def test_entering_sandbox_does_not_use_nsenter_target_flag() -> None:
     """With --target, nsenter from util-linux 2.41 on enters the namespaces of an ordinary user in the wrong order."""
     assert not [
         argument

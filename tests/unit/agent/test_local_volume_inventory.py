@@ -40,7 +40,7 @@ def reported(inventory: LocalVolumeInventory) -> tuple[list[str], list[str], tup
     return names(report.volumes), names(report.removed), report.engines
 
 
-def test_volume_that_disappears_while_watched_is_removed() -> None:
+def test_volume_is_reported_removed_when_it_disappears_between_scans() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data", "cache"))
     assert reported(inventory) == (["cache", "data"], [], ("",))
@@ -52,7 +52,7 @@ def test_volume_that_disappears_while_watched_is_removed() -> None:
     assert reported(inventory) == (["cache"], [], ("",))
 
 
-def test_absent_volume_is_not_removed_when_disk_may_be_detached() -> None:
+def test_missing_volume_is_not_reported_removed_when_disk_may_be_detached() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     again = LocalVolumeInventory(inventory.records_to_persist)
@@ -64,7 +64,7 @@ def test_absent_volume_is_not_removed_when_disk_may_be_detached() -> None:
     assert reported(inventory) == (["data"], [], ("",))
 
 
-def test_unreadable_location_preserves_known_volumes() -> None:
+def test_volumes_are_not_reported_removed_when_their_storage_is_unreadable() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     inventory.apply(listing("other", engine="docker", location="run 1"))
@@ -79,7 +79,7 @@ def test_unreadable_location_preserves_known_volumes() -> None:
     )
 
 
-def test_unresolvable_volume_name_is_not_removed() -> None:
+def test_unreadable_volume_is_not_reported_removed() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     inventory.apply(VolumeScanResult(location_id="disk", unreadable=("data",)))
@@ -96,7 +96,7 @@ def test_empty_mount_point_of_detached_disk_is_not_volume() -> None:
         assert reported(each)[0] == ["data"]
 
 
-def test_recreated_volume_is_new_volume() -> None:
+def test_recreated_volume_does_not_inherit_size_or_age_of_previous_volume() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     inventory.record_usage(DATA, size_bytes=MIB, written_at=100.0)
@@ -126,7 +126,7 @@ def test_restarted_agent_restores_volume_age_and_size() -> None:
         (100 * MIB, 100_000.0, True),
     ],
 )
-def test_volume_measurement_is_reported_after_significant_change(
+def test_volume_size_and_write_time_are_reported_only_after_significant_change(
     size_bytes: int, written_at: float, *, is_reported: bool
 ) -> None:
     inventory = LocalVolumeInventory()
@@ -147,7 +147,7 @@ def test_mounted_volumes_are_reported_first_when_over_limit() -> None:
     assert report.volumes[0].name == "z"
 
 
-def test_only_exact_volume_requested_by_leader_is_removed() -> None:
+def test_volume_removal_is_blocked_when_volume_is_in_use_or_was_recreated() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing("data"))
     data = HeldVolume(name="data", made_at=5.0)
@@ -158,7 +158,7 @@ def test_only_exact_volume_requested_by_leader_is_removed() -> None:
     assert "cannot check" in inventory.find_removal_blocker(HeldVolume(name="data", engine="docker", made_at=5.0), ())
 
 
-def test_mounted_volumes_use_expanded_local_names() -> None:
+def test_mounted_volume_list_has_only_local_volumes_with_templates_expanded() -> None:
     mounts = (
         Mount(type=MountType.VOLUME, source="data-{{.Task.Slot}}", target="/data", read_only=True),
         Mount(type=MountType.VOLUME, source="far", target="/far", volume_driver_options={"type": "nfs"}),

@@ -69,7 +69,7 @@ def config_or_rejected_fields(container: ContainerSpec) -> Any:
         return error.fields
 
 
-def test_health_check_is_left_to_agent() -> None:
+def test_health_check_does_not_affect_oci_runtime_config() -> None:
     assert config_of(ContainerSpec(health_check=HealthCheck(test=("CMD", "true")))) == config_of(ContainerSpec())
 
 

@@ -22,7 +22,7 @@ from swarmbus.kit.model.states import Protocol
 from tests.support.process_tasks import bundle_of
 
 
-def test_port_variables_use_user_specified_numbers() -> None:
+def test_port_environment_variables_are_named_after_target_port_and_port_name() -> None:
     needs = (
         PortNeed(target_port=53),
         PortNeed(target_port=53, protocol=Protocol.UDP),

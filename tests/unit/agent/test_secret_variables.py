@@ -118,12 +118,12 @@ def test_template_error_quotes_template_without_secret(text: str) -> None:
     assert str(raised.value) == f"variable PW: {text} cannot be expanded"
 
 
-def test_bundle_repr_hides_secrets() -> None:
+def test_task_bundle_repr_hides_secret_values() -> None:
     made = bundle(('PW={{secret "pw"}}',), {"pw": b"hunter2"})
     assert "hunter2" not in repr(made)
 
 
-def test_partial_bundle_omits_secret_variables() -> None:
+def test_partial_task_bundle_omits_environment_variables_with_secrets() -> None:
     whole = bundle(('PW={{secret "pw"}}', "A=b"), {"pw": b"hunter2"})
     made = build_bundle(whole.task, whole.spec, whole.node, partial=True)
     assert (made.secret_env, made.container.env) == ((), ("A=b",))

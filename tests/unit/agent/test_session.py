@@ -76,7 +76,7 @@ def test_registration_starts_session_and_reports_ready_once() -> None:
     assert runner.register(TWO) == [SendHeartbeat(TWO), OpenAssignmentsStream(TWO), ResendAllTaskStatuses()]
 
 
-def test_old_session_is_offered_again_unless_unknown() -> None:
+def test_reconnect_reuses_session_id_unless_leader_reported_it_unknown() -> None:
     runner = SessionRunner()
     runner.register()
     runner.step(SessionLost("cut"))
@@ -85,7 +85,7 @@ def test_old_session_is_offered_again_unless_unknown() -> None:
     assert runner.until_due() == [OpenSession(SessionId(""))]
 
 
-def test_heartbeats_follow_period() -> None:
+def test_next_heartbeat_is_sent_one_period_after_acknowledgment() -> None:
     runner = SessionRunner()
     runner.register()
     runner.step(HeartbeatAcknowledged(5.0))
@@ -147,7 +147,7 @@ def test_leader_hint_is_followed_immediately_but_not_twice_consecutively() -> No
     assert deadline > runner.time
 
 
-def test_first_gap_resyncs_immediately_and_later_gaps_after_delay() -> None:
+def test_missed_assignment_message_triggers_immediate_resync_then_delayed_resyncs() -> None:
     runner = SessionRunner()
     runner.register()
     assert runner.step(AssignmentMessageMissed()) == [OpenAssignmentsStream(ONE)]
@@ -192,7 +192,7 @@ def test_registration_resets_rejection_count() -> None:
 @pytest.mark.parametrize(
     "event", [Registered(ONE), HeartbeatAcknowledged(1.0), AssignmentMessageMissed(), SessionLost("late"), Connected()]
 )
-def test_late_events_are_ignored(event: Event) -> None:
+def test_session_state_machine_ignores_late_events(event: Event) -> None:
     runner = SessionRunner()
     runner.register()
     runner.step(SessionLost("cut"))

@@ -111,7 +111,7 @@ def test_next_step_follows_from_desired_and_observed_state(
     assert next_state_or_operation(desired, state) == expected
 
 
-def test_task_passes_every_state_with_one_operation_each() -> None:
+def test_task_advances_through_lifecycle_states_with_one_driver_operation_each() -> None:
     runner = TaskRunner()
     actions = runner.step(StartManagingTask())
     assert (states(actions), verbs(actions)) == ([TaskState.ACCEPTED, TaskState.PREPARING], [DriverOperation.PREPARE])
@@ -130,7 +130,7 @@ def test_task_passes_every_state_with_one_operation_each() -> None:
     assert (runner.machine.status.exit_code, runner.machine.status.message) == (0, "finished")
 
 
-def test_gated_start_reports_running_only_when_healthy() -> None:
+def test_task_with_health_check_reports_running_only_when_healthy() -> None:
     runner = TaskRunner(TaskState.STARTING)
     runner.step(StartManagingTask())
     actions = runner.step(Started(HANDLE, SEEN, gated=True))
@@ -268,7 +268,7 @@ def test_temporary_shutdown_failure_is_retried() -> None:
     assert runner.step(RetryTimerExpired()) == [RunOperation(DriverOperation.SHUTDOWN)]
 
 
-def test_desired_remove_shuts_down_task_unless_finished() -> None:
+def test_desired_state_remove_shuts_down_task_unless_already_finished() -> None:
     runner = TaskRunner(TaskState.RUNNING)
     assert runner.steps(StartManagingTask(), DesiredStateChanged(TaskState.REMOVE)) == [
         CancelOperation(),
@@ -278,21 +278,21 @@ def test_desired_remove_shuts_down_task_unless_finished() -> None:
     assert ended.steps(StartManagingTask(), DesiredStateChanged(TaskState.REMOVE)) == []
 
 
-def test_lower_or_equal_desired_state_is_ignored() -> None:
+def test_desired_state_change_is_ignored_unless_it_moves_forward() -> None:
     runner = TaskRunner(TaskState.RUNNING)
     runner.step(StartManagingTask())
     assert runner.steps(DesiredStateChanged(TaskState.READY)) == []
     assert runner.steps(DesiredStateChanged(TaskState.RUNNING)) == []
 
 
-def test_higher_desired_state_advances_idle_task() -> None:
+def test_ready_task_starts_when_desired_state_becomes_running() -> None:
     runner = TaskRunner(desired=TaskState.READY)
     runner.step(StartManagingTask())
     assert states(runner.step(Prepared())) == [TaskState.READY]
     assert verbs(runner.step(DesiredStateChanged(TaskState.RUNNING))) == [DriverOperation.START]
 
 
-def test_higher_desired_state_does_not_interrupt_operation() -> None:
+def test_desired_state_change_to_running_does_not_interrupt_prepare() -> None:
     runner = TaskRunner(desired=TaskState.READY)
     runner.step(StartManagingTask())
     assert runner.step(DesiredStateChanged(TaskState.RUNNING)) == []
@@ -300,7 +300,7 @@ def test_higher_desired_state_does_not_interrupt_operation() -> None:
 
 
 @pytest.mark.parametrize("state", [TaskState.ASSIGNED, TaskState.RUNNING, TaskState.FAILED])
-def test_unassigned_task_is_removed_and_dropped_once(state: TaskState) -> None:
+def test_unassigned_task_is_cleaned_up_exactly_once(state: TaskState) -> None:
     runner = TaskRunner(state)
     initial_actions = runner.step(StartManagingTask())
     actions = runner.step(Unassigned())
@@ -329,7 +329,7 @@ def test_failed_removal_is_retried_and_finally_abandoned() -> None:
         (TaskState.RUNNING, TaskState.FAILED),
     ],
 )
-def test_writing_task_is_stopped_before_it_is_failed(state: TaskState, expected: TaskState) -> None:
+def test_volume_writing_task_is_stopped_before_being_marked_failed(state: TaskState, expected: TaskState) -> None:
     runner = TaskRunner(state, writes=True)
     runner.step(StartManagingTask())
     actions = runner.step(OperationFailed("the driver broke"))
@@ -346,13 +346,13 @@ def test_writing_task_is_stopped_before_it_is_failed(state: TaskState, expected:
 @pytest.mark.parametrize(
     "error", [OperationFailed("unhealthy", exit=Exit(code=1)), OperationFailed("no driver", is_stopped=True)]
 )
-def test_writing_task_fails_immediately_when_known_to_have_exited(error: OperationFailed) -> None:
+def test_volume_writing_task_is_marked_failed_immediately_when_already_exited(error: OperationFailed) -> None:
     runner = TaskRunner(TaskState.RUNNING, writes=True)
     runner.steps(StartManagingTask(), error)
     assert runner.state is TaskState.FAILED
 
 
-def test_unassigned_writing_task_is_stopped_before_removal() -> None:
+def test_unassigned_volume_writing_task_is_stopped_before_removal() -> None:
     runner = TaskRunner(TaskState.RUNNING, writes=True)
     assert runner.steps(StartManagingTask(), Unassigned()) == [
         CancelOperation(),

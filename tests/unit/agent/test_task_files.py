@@ -21,7 +21,7 @@ SECRET = TaskFile(
 
 @pytest.mark.system
 @pytest.mark.parametrize("occupant", ["a directory of another user", "a file", "a link"])
-def test_file_store_abandons_path_that_another_user_occupied(tmp_path: Path, occupant: str) -> None:
+def test_secret_files_use_another_directory_when_other_user_occupies_path(tmp_path: Path, occupant: str) -> None:
     (tmp_path / "worker").mkdir()
     store = TaskFileStore.of(tmp_path)
     if not store.in_memory:

@@ -243,7 +243,7 @@ def test_reader_starting_near_end_matches_full_read(
     assert has_more or lines == expected
 
 
-def test_reader_starting_at_newest_file_reports_earlier_matching_lines(tmp_path: Path) -> None:
+def test_log_reader_reports_whether_skipped_files_contain_matching_lines(tmp_path: Path) -> None:
     pipe = Pipe(tmp_path, bytes_max=16, files_max=10)
     for moment in range(3):
         pipe.write(STDOUT, b"fills its file.\n", float(moment))
@@ -264,7 +264,7 @@ def test_tail_of_long_log_is_found_without_full_read(tmp_path: Path) -> None:
     assert sum(len(line.data) + 1 for line in lines) <= TAIL_BYTES + (32 << 10)
 
 
-def test_taskd_opens_log_when_disk_cannot_create_file(tmp_path: Path) -> None:
+def test_task_log_reopens_when_next_segment_file_cannot_be_created(tmp_path: Path) -> None:
     """Otherwise taskd would exit at every start, and all of the node's tasks would be unreachable."""
     (tmp_path / index_file_name(2)).mkdir()  # opening this fails, as it does on a disk without free inodes
     pipe = Pipe(tmp_path, bytes_max=4)

@@ -63,7 +63,7 @@ def test_network_that_requires_engine_is_rejected_by_name(driver: str, network: 
     assert raised.value.fields == ("networks.back",)
 
 
-def test_port_on_task_address_does_not_use_node_port() -> None:
+def test_releasing_port_on_overlay_address_does_not_free_same_host_port() -> None:
     ports = PortRange(NODE, "127.0.0.1")
     own = ChosenPort(need=PortNeed(target_port=80), number=ports.choose(PortNeed(target_port=1)), address="10.0.0.9")
     taken = own.number

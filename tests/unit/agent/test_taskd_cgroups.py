@@ -89,7 +89,7 @@ def test_all_limits_are_unenforced_without_cgroups(tmp_path: Path) -> None:
     assert not cgroups.get_task_cgroups("task").exists
 
 
-def test_undelegated_controllers_are_found_in_ancestor_group(tmp_path: Path) -> None:
+def test_cgroup_is_created_under_ancestor_when_own_cgroup_cannot_delegate_controllers(tmp_path: Path) -> None:
     top = tmp_path / "v2"
     make_v2(top, controllers="cpu memory")
     inner = top / "session"

@@ -75,7 +75,7 @@ SCOPE = SpecTemplateScope(
         ('{{.Task.Volume}} {{.Task.Volume "cache"}}', "/srv/volumes/shop_data-3 /cache"),
     ],
 )
-def test_template_expands(text: str, expected: str) -> None:
+def test_spec_template_placeholders_expand_to_expected_text(text: str, expected: str) -> None:
     assert render(text, SCOPE) == expected
 
 
@@ -156,14 +156,14 @@ def test_hostname_limit_applies_after_expansion() -> None:
     "template",
     ["{{.Service.Name}}.{{ .Task.Slot }}.{{.Task.ID}}-{{- .Node.ID}}", "{{.Task.Name}}", "plain", "{{.Service.ID}}"],
 )
-def test_shortest_hostname_is_computed_without_task(template: str) -> None:
+def test_minimum_length_of_hostname_template_is_computed_before_task_exists(template: str) -> None:
     scope = dataclasses.replace(
         SCOPE, task_id="t" * 25, node_id="n" * 25, service_id="s" * 25, task_slot="1", task_name=f"web.1.{'t' * 25}"
     )
     assert min_hostname_length(template, "web") == len(render(template, scope))
 
 
-def test_shortest_hostname_ignores_node_specific_values() -> None:
+def test_minimum_length_of_hostname_template_ignores_node_specific_values() -> None:
     assert min_hostname_length("{{.Node.Hostname}}-x", "web") == 2
     assert min_hostname_length('{{if eq .Task.Slot "1"}}a{{end}}' + "x" * 99, "web") == 0
 
@@ -225,7 +225,7 @@ PAYLOADS = FileTemplateScope(
 )
 
 
-def test_payload_template_uses_variables_secrets_and_configs() -> None:
+def test_templated_secret_or_config_can_use_env_variables_secrets_and_configs() -> None:
     scope = dataclasses.replace(PAYLOADS)
     text = b'{{env "COLOUR"}} {{env "MISSING"}} {{config "app.conf"}} {{.Task.Slot}}'
     assert render_secret_or_config(text, "golang", scope, "config c") == b"red  a=1 3"
@@ -248,7 +248,9 @@ def test_payload_template_uses_variables_secrets_and_configs() -> None:
         (b"a\n\n{{if true}}\n{{hidden words}}{{end}}", "golang", "line 4"),
     ],
 )
-def test_invalid_payload_template_is_rejected_without_quoting_it(data: bytes, templating: str, reason: str) -> None:
+def test_invalid_templated_secret_is_rejected_without_revealing_its_content(
+    data: bytes, templating: str, reason: str
+) -> None:
     with pytest.raises(TemplateError) as raised:
         render_secret_or_config(data, templating, PAYLOADS, "secret s")
     assert reason in str(raised.value)

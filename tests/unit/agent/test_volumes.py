@@ -42,7 +42,7 @@ def test_unused_volume_is_unpublished_and_reported_until_acknowledged() -> None:
     assert machine.get_pending_unpublish_reports() == ()
 
 
-def test_failed_volume_step_is_retried_with_backoff() -> None:
+def test_failed_volume_publish_is_retried_with_backoff() -> None:
     machine = VolumeStateMachine()
     machine.assign(full=True, given=(GIVEN,), removed=())
     now = 0.0
@@ -72,7 +72,7 @@ def test_removal_of_unknown_volume_is_reported_immediately() -> None:
     assert machine.get_pending_unpublish_reports() == (V,)
 
 
-def test_adopted_volume_is_republished_or_unpublished() -> None:
+def test_volume_recovered_after_agent_restart_is_republished_only_when_still_assigned() -> None:
     machine = VolumeStateMachine()
     machine.restore_recorded_volumes((GIVEN,))
     machine.assign(full=True, given=(), removed=(V,))

@@ -49,7 +49,7 @@ def message(
     )
 
 
-def test_full_set_adds_new_tasks_and_removes_missing_ones() -> None:
+def test_full_assignment_set_adds_new_tasks_and_removes_missing_ones() -> None:
     spec = make_spec()
     worker = AssignmentTracker([(make_task(1), spec), (make_task(2), spec)])
     complete_before = worker.complete
@@ -61,7 +61,7 @@ def test_full_set_adds_new_tasks_and_removes_missing_ones() -> None:
     assert task_id(2) in worker
 
 
-def test_changes_apply_in_order_and_forward_only_new_desired_states() -> None:
+def test_incremental_assignments_apply_in_order_and_forward_only_desired_state_changes() -> None:
     spec = make_spec()
     worker = AssignmentTracker()
     worker.apply(message(make_task(1), becomes=1, specs=(spec,)))
@@ -71,7 +71,7 @@ def test_changes_apply_in_order_and_forward_only_new_desired_states() -> None:
     assert worker.apply(message(follows=3, becomes=4, removed=(1, 9))) == [RemoveAssignedTask(task_id(1))]
 
 
-def test_changes_after_gap_are_ignored_until_full_set() -> None:
+def test_assignments_after_sequence_gap_are_ignored_until_full_resync() -> None:
     spec = make_spec()
     worker = AssignmentTracker()
     worker.apply(message(make_task(1), becomes=1, specs=(spec,)))
@@ -83,7 +83,7 @@ def test_changes_after_gap_are_ignored_until_full_set() -> None:
     assert worker.apply(message(follows=3, becomes=4, removed=(1,))) == [RemoveAssignedTask(task_id(1))]
 
 
-def test_template_is_retained_while_task_needs_it() -> None:
+def test_agent_caches_task_spec_only_while_task_uses_it() -> None:
     old, new = make_spec(version=1), make_spec(version=2)
     worker = AssignmentTracker()
     worker.apply(message(make_task(1, version=1), becomes=1, specs=(old,)))
@@ -97,7 +97,7 @@ def test_template_is_retained_while_task_needs_it() -> None:
     assert task_id(4) not in worker
 
 
-def test_bundle_has_only_its_task_secrets_and_configs() -> None:
+def test_task_receives_only_secrets_and_configs_that_it_references() -> None:
     target = FileTarget(name="f")
     container = ContainerSpec(
         secrets=(SecretReference(secret_id=SecretId("s1"), secret_name="one", target=target),),

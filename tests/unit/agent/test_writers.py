@@ -69,13 +69,13 @@ def test_wait_reason_includes_task_and_volume() -> None:
     assert "/srv/db" in str(WritableLocation("", "/srv/db"))
 
 
-def test_unknown_running_task_may_write_anywhere() -> None:
+def test_volume_writer_waits_for_unknown_tasks_and_unrecovered_drivers() -> None:
     assert task_id(5) in reason_to_wait(NEW, [], unknown_tasks=[task_id(5)])
     assert "docker driver" in reason_to_wait(NEW, [], unrecovered_driver="docker")
     assert not reason_to_wait(NEW, [])
 
 
-def test_written_locations_are_writable_shared_mounts() -> None:
+def test_only_writable_shared_mounts_count_for_single_writer_rule() -> None:
     mounts = (
         Mount(type=MountType.VOLUME, source="data-{{.Task.Slot}}", target="/data"),
         Mount(type=MountType.VOLUME, source="read", target="/read", read_only=True),
@@ -96,7 +96,7 @@ def test_written_locations_are_writable_shared_mounts() -> None:
     assert get_writable_locations(task, make_spec(container=ContainerSpec(mounts=nonsense)), NODE_FACTS) == frozenset()
 
 
-def test_task_missing_from_incomplete_full_set_may_be_stopping() -> None:
+def test_task_omitted_from_multipart_assignment_set_counts_as_stopping_until_last_part() -> None:
     spec = make_spec()
     worker = AssignmentTracker([(make_task(1), spec), (make_task(2), spec)])
     assert worker.desired_state(task_id(1)) is TaskState.RUNNING

@@ -69,7 +69,7 @@ def test_chat_text_cannot_leave_code_block() -> None:
     assert "[log in](https://evil.test)" in inside
 
 
-def test_ntfy_title_has_no_encoded_word() -> None:
+def test_ntfy_title_header_neutralizes_mime_encoded_word_syntax() -> None:
     made, _ = post(AlertFormat.NTFY, AlertNotification(firing=(replace(WEB, text="web =?utf-8?q?=0Ax?="),)))
     assert "=?" not in made.headers["Title"]
 

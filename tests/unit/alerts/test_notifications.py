@@ -202,7 +202,7 @@ def test_alertmanager_is_notified_repeatedly_without_store_writes() -> None:
     assert leader.messages[-1].repeated[0].text == "web fails still"
 
 
-def test_safe_mode_does_not_resolve_other_alerts() -> None:
+def test_entering_safe_mode_does_not_mark_other_alerts_resolved() -> None:
     leader = Leader()
     leader.run_for(120, need())
     leader.run_for(600, need(SAFE_MODE_ID, kind="node"))

@@ -140,7 +140,7 @@ def test_orders_in_progress_have_priority_and_concurrency_is_limited() -> None:
     assert len(due) == CONCURRENT_ORDERS_MAX
 
 
-def test_order_is_not_started_when_cluster_object_is_full() -> None:
+def test_certificate_order_is_not_started_when_stored_orders_reach_size_limit() -> None:
     names = tuple(f"{'x' * 60}.h{number}.org" for number in range(100))
     sites = [site(f"s{number}", *(f"s{number}.{name}" for name in names)) for number in range(30)]
     orders: tuple[CertificateOrder, ...] = ()
@@ -218,7 +218,7 @@ VALIDATING = replace(DUE, url="https://127.0.0.1:1/order", answers=CHALLENGE_RES
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, OrderStatus) else value.status,
 )
-def test_order_advances_step_by_step(order: CertificateOrder, seen: OrderStatus, step: Step) -> None:
+def test_acme_order_next_step_follows_from_server_state(order: CertificateOrder, seen: OrderStatus, step: Step) -> None:
     assert next_step(order, seen, "thumb") == step
 
 
@@ -254,7 +254,7 @@ def replace_token(token: str) -> AcmeChallenge:
 
 
 @pytest.mark.parametrize("challenge_types", [(NameProof.HTTP,), BOTH, tuple(NameProof)])
-def test_failing_name_is_tried_five_times_in_first_hour_and_never_abandoned(
+def test_failing_certificate_order_is_tried_five_times_in_first_hour_and_never_abandoned(
     challenge_types: tuple[NameProof, ...],
 ) -> None:
     order, now, attempts = SHOP, NOW, []

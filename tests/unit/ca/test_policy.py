@@ -84,7 +84,7 @@ def a_node(not_after: float) -> StoreState:
     return state
 
 
-def test_node_with_expired_certificate_returns_only_within_window() -> None:
+def test_expired_node_certificate_can_be_renewed_only_within_grace_period() -> None:
     window_s = CLUSTER.spec.ca.expired_return_s
     state = a_node(not_after=1000.0)
     leader = NodeId("leader")
@@ -98,7 +98,7 @@ def test_node_with_expired_certificate_returns_only_within_window() -> None:
         policy.get_node_for_expired_renewal(state, CLUSTER, b"x" * 32, 1000.0, leader=leader)
 
 
-def test_only_authenticated_unrevoked_key_is_certified() -> None:
+def test_ca_signs_only_valid_unrevoked_public_keys() -> None:
     assert policy.get_public_key_to_certify(CLUSTER, KEY) == KEY
     for key in (b"", b"k" * 31, b"g" * 32):
         with pytest.raises(PermissionDenied):

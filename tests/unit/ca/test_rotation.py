@@ -100,7 +100,7 @@ def test_root_without_key_uses_external_ca() -> None:
     assert get_signing_root_ca(with_ca_settings(state)) == certified
 
 
-def test_current_root_key_is_removed_once_for_external_ca() -> None:
+def test_switch_to_external_ca_removes_root_ca_key_once() -> None:
     state = state_of(Cluster(id=ClusterId("c"), spec=ClusterSpec(), root_ca=OLD))
     wanted = {"signing_ca_cert": b"old", "external_cas": (ExternalCa(url="https://ca/", ca_cert=b"old"),)}
     assert get_rotation_request(with_ca_settings(state, **wanted)) == UseExternalCa()

@@ -37,7 +37,7 @@ def rejection(folder: Path, *include: str) -> str:
     return str(caught.value)
 
 
-def test_checkout_uploads_git_files_without_secrets(tmp_path: Path) -> None:
+def test_deploy_from_git_checkout_uploads_git_listed_files_except_env_files(tmp_path: Path) -> None:
     write(tmp_path, app_DOT_py="", lib__new="", dist__a="", dist__deep__b="", _DOT_gitignore="dist\n", gone="")
     write(tmp_path, _DOT_env="", _DOT_env_DOT_example="", lib___DOT_env_DOT_local="", Procfile="", stack_DOT_yaml="")
     git(tmp_path, "init", "-q")
@@ -206,7 +206,7 @@ def test_chunks_are_reproducible_and_one_change_affects_one_chunk(tmp_path: Path
     assert chunks(other) != after
 
 
-def test_architectures_share_common_chunks(tmp_path: Path) -> None:
+def test_multi_architecture_package_shares_common_layers(tmp_path: Path) -> None:
     app = write(tmp_path / "app", run="")
     own, other = write(tmp_path / "own", bin__python="x"), write(tmp_path / "other", bin__python="y")
     layers, alone = packed(app, x86_64=own)

@@ -61,7 +61,7 @@ def test_eligible_nodes_determine_architectures() -> None:
     )
 
 
-def test_unsatisfied_constraint_is_ignored() -> None:
+def test_build_targets_all_architectures_when_no_node_satisfies_constraint() -> None:
     assert chosen(service("node.labels.gpu==yes")) == BOTH
     assert chosen(service("nothing")) == BOTH, "an invalid constraint must be left for service creation to report"
 
@@ -120,7 +120,9 @@ def test_command_that_is_not_uploaded_is_rejected(tmp_path: Path) -> None:
     "command",
     [(), ("server",), ("python", "./server"), ("../server",), ("sh", "-c", "run 'it"), ("sh", "-c"), ("x" * 5000,)],
 )
-def test_only_command_executable_is_checked(tmp_path: Path, command: tuple[str, ...]) -> None:
+def test_executable_format_check_ignores_files_that_command_does_not_run(
+    tmp_path: Path, command: tuple[str, ...]
+) -> None:
     (tmp_path / "server").write_bytes(b"MZ")
     spec = service()
     check_command_executables(

@@ -112,7 +112,7 @@ def test_file_in_other_format_is_rejected(content: bytes) -> None:
         decrypt_backup(content, PASSPHRASE)
 
 
-def test_header_with_excessive_cost_is_rejected() -> None:
+def test_backup_header_with_excessive_key_derivation_cost_is_rejected() -> None:
     content = encrypt_backup(parts(a_secret()), PASSPHRASE, SALT, cost=QUICK).replace(
         f'"cost": {QUICK}'.encode(), b'"cost": 1073741824'
     )
@@ -120,7 +120,7 @@ def test_header_with_excessive_cost_is_rejected() -> None:
         decrypt_backup(content, PASSPHRASE)
 
 
-def test_backup_contents_are_counted() -> None:
+def test_backup_summary_counts_objects_by_type() -> None:
     content = assemble_backup_content(parts(a_secret(), a_service()))
     assert content.object_counts_by_type == {"secret": 1, "service": 1}
     assert content.version == 7

@@ -49,7 +49,7 @@ def slot(task: str, reason: str = "", number: int = 1, node: str = "") -> SlotPr
     )
 
 
-def test_wait_fails_after_third_task_failure_in_slot() -> None:
+def test_deploy_wait_fails_after_third_task_failure_in_slot() -> None:
     watch, _ = brief()
     for task in ("a", "a", "b", "b", "c"):
         watch.show(progress(slot(task, "exit code 1")))
@@ -58,7 +58,7 @@ def test_wait_fails_after_third_task_failure_in_slot() -> None:
     assert watch.failed_task == "c"
 
 
-def test_wait_fails_when_task_never_becomes_healthy() -> None:
+def test_deploy_wait_fails_when_task_never_becomes_healthy() -> None:
     watch, _ = brief()
     watch.show(progress(slot("a")))
     with pytest.raises(FailedPrecondition):
@@ -66,7 +66,7 @@ def test_wait_fails_when_task_never_becomes_healthy() -> None:
     assert watch.failed_task == "a"
 
 
-def test_tasks_on_other_nodes_or_versions_are_not_failures() -> None:
+def test_deploy_wait_does_not_count_tasks_on_other_nodes_or_versions_as_failures() -> None:
     watch, seen = brief()
     watch.show(progress(*(slot(f"t{number}", "waits", number=0, node=f"n{number}") for number in range(9))))
     for task in "abcdefg":
@@ -75,14 +75,14 @@ def test_tasks_on_other_nodes_or_versions_are_not_failures() -> None:
     assert set(seen.stages) == {Stage.WORKING}, "no task may be classified as failed"
 
 
-def test_wait_leaves_failure_handling_to_update() -> None:
+def test_deploy_keeps_waiting_despite_task_failures_during_rolling_update() -> None:
     watch, seen = brief(UpdateStatus(state=UpdateState.UPDATING))
     for task in "abcdefg":
         watch.show(progress(slot(task, "exit code 1")))
     assert len(seen.stages) == 7
 
 
-def test_converged_service_reports_node_that_it_waits_for() -> None:
+def test_deploy_output_names_down_node_that_converged_service_waits_for() -> None:
     stderr = io.StringIO()
     service = Service(id=ServiceId("web"), spec=ServiceSpec(annotations=Annotations(name="web")))
     watch = ServiceStartupMonitor(

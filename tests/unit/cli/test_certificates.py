@@ -16,7 +16,7 @@ def node(name: str, left_days: float, life_days: float = 90.0) -> Node:
     return Node(id=NodeId(name), description=NodeDescription(hostname=name), certificate=certificate)
 
 
-def test_certificate_is_marked_once_renewal_is_overdue() -> None:
+def test_node_list_flags_certificate_when_renewal_is_overdue() -> None:
     assert [format_certificate_expiry_cell(node("n", left), NOW).text for left in (89, 18.1, 17.9, 1, -1)] == [
         "12 weeks", "2 weeks", "2 weeks !", "1 day !", "expired",
     ]  # fmt: skip

@@ -83,7 +83,7 @@ def test_same_change_to_several_services_is_one_line() -> None:
     ]
 
 
-def test_application_summary_includes_detected_details(tmp_path: Path) -> None:
+def test_deploy_heading_summarizes_detected_services_and_packages(tmp_path: Path) -> None:
     packages = tmp_path / "tree/lib/python3.12/site-packages"
     for each in ("flask-3.1.dist-info", "click-8.1.dist-info", "click"):
         (packages / each).mkdir(parents=True)

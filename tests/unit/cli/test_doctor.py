@@ -62,14 +62,14 @@ def process(name: str, state: str = "ready", restarts: int = 0) -> ProcessStatus
     return ProcessStatus(process=name, pid=2, state=state, restarts=restarts, since=0.0)
 
 
-def test_duplicate_node_identity_is_problem() -> None:
+def test_doctor_reports_duplicate_node_identity() -> None:
     found = next(
         check_node_processes(replace(status(process("agent")), trouble=f"{TWO_MACHINES}: 10.0.0.1 and 10.0.0.2"))
     )
     assert (found.level, found.mend) == (FindingSeverity.PROBLEM, DUPLICATE_NODE_HINT)
 
 
-def test_stale_manager_is_problem_on_every_manager() -> None:
+def test_doctor_reports_stale_manager_on_every_manager() -> None:
     members = tuple(Member(node_id=NodeId(name), raft_addr=name, is_older=name == "b") for name in "abc")
     for queried in "ab":
         status = RaftStatus(
@@ -88,7 +88,7 @@ def test_stale_manager_is_problem_on_every_manager() -> None:
     assert levels(check_raft_status(replace(status, members=members[:1], leader=NodeId("a")))) == [FindingSeverity.FINE]
 
 
-def test_state_directory_accessible_to_others_is_problem(tmp_path: Path) -> None:
+def test_doctor_reports_state_directory_accessible_to_other_users(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     assert next(iter(host.check_state_directory(tmp_path))).level is FindingSeverity.FINE, (
         "no warning is expected, because a starting node restricts the directory"
@@ -101,7 +101,7 @@ def test_state_directory_accessible_to_others_is_problem(tmp_path: Path) -> None
         assert next(iter(host.check_state_directory(tmp_path))).level is FindingSeverity.FINE
 
 
-def test_key_readable_by_others_is_problem(tmp_path: Path) -> None:
+def test_doctor_reports_node_key_readable_by_other_users(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     (tmp_path / "certificates").mkdir()
     key = tmp_path / "certificates" / "swarm-node.key"
@@ -112,11 +112,11 @@ def test_key_readable_by_others_is_problem(tmp_path: Path) -> None:
     )
 
 
-def test_missing_state_directory_is_fine(tmp_path: Path) -> None:
+def test_doctor_accepts_missing_state_directory(tmp_path: Path) -> None:
     assert next(iter(host.check_state_directory(tmp_path / "a" / "b"))).level is FindingSeverity.FINE
 
 
-def test_file_instead_of_state_directory_is_problem(tmp_path: Path) -> None:
+def test_doctor_reports_state_directory_that_is_file(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert worst(host.check_state_directory(tmp_path / "file")) is FindingSeverity.PROBLEM
 
@@ -126,7 +126,7 @@ def test_disk_check_leaves_no_files(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_unwritable_disk_is_problem() -> None:
+def test_doctor_reports_unwritable_disk() -> None:
     assert worst(host.check_fsync_latency(Path("/proc"), SystemClock())) is FindingSeverity.PROBLEM
 
 
@@ -161,7 +161,7 @@ def test_engine_check_requires_valid_engine_response(tmp_path: Path, response: b
         assert worst(host.check_container_engine(f"unix://{tmp_path}/e")) is level
 
 
-def test_missing_engine_is_fine_and_dead_engine_is_problem(tmp_path: Path) -> None:
+def test_doctor_accepts_missing_docker_engine_but_reports_unresponsive_one(tmp_path: Path) -> None:
     assert worst(host.check_container_engine(f"unix://{tmp_path}/none")) is FindingSeverity.FINE
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / "dead"))
@@ -190,7 +190,7 @@ def test_unavailable_published_port_is_reported_with_cause() -> None:
     assert "log" in network.build_published_port_warning(PortProblem(cause="a worker ended")).mend
 
 
-def test_loopback_address_is_warning_and_unresolvable_name_is_problem() -> None:
+def test_doctor_warns_on_loopback_address_and_reports_unresolvable_hostname() -> None:
     assert worst(network.check_advertise_address("127.0.0.1:4242", "", ())) is FindingSeverity.WARNING
     assert (
         worst(network.check_advertise_address("127.0.0.1:4242", "no-such-name.invalid:4242", ()))
@@ -237,7 +237,7 @@ def test_certificate_finding_depends_on_current_time(now: float, level: FindingS
         (5, FindingSeverity.FINE),
     ],
 )
-def test_manager_count_is_rated_by_fault_tolerance(number: int, level: FindingSeverity) -> None:
+def test_doctor_rates_manager_count_by_fault_tolerance(number: int, level: FindingSeverity) -> None:
     peers = tuple(ManagerPeer(node_id=NodeId(str(each)), addr="10.0.0.1:4242") for each in range(number))
     assert levels(check_manager_count(peers)) == [level]
 
@@ -265,7 +265,7 @@ def test_unreachable_volume_is_reported_with_remedy() -> None:
     assert found.what.startswith("db.1 waits for node n2 since 1970-")
 
 
-def test_pinned_volumes_are_listed_only_when_used() -> None:
+def test_doctor_lists_pinned_volumes_only_when_services_use_them() -> None:
     def entry(name: str, *used_by: str, pinned: bool = True) -> LocalVolumeEntry:
         held, node = HeldVolume(name=name), NodeId("n")
         return LocalVolumeEntry(

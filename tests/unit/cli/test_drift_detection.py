@@ -115,7 +115,7 @@ def test_drift_reverted_by_deployment_is_not_reported() -> None:
     assert history.manual_changes(read()) == [("task.container.image", "ben", UNDONE)]
 
 
-def test_rollback_is_reported_as_one_version_change() -> None:
+def test_drift_report_shows_rollback_as_single_image_version_change() -> None:
     one, two = (f"127.0.0.1:4250/shop:{number}.0123456789ab@sha256:{number * 64}" for number in "12")
     history = ServiceHistory()
     for image in (one, two):

@@ -44,7 +44,7 @@ def context_with(*specs: ServiceSpec) -> Context:
     return Context(client, Mock())
 
 
-def test_restore_removes_only_earlier_job_for_same_volume() -> None:
+def test_volume_restore_removes_only_previous_restore_job_of_same_volume() -> None:
     earlier = build_restore_job_spec("renamed", DATA, REQUEST.source, (), (), {})
     other_engine = build_restore_job_spec(
         "restore-data-2", VolumeKey(engine="docker", name="data"), REQUEST.source, (), (), {}
@@ -55,7 +55,7 @@ def test_restore_removes_only_earlier_job_for_same_volume() -> None:
     assert job.name == "restore-data-3"
 
 
-def test_restore_discards_volume_when_older_node_restores_another_snapshot() -> None:
+def test_volume_restore_is_discarded_when_older_release_restores_wrong_snapshot() -> None:
     context, node = context_with(), NodeId("n1")
     job = service(build_restore_job_spec("restore-data", DATA, REQUEST.source, (), (), {}))
     status = TaskStatus(state=TaskState.COMPLETE, saved=(SavedVolume(id="0123abcd", at=5.0),))

@@ -43,7 +43,7 @@ def test_uploaded_package_replaces_its_other_versions(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == retained
 
 
-def test_bare_host_and_existing_cluster_node_are_accepted() -> None:
+def test_node_setup_accepts_fresh_host_and_existing_node_of_same_cluster() -> None:
     assert find_join_blocker(BARE, "ours") == ""
     node = replace(BARE, installed="swarmbus 0.1.0", is_node=True, cluster_id="ours", unreached={"m1:4242": "gone"})
     assert find_join_blocker(node, "ours") == ""
@@ -62,7 +62,7 @@ def test_bare_host_and_existing_cluster_node_are_accepted() -> None:
         (replace(BARE, unreached={"127.0.0.1:4242": "Connection refused"}), "start them with --advertise-remote-api"),
     ],
 )
-def test_obstacle_is_reported_with_remedy(found: HostInfo, expected: str) -> None:
+def test_node_setup_reports_why_host_is_unsuitable_with_remedy(found: HostInfo, expected: str) -> None:
     assert expected in find_join_blocker(found, "ours")
 
 
@@ -72,7 +72,7 @@ def test_secrets_are_not_written_to_settings_file(flag: str) -> None:
         parse_supervisor_options([flag, "SWMKEY-1-x"])
 
 
-def test_different_architecture_or_python_requires_uv(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_setup_requires_uv_when_remote_architecture_or_python_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     other = replace(BARE, system=BARE.system._replace(python=(3, 13), machine="aarch64"))
     monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
     assert find_join_blocker(other, "ours") == ""

@@ -47,7 +47,7 @@ def blocks(text: str) -> list[list[str]]:
     return found
 
 
-def test_task_effects_come_first_and_fields_are_collapsed() -> None:
+def test_markdown_plan_shows_task_effects_first_and_collapses_field_changes() -> None:
     step = changed(spec(replicas=2, image="shop:1"), spec(replicas=3, image="shop:2"))
     plan = DeploymentPlan(
         stack="s", steps=(step,), effects={"s_web": TaskImpact(replaced=2, started=1, places={"n1": 3})}
@@ -97,7 +97,7 @@ def test_names_and_values_cannot_escape_code_block() -> None:
     assert "\x1b" not in text
 
 
-def test_plan_without_node_access_reports_task_replacement() -> None:
+def test_markdown_plan_reports_task_replacement_when_node_data_is_unavailable() -> None:
     for new, expected in (
         (spec(image="b"), "its tasks are replaced"),
         (replace(spec(image="a"), rebalance=True), "no tasks are affected"),
@@ -114,7 +114,7 @@ def test_plan_without_changes_is_one_line() -> None:
     ) == ("### `s`: deploying this changes nothing")
 
 
-def test_plan_with_thousands_of_services_fits_comment() -> None:
+def test_markdown_plan_with_thousands_of_services_fits_pull_request_comment() -> None:
     steps = tuple(ServiceStep(verb=PlanAction.CREATE, name=f"s_{number:050}", spec=spec()) for number in range(5000))
     text = format_plan_as_markdown(DeploymentPlan(stack="s", steps=steps))
     assert len(text) < 65_536

@@ -59,7 +59,7 @@ def test_preview_gets_free_ports_unless_routed_by_host() -> None:
     assert any("80 of site-pr-7_web, 53 of site-pr-7_web" in each for each in file.remarks)
 
 
-def test_names_of_original_stack_are_rejected_with_fix() -> None:
+def test_preview_is_rejected_with_hint_when_it_reuses_volume_or_host_of_original_stack() -> None:
     with pytest.raises(InvalidArgument) as raised:
         copied(read(COPY))
     volume, host = raised.value.problems
@@ -70,7 +70,7 @@ def test_names_of_original_stack_are_rejected_with_fix() -> None:
     assert f"SITE={COPY}.site.example" in host.hint
 
 
-def test_host_in_proxy_labels_of_original_is_rejected() -> None:
+def test_preview_is_rejected_when_traefik_label_reuses_host_of_original_stack() -> None:
     text = """
 services:
   web: {image: x, deploy: {labels: {traefik.http.routers.web.rule: "Host(`${SITE:-site.example}`)"}}}
@@ -80,7 +80,7 @@ services:
     assert copied(read(COPY, text, SITE="pr-7.example"), original=text).services
 
 
-def test_shared_objects_and_paths_are_reported() -> None:
+def test_preview_reports_resources_and_host_paths_shared_with_original_stack() -> None:
     output = "\n".join(copied(read(COPY, SITE="pr-7.example", DATA=f"{COPY}_data")).remarks)
     assert "volume shared, network proxy, secret lent" in output
     assert f"{COPY}_web writes to /srv/site on its node, which site_web also mounts" in output
@@ -96,7 +96,7 @@ def test_preview_volumes_still_expire_after_redeployment() -> None:
     assert find_preview_volumes(file, keys, StackEnd(stack=COPY, at=0.0, volumes=first)) == first
 
 
-def test_slot_volumes_become_pattern_and_task_specific_names_are_skipped() -> None:
+def test_preview_expiry_matches_per_slot_volumes_and_skips_other_templated_names() -> None:
     text = """
 services:
   db: {image: x, volumes: ["a:/a", "b:/b"]}

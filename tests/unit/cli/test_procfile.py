@@ -27,7 +27,7 @@ def services(text: str, **replicas: int) -> dict[str, ServiceSpec]:
     return {spec.annotations.name: spec for spec in file.services}
 
 
-def test_each_procfile_line_is_service(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_each_procfile_line_becomes_service(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     found = services(TEXT, worker=3)
     web, worker, release = (found[f"shop_{name}"] for name in ("web", "worker", "release"))

@@ -44,7 +44,7 @@ def clone(folder: Path, *urls: str) -> AppOrigin:
         "git+ssh://example.org/ana/shop",
     ],
 )
-def test_repository_is_same_for_every_url_form(tmp_path: Path, url: str) -> None:
+def test_git_remote_url_forms_normalize_to_same_repository(tmp_path: Path, url: str) -> None:
     origin = clone(tmp_path / "a/shop", url)
     assert origin.repositories == ("example.org/ana/shop",)
     known = clone(tmp_path / "other", "https://example.org/ana/shop").label
@@ -52,14 +52,14 @@ def test_repository_is_same_for_every_url_form(tmp_path: Path, url: str) -> None
     assert "token" not in origin.label
 
 
-def test_other_repository_is_other_application_unless_fork_with_upstream(tmp_path: Path) -> None:
+def test_different_repository_is_different_app_unless_it_is_fork_with_upstream_remote(tmp_path: Path) -> None:
     known = clone(tmp_path / "a/shop", "https://example.org/ana/shop").label
     assert is_different_app(known, clone(tmp_path / "b/shop", "https://example.org/bob/shop"))
     assert not is_different_app(known, clone(tmp_path / "c/shop", "git@x.org:bob/shop", "git@example.org:ana/shop"))
     assert format_origin(known) == "example.org/ana/shop"
 
 
-def test_repository_directory_can_move_but_two_are_distinct_applications(tmp_path: Path) -> None:
+def test_app_identity_survives_directory_move_but_differs_between_repo_directories(tmp_path: Path) -> None:
     clone(tmp_path / "all", "https://example.org/ana/all")
     one, two = tmp_path / "all/one/shop", tmp_path / "all/two/shop"
     one.mkdir(parents=True)
@@ -88,7 +88,7 @@ def test_two_directories_without_git_are_distinct_applications(tmp_path: Path) -
     assert update_origin_label(known, detect_app_origin(two)) == known
 
 
-def test_application_can_gain_repository_later(tmp_path: Path) -> None:
+def test_app_identity_is_preserved_when_directory_becomes_git_repository(tmp_path: Path) -> None:
     folder = tmp_path / "shop"
     folder.mkdir()
     known = detect_app_origin(folder).label
@@ -102,7 +102,7 @@ def test_application_can_gain_repository_later(tmp_path: Path) -> None:
     assert update_origin_label(origin.label, detect_app_origin(tmp_path)) == origin.label
 
 
-def test_version_uses_commit_and_time_of_uncommitted_changes(tmp_path: Path) -> None:
+def test_app_version_is_git_commit_plus_timestamp_when_changes_are_uncommitted(tmp_path: Path) -> None:
     clock = ManualClock()
     folder = tmp_path / "shop"
     folder.mkdir()

@@ -11,7 +11,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.states import TaskState
 
 
-def test_image_pull_prints_one_line_and_each_failure_another() -> None:
+def test_progress_prints_one_line_per_image_pull_and_per_distinct_failure() -> None:
     stderr = io.StringIO()
     lines = PlainTextDisplay(CommandOutput(io.StringIO(), stderr))
     pulls = [(TaskState.PREPARING, f"pulling app:1: {done} of 9 layers, {done}.5 MB") for done in range(9)]

@@ -127,7 +127,7 @@ def test_old_python_names_are_aliases() -> None:
         ("alerts.create", "understands", "payload_format"),
     ],
 )
-def test_client_method_knows_old_keyword(path: str, old: str, new: str) -> None:
+def test_client_method_accepts_old_keyword_as_hidden_alias(path: str, old: str, new: str) -> None:
     client = swarmbus.BlockingClient("/nonexistent.sock")
     try:
         method = attrgetter(path)(client)

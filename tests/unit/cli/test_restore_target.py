@@ -35,25 +35,25 @@ def target(*volumes: LocalVolumeEntry, constraints: tuple[str, ...] = (), on: st
 
 
 @pytest.mark.parametrize("copies", [[LOST, OLD], [LOST, copy("n2")], [OLD], [copy("n2", kept=True, missing=True)]])
-def test_old_copy_does_not_block_restore(copies: list[LocalVolumeEntry]) -> None:
+def test_stale_volume_copy_does_not_block_restore(copies: list[LocalVolumeEntry]) -> None:
     check_volume_replaceable(copies, NODES)
     assert "node.id!=n2" in target(*copies).constraints, "the old copy must be preserved when another node is available"
 
 
 @pytest.mark.parametrize("copies", [[copy("n3", kept=True), OLD], [OLD, copy("n3")]])
-def test_available_data_blocks_restore(copies: list[LocalVolumeEntry]) -> None:
+def test_restore_is_rejected_when_volume_data_is_still_available(copies: list[LocalVolumeEntry]) -> None:
     with pytest.raises(FailedPrecondition, match="data exists on n3"):
         check_volume_replaceable(copies, NODES)
 
 
-def test_old_copy_is_renamed_when_its_node_is_requested_or_is_only_choice() -> None:
+def test_restore_renames_stale_copy_when_its_node_is_requested_or_only_choice() -> None:
     expected = RestoreTarget(("node.id==n2",), OLD.volume)
     assert target(LOST, OLD, on="n2") == expected
     assert target(LOST, OLD, constraints=("node.hostname!=n3",)) == expected
     assert target(LOST, OLD, copy("n3", used_by=("cache",))) == expected
 
 
-def test_restore_joins_other_volumes_of_same_task() -> None:
+def test_restore_targets_node_that_has_other_volumes_of_same_task() -> None:
     assert target(LOST, copy("n3", "wal", kept=True, used_by=("db.1",))) == RestoreTarget(("node.id==n3",))
 
 

@@ -59,13 +59,13 @@ LISTED = (
         ("3dbeef01" + "0" * 56, 2),
     ],
 )
-def test_select_resolves_times_and_ids(text: str | None, index: int) -> None:
+def test_snapshot_is_selected_by_time_or_id(text: str | None, index: int) -> None:
     selection = build_snapshot_selector(text, "data", LISTED, NOW)
     assert [each for each in LISTED if selection.matches_snapshot(each.id, each.at)] == [LISTED[index]]
 
 
 @pytest.mark.parametrize("snapshot", LISTED)
-def test_select_accepts_every_form_that_volume_backups_prints(snapshot: SavedVolume) -> None:
+def test_snapshot_selector_accepts_every_format_printed_by_volume_backups_command(snapshot: SavedVolume) -> None:
     printed = (
         snapshot.id,
         format_timestamp(snapshot.at),
@@ -84,24 +84,24 @@ def test_select_accepts_every_form_that_volume_backups_prints(snapshot: SavedVol
         *("2026-12-21T25:00", "2026-12-21 14:30 Mars/Base", "2026-12-21T14:30+99:00", "9999-12", "--verify"),
     ],
 )
-def test_select_rejects_invalid_values(text: str, listed: tuple[SavedVolume, ...]) -> None:
+def test_invalid_snapshot_selector_is_rejected(text: str, listed: tuple[SavedVolume, ...]) -> None:
     with pytest.raises(InvalidArgument, match="--at"):
         build_snapshot_selector(text, "data", listed, NOW)
 
 
 @pytest.mark.parametrize("text", ["deadbeef", "20261222", "2345", "1797850000000", "1999", "2026-11-29", "30d"])
-def test_select_fails_when_no_snapshot_matches(text: str) -> None:
+def test_snapshot_selection_fails_when_no_snapshot_matches(text: str) -> None:
     with pytest.raises(FailedPrecondition, match=r"no backup of data|no snapshot with the ID"):
         build_snapshot_selector(text, "data", LISTED, NOW)
 
 
 @pytest.mark.parametrize("text", ["3dbeef", "2025"])
-def test_select_rejects_ambiguous_values(text: str) -> None:
+def test_ambiguous_snapshot_selector_is_rejected(text: str) -> None:
     with pytest.raises(InvalidArgument, match="could mean"):
         build_snapshot_selector(text, "data", LISTED, NOW)
 
 
-def test_select_leaves_choice_to_node_when_list_is_truncated() -> None:
+def test_snapshot_selection_is_deferred_to_node_when_snapshot_list_is_truncated() -> None:
     listed = [
         SavedVolume(id=f"{number:08x}", at=NOW - REPORTED_BACKUPS_MAX + number)
         for number in range(REPORTED_BACKUPS_MAX)
@@ -110,14 +110,14 @@ def test_select_leaves_choice_to_node_when_list_is_truncated() -> None:
     assert build_snapshot_selector("1d", "data", listed, NOW) == SnapshotSelector(until=NOW - 86400)
 
 
-def test_selection_accepts_newer_snapshot_that_cluster_does_not_list() -> None:
+def test_latest_snapshot_selection_accepts_snapshot_not_yet_listed_by_cluster() -> None:
     assert build_snapshot_selector(None, "data", LISTED[:2], NOW).matches_snapshot(LISTED[3].id, LISTED[3].at)
     assert not build_snapshot_selector(LISTED[1].id, "data", LISTED[:2], NOW).matches_snapshot(
         LISTED[3].id, LISTED[3].at
     )
 
 
-def test_older_node_restores_requested_snapshot_or_is_detected() -> None:
+def test_wrong_snapshot_restored_by_older_release_is_detected() -> None:
     def older_node(arguments: tuple[str, ...]) -> SavedVolume | None:
         """Choose as an older release does: by ID prefix, or else by comparing the value with each time as text."""
         value = arguments[1]

@@ -90,7 +90,7 @@ def planned(file: StackFile, old: Service) -> ServiceStep:
         ("image: x, networks: [default]", True),
     ],
 )
-def test_service_joins_default_network_when_tasks_are_replaced_anyway(change: str, joins: bool) -> None:
+def test_existing_service_joins_default_network_only_when_deploy_replaces_its_tasks(change: str, joins: bool) -> None:
     file = read(change)
     step = planned(file, deployed_without_networks(read("image: x").services[0]))
     assert step.spec is not None
@@ -104,7 +104,7 @@ def test_service_joins_default_network_when_tasks_are_replaced_anyway(change: st
     assert len(notices) == (not joins)
 
 
-def test_service_on_default_network_is_unchanged() -> None:
+def test_redeploy_leaves_service_unchanged_when_already_on_default_network() -> None:
     file = read("image: x")
     step = planned(file, replace(deployed_without_networks(file.services[0]), spec=file.services[0]))
     assert (step.verb, step.joins_later) == (PlanAction.LEAVE, False)
@@ -211,7 +211,9 @@ def test_unsupported_overlay_option_is_rejected_with_line() -> None:
         ([ABLE, ENGINE], "overlay", []),
     ],
 )
-def test_remarks_explain_how_to_connect_all_nodes(nodes: list[Node], existing_driver: str, expected: list[str]) -> None:
+def test_deploy_notice_explains_how_to_make_network_span_all_nodes(
+    nodes: list[Node], existing_driver: str, expected: list[str]
+) -> None:
     wanted = select_network_drivers(read("image: x").networks, nodes)
     spec = NetworkSpec(annotations=Annotations(name="s_default"), driver=DriverConfig(name=existing_driver))
     known = {"s_default": Network(id=NetworkId("n"), spec=spec)} if existing_driver else {}

@@ -104,7 +104,7 @@ def test_empty_entrypoint_clears_image_entrypoint() -> None:
 
 
 @pytest.mark.parametrize(("written", "mode"), [("0440", 0o440), ("0o440", 0o440), ("'440'", 0o440), ("288", 0o440)])
-def test_modes_are_octal_and_tool_generated_numbers_are_decimal(written: str, mode: int) -> None:
+def test_file_mode_is_parsed_as_octal_except_tool_generated_decimal_values(written: str, mode: int) -> None:
     top = "secrets: {pw: {external: true}}\n"
     spec = web(f"{top}services: {{web: {{image: x, secrets: [{{source: pw, mode: {written}}}]}}}}")
     assert spec.task.container.secrets[0].target.mode == mode
@@ -150,7 +150,7 @@ def test_two_merged_files_equal_one_combined_file(base: str, over: str, both: st
     assert web(first, f"services:\n  web:\n    {over}\n") == web(f"services:\n  web:\n    image: x\n    {both}{TOP}")
 
 
-def test_reset_key_in_single_file_is_unset() -> None:
+def test_reset_tag_unsets_key_even_in_single_stack_file() -> None:
     assert web("services: {web: {image: x, tty: !reset true}}") == web("services: {web: {image: x}}")
 
 

@@ -99,12 +99,12 @@ def test_template_error_includes_position(written: str, message: str) -> None:
     assert caught.value.message == f"--format: {message}"
 
 
-def test_block_uses_heading_of_its_first_field() -> None:
+def test_table_column_with_if_or_range_block_is_headed_by_its_first_field() -> None:
     read = FormatTemplate(
         r"table {{.ID}}\t{{if .note}}{{.spec.ReadOnly}}{{else}}-{{end}}\t{{range .ports}}{{upper .name}}{{end}}"
     )
     assert read.render_table_header() == "ID\tREAD ONLY\tNAME"
 
 
-def test_headings_become_names() -> None:
+def test_table_headings_convert_to_template_field_names() -> None:
     assert [heading_to_field_name(heading) for heading in ("ID", "CURRENT STATE")] == ["ID", "CurrentState"]

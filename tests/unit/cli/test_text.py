@@ -18,7 +18,7 @@ from swarmbus.kit.model.states import BalanceAlgorithm, MountType, Protocol, Pub
     ("written", "seconds"),
     [("0", 0), ("10", 10), ("500ms", 0.5), ("1m30s", 90), ("1h", 3600), ("2d", 172800), ("1.5s", 1.5), ("1h 2m", 3720)],
 )
-def test_durations(written: str, seconds: float) -> None:
+def test_duration_strings_parse_to_seconds(written: str, seconds: float) -> None:
     assert parsing.parse_duration_s(written, "x") == pytest.approx(seconds)
 
 
@@ -48,7 +48,7 @@ def in_kolkata(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("2026-01-31", 1_769_817_600 - 19800),
     ],
 )
-def test_points_in_time(written: str, seconds: float, in_kolkata: None) -> None:
+def test_time_strings_parse_to_unix_timestamps(written: str, seconds: float, in_kolkata: None) -> None:
     assert parsing.moment(written, "x", now=1_800_000_000) == seconds
 
 
@@ -59,7 +59,7 @@ def test_invalid_time_is_rejected(written: str) -> None:
 
 
 @pytest.mark.parametrize(("written", "count"), [("64m", 64 << 20), ("1.5GiB", 3 << 29), ("4096", 4096), ("1kb", 1024)])
-def test_sizes(written: str, count: int) -> None:
+def test_size_strings_parse_to_bytes(written: str, count: int) -> None:
     assert parsing.parse_size_bytes(written, "x") == count
 
 
@@ -100,7 +100,7 @@ def test_sizes(written: str, count: int) -> None:
         ),
     ],
 )
-def test_ports(written: str, port: PortConfig) -> None:
+def test_port_strings_parse_to_port_configs(written: str, port: PortConfig) -> None:
     assert parsing.port(written, "x") == port
 
 
@@ -116,7 +116,7 @@ def test_ports(written: str, port: PortConfig) -> None:
         ("published=8080,target=80", [(8080, 80)]),
     ],
 )
-def test_ranges_of_ports(written: str, numbers: list[tuple[int, int]]) -> None:
+def test_port_ranges_expand_to_individual_ports(written: str, numbers: list[tuple[int, int]]) -> None:
     assert [(port.published_port, port.target_port) for port in parsing.ports(written, "x")] == numbers
     if "=" not in written:
         assert {port.protocol for port in parsing.ports(f"{written}/udp", "x")} == {Protocol.UDP}
@@ -132,7 +132,7 @@ def test_ranges_of_ports(written: str, numbers: list[tuple[int, int]]) -> None:
         ("a=b = c", ("a", "b = c")),
     ],
 )
-def test_pairs(written: str, parts: tuple[str, str]) -> None:
+def test_key_value_strings_parse_to_pairs(written: str, parts: tuple[str, str]) -> None:
     assert parsing.pair(written, "x") == parts
 
 
@@ -174,7 +174,7 @@ def test_pairs(written: str, parts: tuple[str, str]) -> None:
         ),
     ],
 )
-def test_mounts(written: str, mount: Mount) -> None:
+def test_mount_strings_parse_to_mount_specs(written: str, mount: Mount) -> None:
     assert parsing.mount(written, "x") == mount
 
 
@@ -240,7 +240,7 @@ def test_unparsable_value_is_rejected_with_its_flag(parse: Callable[[str, str], 
         (2e6, "3 weeks"),
     ],
 )
-def test_ages(seconds: float, expected: str) -> None:
+def test_elapsed_seconds_format_as_readable_age(seconds: float, expected: str) -> None:
     assert format_age(seconds) == expected
 
 

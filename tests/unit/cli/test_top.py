@@ -127,7 +127,7 @@ def test_screen_shows_failures_first_and_merges_partial_updates() -> None:
     run_on_terminal(scenario, HEALTHY, {"use": {"tasks": {}, "nodes": {}}}, FAILING)
 
 
-def test_keys_filter_and_sort_services() -> None:
+def test_keyboard_shortcuts_filter_and_sort_services() -> None:
     async def scenario(pilot: Pilot[str], screen: TopApp, actions: RecordingActions) -> None:
         await pilot.press("slash", *"cart", "enter")
         await until(pilot, lambda: (first_name(screen), screen.query_one(DataTable).row_count) == ("shop_cart", 1))
@@ -137,7 +137,7 @@ def test_keys_filter_and_sort_services() -> None:
     run_on_terminal(scenario, HEALTHY)
 
 
-def test_keys_show_why_and_logs() -> None:
+def test_keyboard_shortcuts_open_service_diagnosis_and_logs() -> None:
     async def scenario(pilot: Pilot[str], screen: TopApp, actions: RecordingActions) -> None:
         service = FAILING["services"][0]["id"]
         for key, expected in (("enter", f"{service} waits for nothing"), ("l", f"1@alpha | {service} [red]listens")):

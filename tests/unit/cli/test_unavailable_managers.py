@@ -81,7 +81,7 @@ def test_starting_node_is_distinguished_from_absent_node(tmp_path: Path) -> None
     )
 
 
-def test_error_exit_codes_differ_from_plan_results() -> None:
+def test_error_exit_codes_never_collide_with_stack_plan_exit_codes() -> None:
     """Scripts interpret exit codes 0 and 8 of ``stack plan --exit-code`` as the plan's result."""
 
     def kinds(kind: type[SwarmError]) -> set[type[SwarmError]]:

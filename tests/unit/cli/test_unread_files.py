@@ -46,12 +46,12 @@ def test_deleted_file_is_not_reported_as_unread(volume: Path, line: str) -> None
         ("Warning: at least one source file could not be read", "restic did not name the files"),
     ],
 )
-def test_other_errors_make_snapshot_incomplete(volume: Path, line: str, cause: str) -> None:
+def test_restic_errors_other_than_deleted_file_mark_snapshot_incomplete(volume: Path, line: str, cause: str) -> None:
     [found] = list_unreadable_files([line], volume, started_at=0.0)
     assert found.endswith(cause)
 
 
-def test_unexplained_error_counts_when_file_is_older_than_backup(volume: Path) -> None:
+def test_restic_error_without_cause_marks_file_unread_when_file_predates_backup(volume: Path) -> None:
     assert list_unreadable_files([error("data/journal", {}), error("data/gone", {})], volume, started_at=math.inf) == [
         f"{volume}/journal: restic could not read it"
     ]

@@ -85,7 +85,9 @@ def test_unavailable_node_is_not_upgraded(state: NodeState, status_label: str) -
         (replace(INSTALLED, system=INSTALLED.system._replace(libc="musl")), "no packages are available"),
     ],
 )
-def test_install_obstacle_includes_remedy_unless_release_is_installed(running: RunningNode, expected: str) -> None:
+def test_upgrade_blocker_is_reported_with_remedy_unless_release_is_already_installed(
+    running: RunningNode, expected: str
+) -> None:
     assert expected in find_upgrade_blocker(running, NEW)
     assert find_upgrade_blocker(replace(running, release="new"), NEW) == ""
 
@@ -99,7 +101,7 @@ def test_systemd_node_is_skipped_without_restart_permission() -> None:
     assert find_upgrade_blocker(replace(running, release="new", runs="new"), NEW) == ""
 
 
-def test_compatible_release_has_no_obstacle() -> None:
+def test_upgrade_is_not_blocked_for_compatible_release() -> None:
     assert find_upgrade_blocker(INSTALLED, NEW) == ""
     assert find_upgrade_blocker(replace(INSTALLED, kind="deb"), replace(NEW, has_package=True)) == ""
 
@@ -136,7 +138,7 @@ def test_packages_are_compared_by_content(tmp_path: Path) -> None:
     assert remote_upgrade.compute_package_digest(local / "msgspec") == ""
 
 
-def test_discovery_ignores_other_nodes_on_same_host() -> None:
+def test_node_discovery_identifies_node_by_id_in_its_certificate() -> None:
     def certificate(name: str) -> str:
         text = base64.encodebytes(b"\x30\x82" + name.encode() + b"\x00" * 60).decode()
         return f"-----BEGIN CERTIFICATE-----\n{text}-----END CERTIFICATE-----\n"

@@ -354,7 +354,7 @@ def test_move_fails_when_source_changes_during_last_pass(
 
 
 @pytest.mark.parametrize("sibling", ["file", "symlink"])
-def test_changed_hard_link_leaves_other_files_alone(
+def test_resending_hard_linked_file_does_not_overwrite_other_files(
     tmp_path: Path, source: Path, destination: Path, target: VolumeReceiver, sibling: str
 ) -> None:
     (source / "a").write_text("one")
@@ -370,7 +370,9 @@ def test_changed_hard_link_leaves_other_files_alone(
 
 
 @pytest.mark.parametrize("swap_after", [b"", b"dir", b"dir/a"])
-def test_walk_stays_in_volume_when_directory_becomes_symlink(tmp_path: Path, source: Path, swap_after: bytes) -> None:
+def test_volume_scan_does_not_escape_when_directory_is_replaced_by_symlink(
+    tmp_path: Path, source: Path, swap_after: bytes
+) -> None:
     for directory, text in ((source / "dir", "inside"), (tmp_path / "outside", "outside")):
         directory.mkdir()
         for name in "ab":
@@ -386,7 +388,7 @@ def test_walk_stays_in_volume_when_directory_becomes_symlink(tmp_path: Path, sou
     assert contents == ["inside", "inside"]
 
 
-def test_move_follows_link_that_is_volume_directory(tmp_path: Path, source: Path, destination: Path) -> None:
+def test_move_follows_symlink_when_volume_directory_is_symlink(tmp_path: Path, source: Path, destination: Path) -> None:
     (source / "a").write_text("on another disk")
     (tmp_path / "link").symlink_to(source)
     move(tmp_path / "link", destination)
@@ -414,7 +416,7 @@ def test_move_without_root_keeps_read_only_and_unreadable_entries() -> None:
             assert [(top / name).read_text() for name in modes if "/" in name] == ["source", "source"]
 
 
-def test_early_passes_change_no_mode_on_source() -> None:
+def test_precopy_passes_do_not_change_source_file_permissions() -> None:
     with scratch_directory() as scratch, unprivileged(), receiving(scratch / "data") as receiver:
         (scratch / "source").mkdir()
         (closed := scratch / "source" / "closed").mkdir(mode=0o000)
@@ -423,7 +425,7 @@ def test_early_passes_change_no_mode_on_source() -> None:
         assert closed.stat().st_ctime_ns == before
 
 
-def test_move_keeps_holes_of_file_larger_than_disk(source: Path, destination: Path, target: VolumeReceiver) -> None:
+def test_move_preserves_sparse_file_larger_than_disk(source: Path, destination: Path, target: VolumeReceiver) -> None:
     with (source / "image").open("wb", buffering=0) as file:
         file.truncate(1 << 40)
         for index in range(64):
@@ -437,7 +439,9 @@ def test_move_keeps_holes_of_file_larger_than_disk(source: Path, destination: Pa
         assert os.pread(file.fileno(), 3, (1 << 39) - 1) == b"\0x\0"
 
 
-def test_move_frees_space_of_data_that_became_hole(source: Path, destination: Path, target: VolumeReceiver) -> None:
+def test_move_frees_disk_space_when_file_region_becomes_sparse(
+    source: Path, destination: Path, target: VolumeReceiver
+) -> None:
     (source / "image").write_bytes(os.urandom(2 << 20) + bytes(2 << 20))
     send_pass(source, target, is_last=False)
     os.truncate(source / "image", 1)
@@ -460,7 +464,9 @@ def test_renamed_file_is_not_sent_again(source: Path, target: VolumeReceiver) ->
     assert send_pass(source, target, is_last=True).sent_bytes == 0
 
 
-def test_deleted_file_is_dropped_in_next_pass(source: Path, destination: Path, target: VolumeReceiver) -> None:
+def test_file_deleted_from_source_is_removed_from_copy_in_next_pass(
+    source: Path, destination: Path, target: VolumeReceiver
+) -> None:
     (source / "temporary").write_text("x")
     with sending(source, target, is_last=False) as sender:
         sender.send_pass(is_last=False)
@@ -557,7 +563,7 @@ def disconnect_after_handshake(link: socket.socket) -> None:
         send_frame(stream, Answer(b"salt", compute_auth_hmac(SECRET, RECEIVER, greeting.salt, b"salt"), VERSION))
 
 
-def test_only_early_pass_resumes_after_disconnect(source: Path, destination: Path, target: VolumeReceiver) -> None:
+def test_only_precopy_pass_resumes_after_disconnect(source: Path, destination: Path, target: VolumeReceiver) -> None:
     (source / "a").write_text("data")
     handlers = [disconnect_after_handshake, lambda link: serve_connection(target, link)]
     send_over_tcp(source, handlers, is_last=False)

@@ -17,7 +17,7 @@ from swarmbus.kit.model.specs import Annotations, EndpointSpec, Placement, PortC
 from swarmbus.kit.state.tables import Table, encode_object
 
 
-def test_why_shows_counts_nearest_miss_and_remedy() -> None:
+def test_why_command_shows_placement_failures_closest_node_and_remedy() -> None:
     finding = Finding(
         about="3 tasks, task web.1.x and others",
         state="pending, wanted running",
@@ -36,7 +36,7 @@ def test_why_shows_counts_nearest_miss_and_remedy() -> None:
     ]
 
 
-def test_why_reports_healthy_object() -> None:
+def test_why_command_reports_healthy_object() -> None:
     assert list(format_diagnosis(WhyReply(noun="node", name="alpha"), 0.0)) == ["node alpha is in its desired state"]
 
 

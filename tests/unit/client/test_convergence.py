@@ -107,7 +107,7 @@ def test_rollback_counts_as_failure_unless_requested() -> None:
     assert Convergence(rolled, tasks, [], rollback=True).progress().stage is Stage.CONVERGED
 
 
-def test_slot_reason_is_last_error_of_current_version() -> None:
+def test_slot_progress_shows_last_task_error_of_current_spec_version() -> None:
     failed = replace(
         task("old", 1, TaskState.FAILED, at=1, desired_state=TaskState.SHUTDOWN),
         status=TaskStatus(state=TaskState.FAILED, error="exit status 1"),
@@ -129,7 +129,7 @@ def test_slot_reason_is_last_error_of_current_version() -> None:
         ("started, image 0123456789ab; volume data was made otherwise",) * 2,
     ],
 )
-def test_slot_reason_includes_running_task_notice(message: str, expected: str) -> None:
+def test_slot_progress_shows_status_message_of_running_task(message: str, expected: str) -> None:
     status = TaskStatus(state=TaskState.RUNNING, message=message)
     view = Convergence(service(Replicated()), [replace(task("a", 1, RUNNING), status=status)], [])
     (slot,) = view.progress().slots

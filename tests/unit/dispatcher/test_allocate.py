@@ -57,7 +57,7 @@ def test_port_published_by_another_service_is_not_allocated() -> None:
     assert numbers(swarm, "c")[0] in {FIRST, FIRST + 2}, "each protocol has its own port range"
 
 
-def test_allocated_port_stays_with_its_config_when_others_change() -> None:
+def test_dynamic_port_is_retained_when_another_port_of_service_changes() -> None:
     swarm = Swarm(1)
     swarm.create_service(spec_with("web", PortConfig(name="x", target_port=80), PortConfig(name="y", target_port=81)))
     swarm.settle()
@@ -127,7 +127,7 @@ def test_new_leader_keeps_allocated_ports() -> None:
     assert numbers(swarm, "other") == [FIRST + 1]
 
 
-def test_allocated_service_causes_no_writes() -> None:
+def test_allocator_writes_nothing_when_service_ports_are_already_allocated() -> None:
     swarm = Swarm(1)
     swarm.create_service(spec_with("web", PortConfig(target_port=80)))
     swarm.settle()

@@ -174,7 +174,7 @@ def test_changes_between_messages_are_coalesced() -> None:
     assert scene.builder.next_message(scene.state) is None
 
 
-def test_changed_or_removed_secret_is_not_sent() -> None:
+def test_secret_update_or_removal_sends_no_assignment_message() -> None:
     scene = Scene()
     scene.add("a")
     scene.open()

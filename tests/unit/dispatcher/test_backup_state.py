@@ -137,7 +137,7 @@ def test_node_with_backups_is_removed_only_with_force(cluster: Cluster) -> None:
     assert cluster.node not in cluster.swarm.state.nodes
 
 
-def test_why_offers_restore_when_only_old_copy_is_left(cluster: Cluster) -> None:
+def test_why_command_suggests_restore_when_only_stale_volume_copy_remains(cluster: Cluster) -> None:
     [volume] = cluster.swarm.state.local_volumes.values()
     old = LocalVolume(id=LocalVolumeId(f"{cluster.node}//data"), node_id=cluster.node, held=volume.held)
     cluster.swarm.write(create(old))
@@ -166,7 +166,7 @@ def test_backups_are_lost_when_their_node_is_removed(cluster: Cluster) -> None:
     assert "volume restore" not in cluster.why("db")[0].mend
 
 
-def test_store_on_removed_node_is_reported_when_no_job_uses_it(cluster: Cluster) -> None:
+def test_unused_backup_store_service_on_removed_node_is_reported(cluster: Cluster) -> None:
     cluster.remove_node(force=True)
     cluster.swarm.remove_service("job")
     [issue] = cluster.issues()
@@ -210,7 +210,7 @@ def test_failure_is_reported_from_first_attempt_until_one_succeeds(cluster: Clus
     assert cluster.issues() == []
 
 
-def test_backups_do_not_count_after_job_cannot_reach_them(cluster: Cluster) -> None:
+def test_backups_are_marked_unreachable_when_job_cannot_reach_repository(cluster: Cluster) -> None:
     cluster.run_again()
     cluster.finish(TaskState.REJECTED, error="the repository is missing", exit_code=UNREACHABLE_EXIT_CODE)
     assert (cluster.columns(), cluster.snapshots_on_dashboard()) == (("unreachable", "-"), [])
@@ -227,7 +227,7 @@ def test_failed_cleanup_is_reported_as_warning(cluster: Cluster) -> None:
     assert cluster.snapshots_on_dashboard() == ["a"]
 
 
-def test_backups_of_previous_destination_do_not_count(cluster: Cluster) -> None:
+def test_backups_at_previous_destination_are_not_counted(cluster: Cluster) -> None:
     spec = cluster.swarm.service("job").spec
     cluster.swarm.update_service("job", replace(spec, task=job_spec("s3://host/bucket").task))
     cluster.swarm.become_leader()

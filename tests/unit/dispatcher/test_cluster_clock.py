@@ -30,7 +30,7 @@ def test_clock_follows_host_time_by_default() -> None:
     assert (clock.wall(), clock.monotonic()) == (START_TIME + 100.0, 100.0)
 
 
-def test_term_starts_after_previous_leader_timestamp_and_converges_to_host_time() -> None:
+def test_new_leader_clock_continues_from_previous_leader_and_converges_to_host_time() -> None:
     host_clock = SettableClock()
     clock = ClusterClock(host_clock)
     clock.observe_leader_timestamp(START_TIME + 22.0)
@@ -63,7 +63,7 @@ def test_timestamp_far_in_future_is_ignored() -> None:
     assert clock.wall() == START_TIME
 
 
-def test_standby_starts_term_with_host_clock_after_forward_jump() -> None:
+def test_new_leader_uses_host_clock_that_jumped_forward_while_follower() -> None:
     host_clock = SettableClock()
     clock = ClusterClock(host_clock)
     host_clock.offset = 3600.0

@@ -247,7 +247,7 @@ def test_paused_node_keeps_tasks_that_exceed_its_resources() -> None:
     assert len(swarm.running()) == 1
 
 
-def test_older_pending_task_causes_no_eviction() -> None:
+def test_pending_task_does_not_evict_newer_running_tasks() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(replicas=2, task=reserving(8 << 30)))
     swarm.settle()

@@ -331,7 +331,7 @@ def test_demotion_is_rejected_for_last_manager_or_quorum_loss() -> None:
     assert demote(managers(3), "n3", raft_of(n1=True, n2=True, n3=True)).ops
 
 
-def test_non_member_manager_is_demoted_once_raft_status_is_known() -> None:
+def test_manager_outside_raft_can_be_demoted_only_once_membership_is_known() -> None:
     with pytest.raises(Unavailable, match="Raft membership"):
         demote(managers(2), "n2", None)
     assert demote(managers(2), "n2", raft_of(n1=True)).ops
@@ -370,7 +370,7 @@ def test_node_removal_rejects_raft_member_and_requires_force_when_ready() -> Non
     assert list(swarm.state.nodes) == ["n1"]
 
 
-def test_tasks_on_unresponsive_nodes_count_as_running_and_unknown() -> None:
+def test_service_status_counts_tasks_on_unresponsive_nodes_as_running_and_unknown() -> None:
     swarm = Swarm(3)
     swarm.create_service(replicas=6)
     swarm.settle()

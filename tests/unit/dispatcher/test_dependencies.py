@@ -51,7 +51,7 @@ def test_removed_dependent_service_is_not_planned_again() -> None:
     assert list(swarm.planning.loop(Allocator).on_store_event(swarm.planning.pending, event)) == ["id-db"]
 
 
-def test_healthy_condition_requires_running_tasks_and_started_requires_starting() -> None:
+def test_healthy_dependency_must_be_running_but_started_dependency_may_be_starting() -> None:
     for condition, state in (
         (DependencyCondition.HEALTHY, TaskState.NEW),
         (DependencyCondition.STARTED, TaskState.RUNNING),

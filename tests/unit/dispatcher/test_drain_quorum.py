@@ -39,7 +39,7 @@ def node_of(swarm: Swarm, slot: int) -> str:
     return next(str(task.node_id) for task in swarm.running("db") if task.slot == slot)
 
 
-def test_draining_second_of_three_members_is_rejected_with_slot_names() -> None:
+def test_drain_is_rejected_when_it_would_break_quorum_of_three_replica_service() -> None:
     swarm = cluster_of(3)
     first, second = node_of(swarm, 1), node_of(swarm, 2)
     drain(swarm, first)
@@ -53,7 +53,7 @@ def test_draining_second_of_three_members_is_rejected_with_slot_names() -> None:
     assert len(swarm.running("db")) == 1
 
 
-def test_recovered_members_count_toward_quorum() -> None:
+def test_drain_is_allowed_after_service_replicas_recover() -> None:
     swarm = cluster_of(3)
     first, second = node_of(swarm, 1), node_of(swarm, 2)
     drain(swarm, first)
@@ -73,7 +73,7 @@ def test_down_node_can_be_drained() -> None:
 
 
 @pytest.mark.parametrize(("replicas", "source"), [(2, "data-{{.Task.Slot}}"), (3, "cache")])
-def test_service_without_quorum_does_not_block_drain(replicas: int, source: str) -> None:
+def test_drain_is_allowed_for_service_that_needs_no_quorum(replicas: int, source: str) -> None:
     swarm = cluster_of(replicas, source=source)
     for name in ("n1", "n2"):
         drain(swarm, name)

@@ -25,7 +25,7 @@ def stopping_task(task: TaskId = TASK) -> Task:
     return Task(id=task, service_id=ServiceId("s"), spec_version=1, desired_state=TaskState.SHUTDOWN)
 
 
-def test_held_task_is_released_by_last_acknowledgment() -> None:
+def test_task_shutdown_waits_until_all_gateways_acknowledge_route_update() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)
@@ -37,7 +37,7 @@ def test_held_task_is_released_by_last_acknowledgment() -> None:
     draining.check_invariants()
 
 
-def test_acknowledgment_of_earlier_table_releases_nothing() -> None:
+def test_acknowledgment_of_older_route_table_does_not_allow_task_shutdown() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     assert draining.release_drained_tasks(10.0) == (), "no acknowledged table marks the task as draining yet"
@@ -47,7 +47,7 @@ def test_acknowledgment_of_earlier_table_releases_nothing() -> None:
     assert draining.release_drained_tasks(10.1) == ()
 
 
-def test_task_held_later_waits_for_later_table() -> None:
+def test_each_draining_task_waits_for_route_table_that_marks_it_draining() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)
@@ -61,7 +61,7 @@ def test_task_held_later_waits_for_later_table() -> None:
     assert draining.release_drained_tasks(10.3) == (OTHER,)
 
 
-def test_unresponsive_gateway_delays_release_until_timeout() -> None:
+def test_unresponsive_gateway_delays_task_shutdown_until_timeout() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)
@@ -72,14 +72,14 @@ def test_unresponsive_gateway_delays_release_until_timeout() -> None:
     assert draining.next_release_time() is None
 
 
-def test_task_is_released_immediately_without_gateways() -> None:
+def test_task_shutdown_is_not_delayed_when_there_are_no_gateways() -> None:
     draining = ConnectionDraining()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(1)
     assert draining.release_drained_tasks(10.0) == (TASK,)
 
 
-def test_recently_disconnected_gateway_still_delays_release() -> None:
+def test_recently_disconnected_gateway_still_delays_task_shutdown() -> None:
     draining = two_gateways()
     draining.on_gateway_disconnected(TWO, 9.0)
     draining.defer_task_shutdown(TASK, 10.0)
@@ -91,7 +91,7 @@ def test_recently_disconnected_gateway_still_delays_release() -> None:
     draining.check_invariants()
 
 
-def test_reconnected_gateway_must_acknowledge_again() -> None:
+def test_reconnected_gateway_must_acknowledge_route_table_again() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)
@@ -106,7 +106,7 @@ def test_reconnected_gateway_must_acknowledge_again() -> None:
     assert OTHER in {*draining.release_drained_tasks(10.3)}
 
 
-def test_down_node_does_not_delay_release() -> None:
+def test_gateway_on_down_node_does_not_delay_task_shutdown() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)
@@ -142,7 +142,7 @@ def test_new_leader_stops_waiting_for_gateway_that_never_connects() -> None:
     assert draining.release_drained_tasks(11.0 + LEADER_DISCOVERY_S) == (OTHER,)
 
 
-def test_open_connections_get_port_drain_time() -> None:
+def test_task_shutdown_waits_for_open_connections_during_drain_time() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0, drain_s=5.0)
     draining.on_route_table_published(2)
@@ -154,7 +154,7 @@ def test_open_connections_get_port_drain_time() -> None:
     assert draining.release_drained_tasks(11.0) == (TASK,)
 
 
-def test_task_is_released_after_drain_time_despite_open_connections() -> None:
+def test_task_shutdown_proceeds_after_drain_time_despite_open_connections() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0, drain_s=5.0)
     draining.on_route_table_published(2)
@@ -164,7 +164,7 @@ def test_task_is_released_after_drain_time_despite_open_connections() -> None:
     assert draining.release_drained_tasks(15.0) == (TASK,)
 
 
-def test_open_connections_do_not_delay_release_without_drain_time() -> None:
+def test_open_connections_do_not_delay_task_shutdown_without_drain_time() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.on_route_table_published(2)
@@ -173,7 +173,7 @@ def test_open_connections_do_not_delay_release_without_drain_time() -> None:
     assert draining.release_drained_tasks(10.0) == (TASK,)
 
 
-def test_held_task_appears_running_until_released() -> None:
+def test_agent_sees_desired_state_running_until_connection_draining_ends() -> None:
     draining = ConnectionDraining()
     draining.defer_task_shutdown(TASK, 10.0)
     assert draining.get_task_for_agent(stopping_task()).desired_state is TaskState.RUNNING
@@ -183,7 +183,7 @@ def test_held_task_appears_running_until_released() -> None:
     assert draining.get_task_for_agent(stopping_task()).desired_state is TaskState.SHUTDOWN
 
 
-def test_exited_task_is_no_longer_held() -> None:
+def test_connection_draining_stops_when_task_exits() -> None:
     draining = two_gateways()
     draining.defer_task_shutdown(TASK, 10.0)
     draining.remove_task(TASK)

@@ -98,7 +98,7 @@ def test_input_is_accepted_once_in_order_and_only_from_owner() -> None:
         broker.is_new_input(BOB, exec_input(2))
 
 
-def test_other_node_cannot_read_or_write_session() -> None:
+def test_other_node_cannot_read_or_write_exec_session() -> None:
     broker, task = started_session()
     assert task.node_id is not None
     broker.serve(task.node_id, EXEC_ID)

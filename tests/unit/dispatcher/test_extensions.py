@@ -64,7 +64,7 @@ def test_repeated_request_creates_one_extension_or_resource() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "two words", "a\tb", "x" * 129])
-def test_invalid_name_is_rejected(state: StoreState, name: str) -> None:
+def test_invalid_extension_or_resource_name_is_rejected(state: StoreState, name: str) -> None:
     annotations = Annotations(name=name)
     with pytest.raises(InvalidArgument) as of_extension:
         create_extension(state, _replace(KIND, annotations=annotations), "", "x")
@@ -107,7 +107,7 @@ def test_extension_with_resources_cannot_be_removed(state: StoreState) -> None:
         find_extension(state, "widget")
 
 
-def test_resource_update_allows_only_labels_and_payload_at_current_version(state: StoreState) -> None:
+def test_resource_update_changes_only_labels_and_payload_and_requires_current_version(state: StoreState) -> None:
     held = state.resources[ResourceId("r1")]
     fresh = _replace(SPEC, annotations=Annotations(name="left", labels={"a": "b"}), payload=b"two")
     assert write(state, *update_resource(state, held.id, held.meta.version, fresh).ops) is None
@@ -120,7 +120,7 @@ def test_resource_update_allows_only_labels_and_payload_at_current_version(state
     assert [problem.path for problem in caught.value.problems] == ["annotations.name", "kind"]
 
 
-def test_payload_size_is_limited(state: StoreState) -> None:
+def test_resource_payload_size_is_limited(state: StoreState) -> None:
     assert create_resource(state, _replace(SPEC, payload=bytes(1_023_999)), "", "x").ops
     with pytest.raises(InvalidArgument, match="at most 1023999 bytes"):
         create_resource(state, _replace(SPEC, payload=bytes(1_024_000)), "", "x")
@@ -161,7 +161,7 @@ def test_backup_and_restore_exclude_users(state: StoreState) -> None:
     assert plan_backup_restore(state, (older,))[0].ops == ()
 
 
-def test_without_payload_strips_resource_payload(state: StoreState) -> None:
+def test_redacted_resource_omits_payload(state: StoreState) -> None:
     redacted = without_payload(state.resources[ResourceId("r1")])
     assert isinstance(redacted, Resource)
     assert redacted.spec == _replace(SPEC, payload=b"")

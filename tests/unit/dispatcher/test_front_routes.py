@@ -48,24 +48,24 @@ def test_port_80_redirects_to_tls_port() -> None:
     assert redirects(replace(SHOP, published_port=8443)) == {"80/tcp/shop/8443": (("shop.org",), 8443)}
 
 
-def test_front_is_uncertified_until_certificate_exists() -> None:
+def test_http_redirect_route_is_marked_uncertified_until_certificate_is_issued() -> None:
     (front,) = build_port_80_routes((SHOP,)).values()
     assert front.is_uncertified
     (front,) = build_port_80_routes((replace(SHOP, certificate=b"chain"),)).values()
     assert not front.is_uncertified
 
 
-def test_only_acme_ports_get_front_route() -> None:
+def test_only_ports_with_acme_certificates_get_http_redirect_route() -> None:
     assert redirects(route("shop", 443, http("shop.org", tls_secret="own")), route("web", 8080, http())) == {}
 
 
-def test_service_publishing_port_80_for_same_host_takes_precedence() -> None:
+def test_service_on_port_80_takes_precedence_over_http_redirect_for_same_host() -> None:
     assert redirects(SHOP, route("shop", 80, http("shop.org"))) == {}
     assert redirects(SHOP, route("other", 80, http("shop.org"))) == {}
     assert redirects(SHOP, route("raw", 80, IngressConfig())) == {}, "a non-HTTP port must not be shared for redirects"
 
 
-def test_each_tls_port_gets_own_front_route() -> None:
+def test_each_tls_port_gets_own_http_redirect_route() -> None:
     admin = route("shop", 8443, auto("admin.shop.org"))
     assert redirects(SHOP, admin) == {
         "80/tcp/shop/443": (("shop.org",), 443),
@@ -75,12 +75,12 @@ def test_each_tls_port_gets_own_front_route() -> None:
     assert redirects(SHOP, route("shop", 80, http("plain.org"))) == {"80/tcp/shop/443": (("shop.org",), 443)}
 
 
-def test_claimed_host_does_not_remove_front_for_other_hosts() -> None:
+def test_http_redirect_remains_for_other_hosts_when_service_claims_one_host() -> None:
     both = route("shop", 443, auto("shop.org", "www.shop.org"))
     assert redirects(both, route("other", 80, http("shop.org"))) == {"80/tcp/shop/443": (("www.shop.org",), 443)}
 
 
-def test_front_copies_shared_settings_of_port_80() -> None:
+def test_http_redirect_route_inherits_shared_settings_of_port_80() -> None:
     peer = route("other", 80, http("other.org", connections_max=7, idle_timeout_s=5.0))
     front = build_port_80_routes((SHOP, peer))["80/tcp/shop/443"]
     assert (front.ingress.connections_max, front.ingress.idle_timeout_s) == (7, 5.0)
@@ -123,7 +123,7 @@ class Table:
         assert result.conflict is None
 
 
-def test_fronts_are_updated_when_other_services_change_ports() -> None:
+def test_http_redirect_routes_are_updated_when_other_services_change_ports() -> None:
     table = Table()
     shop, plain = service("shop", 443, auto("shop.org")), service("plain", 80, http("shop.org"))
     table.write(create(shop), None, shop)

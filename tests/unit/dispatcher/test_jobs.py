@@ -178,7 +178,7 @@ def test_slot_completed_on_two_nodes_counts_once() -> None:
 
 
 @pytest.mark.parametrize("how", ["drained", "removed", "its clock was wrong"])
-def test_reschedule_is_immediate_after_drain_removal_or_wrong_clock(how: str) -> None:
+def test_job_task_is_rescheduled_immediately_after_node_drain_removal_or_clock_skew(how: str) -> None:
     swarm = job(2, 2)
     swarm.lose_node("n1")
     match how:
@@ -242,7 +242,7 @@ def test_finished_runs_beyond_history_limit_are_deleted() -> None:
     assert sorted(task.job_iteration for task in swarm.tasks()) == [4, 5, 6, 7, 8]
 
 
-def test_job_restarts_are_limited_by_task_history() -> None:
+def test_failed_job_attempts_are_pruned_to_task_history_limit() -> None:
     swarm = job(1, 1)
     for _ in range(12):
         swarm.end_task(running_tasks(swarm)[0], TaskState.FAILED)
@@ -451,7 +451,7 @@ def test_schedule_continues_after_leader_with_clock_one_day_ahead() -> None:
         assert current_run(swarm) == number
 
 
-def test_overlap_forbid_waits_within_window_then_skips_run() -> None:
+def test_overlap_forbid_policy_delays_scheduled_run_then_skips_it_after_window() -> None:
     swarm = scheduled(window=300)
     swarm.advance_time(HOUR)
     swarm.advance_time(HOUR)
@@ -463,7 +463,7 @@ def test_overlap_forbid_waits_within_window_then_skips_run() -> None:
     assert current_run(swarm) == 2
 
 
-def test_overlap_forbid_waits_for_all_completions_of_previous_run() -> None:
+def test_overlap_forbid_policy_waits_for_all_completions_of_previous_run() -> None:
     swarm = scheduled(total=3)
     swarm.advance_time(HOUR)
     swarm.advance_time(HOUR)
@@ -474,7 +474,7 @@ def test_overlap_forbid_waits_for_all_completions_of_previous_run() -> None:
     assert current_run(swarm) == 2
 
 
-def test_overlap_replace_stops_previous_run() -> None:
+def test_overlap_replace_policy_stops_previous_scheduled_run() -> None:
     swarm = scheduled(Overlap.REPLACE)
     swarm.advance_time(HOUR)
     swarm.advance_time(HOUR)
@@ -482,7 +482,7 @@ def test_overlap_replace_stops_previous_run() -> None:
     assert [task.job_iteration for task in running_tasks(swarm)] == [2]
 
 
-def test_overlap_allow_runs_concurrently() -> None:
+def test_overlap_allow_policy_lets_scheduled_runs_execute_concurrently() -> None:
     swarm = scheduled(Overlap.ALLOW)
     swarm.advance_time(HOUR)
     swarm.advance_time(HOUR)

@@ -30,7 +30,7 @@ def tasks_of(slots: int) -> dict[TaskId, Task]:
     return {task.id: task for task in tasks}
 
 
-def test_slot_index_splits_large_service_into_spans() -> None:
+def test_slot_index_stores_large_service_in_bounded_chunks() -> None:
     slots, tasks = TaskSlotIndex(), tasks_of(2 * SLOTS_PER_SPAN)
     run_to_completion(slots.index_all_tasks(tasks))
     assert max(map(len, slots.of(WEB).values())) <= SLOTS_PER_SPAN
@@ -50,7 +50,7 @@ def test_pending_tasks_of_large_service_are_ordered_by_slot() -> None:
     assert waiting.discard(tasks[0])
 
 
-def test_newly_due_keys_precede_remaining_initial_keys() -> None:
+def test_reconcile_queue_serves_new_work_before_remaining_startup_backlog() -> None:
     due = LoopWorkQueue()
     for first in reversed(range(0, 4 * BATCH_SIZE, BATCH_SIZE)):
         due.add_in_front([str(number) for number in range(first, first + BATCH_SIZE)])
@@ -62,7 +62,7 @@ def test_newly_due_keys_precede_remaining_initial_keys() -> None:
     assert not due
 
 
-def test_reaper_loads_only_slots_with_history() -> None:
+def test_task_reaper_loads_only_slots_with_terminated_tasks() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=3)
     swarm.settle()
@@ -73,7 +73,7 @@ def test_reaper_loads_only_slots_with_history() -> None:
 
 
 @pytest.mark.parametrize("kind", [Allocator, Replicated, GlobalServiceLoop, RollingUpdateLoop])
-def test_loop_yields_before_each_service(kind: type[ControlLoop]) -> None:
+def test_control_loop_yields_to_event_loop_before_each_service(kind: type[ControlLoop]) -> None:
     swarm = Swarm(2)
     for number in range(10):
         swarm.create_service(a_service_spec(f"web{number}"))
@@ -83,7 +83,7 @@ def test_loop_yields_before_each_service(kind: type[ControlLoop]) -> None:
     assert sum(1 for _ in work) >= 10
 
 
-def test_scheduler_load_yields_before_each_pending_service() -> None:
+def test_scheduler_startup_yields_to_event_loop_before_each_pending_service() -> None:
     swarm = Swarm(0)
     for number in range(10):
         swarm.create_service(a_service_spec(f"web{number}"))

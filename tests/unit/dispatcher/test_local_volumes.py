@@ -44,7 +44,7 @@ def add_copies(swarm: Swarm, *nodes: str, key: VolumeKey = DATA) -> None:
     swarm.settle()
 
 
-def test_pinned_volume_lists_its_slot_while_task_waits() -> None:
+def test_pinned_volume_is_listed_as_used_by_slot_while_its_task_is_pending() -> None:
     swarm, node = a_database()
     assert users_by_node(swarm) == {node: ("db.1",)}
     drain(swarm, node)
@@ -54,7 +54,7 @@ def test_pinned_volume_lists_its_slot_while_task_waits() -> None:
     assert users_by_node(swarm) == {node: ("db.1",)}, "the volume must not appear unused"
 
 
-def test_unpinned_volume_lists_services_with_task_on_its_node() -> None:
+def test_unpinned_volume_is_listed_as_used_by_services_running_on_its_node() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", replicas=3))
     swarm.advance_time(5)
@@ -64,7 +64,7 @@ def test_unpinned_volume_lists_services_with_task_on_its_node() -> None:
     assert sorted(users_by_node(swarm).values()) == [(), (), ("web",)]
 
 
-def test_volume_of_scaled_down_slot_still_lists_slot() -> None:
+def test_per_slot_volume_is_still_listed_as_used_after_scale_down() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume(source="pg-{{.Task.Slot}}.d", replicas=3))
     swarm.advance_time(5)
@@ -77,7 +77,7 @@ def test_volume_of_scaled_down_slot_still_lists_slot() -> None:
     ]
 
 
-def test_volume_with_node_template_name_counts_as_in_use() -> None:
+def test_volume_with_hostname_templated_name_counts_as_in_use() -> None:
     swarm = Swarm(1)
     swarm.create_service(with_volume("web", source="cache-{{.Node.Hostname}}"))
     swarm.advance_time(5)
@@ -124,7 +124,7 @@ def test_pin_resolves_volume_with_several_copies() -> None:
     assert [str(task.node_id) for task in swarm.running("db")] == ["n2"]
 
 
-def test_pin_reply_marks_services_that_disable_pinning() -> None:
+def test_volume_pin_response_flags_services_that_have_pinning_disabled() -> None:
     swarm = Swarm(2)
     swarm.create_service(with_volume("web", keep="no"))
     swarm.advance_time(5)

@@ -92,7 +92,7 @@ def test_subscription_without_follow_finishes_when_all_nodes_are_done() -> None:
     assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ()
 
 
-def test_unavailable_node_is_reported_missing_without_blocking() -> None:
+def test_log_subscription_reports_unavailable_node_without_waiting_for_it() -> None:
     swarm, broker = swarm_with(), LogBroker()
     swarm.set_node_state("n2", NodeState.DISCONNECTED)
     requests = broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
@@ -160,7 +160,7 @@ def test_subscription_without_follow_ignores_new_tasks() -> None:
     assert broker.on_store_event(event) == []
 
 
-def test_late_node_gets_request_only_for_its_own_tasks() -> None:
+def test_node_joining_log_subscription_late_is_asked_only_for_its_own_tasks() -> None:
     swarm, broker = swarm_with(), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))
     (request,) = broker.on_node_connected(NodeId("n2"))
@@ -168,7 +168,7 @@ def test_late_node_gets_request_only_for_its_own_tasks() -> None:
     assert broker.on_node_connected(NodeId("stranger")) == []
 
 
-def test_lines_are_accepted_only_from_queried_node_for_itself() -> None:
+def test_node_can_publish_only_requested_logs_of_its_own_tasks() -> None:
     swarm, broker = swarm_with(), LogBroker()
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service())
     task = next(task for task in swarm.running() if task.node_id == "n1")
@@ -201,7 +201,7 @@ def test_logs_include_terminated_tasks() -> None:
     assert sum(len(request.task_ids) for _, request in requests) == 2
 
 
-def test_follow_deduplicates_lines_and_ignores_node_restart() -> None:
+def test_following_logs_deduplicates_lines_and_survives_node_restart() -> None:
     swarm, broker = swarm_with(), LogBroker()
     swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True, tail=5))
@@ -216,7 +216,7 @@ def test_follow_deduplicates_lines_and_ignores_node_restart() -> None:
     assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ()
 
 
-def test_follow_reports_down_node() -> None:
+def test_following_logs_reports_down_node() -> None:
     swarm, broker = swarm_with(), LogBroker()
     swarm.on_events.append(lambda events: [broker.on_store_event(event) for event in events])
     broker.subscribe(swarm.state, SUBSCRIPTION_ID, by_service(follow=True))

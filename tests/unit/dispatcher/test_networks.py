@@ -107,7 +107,7 @@ def test_pools_are_configurable_and_can_be_exhausted() -> None:
         swarm.create_network("d")
 
 
-def test_subnets_avoid_node_addresses_and_prefer_distant_ranges() -> None:
+def test_allocated_subnets_avoid_node_addresses_and_nearby_ranges() -> None:
     swarm = Swarm(1)
     node = swarm.state.nodes[NodeId("n1")]
     swarm.change_node("n1", status=_replace(node.status, addr="10.0.0.7"))
@@ -498,7 +498,7 @@ def test_static_address_in_task_template_is_rejected() -> None:
         swarm.create_service(a_service_spec(task=TaskSpec(driver="fake", networks=(attachment,))))
 
 
-def test_router_address_is_one_that_engines_can_reserve() -> None:
+def test_overlay_router_uses_address_that_docker_engine_can_reserve() -> None:
     """In a /64, engines can allocate every address except the last."""
     ipam = (IpamConfig(subnet="fd05::/64"), IpamConfig(subnet="10.9.0.0/24"))
     spec = NetworkSpec(annotations=Annotations(name="back"), driver=DriverConfig(name="overlay"), ipv6=True, ipam=ipam)

@@ -107,7 +107,7 @@ def test_scheduler_does_not_count_archived_node() -> None:
         swarm.become_leader()
 
 
-def test_archived_nodes_are_listed_on_request_and_yield_hostname() -> None:
+def test_archived_node_is_listed_only_on_request_and_loses_hostname_to_active_node() -> None:
     swarm = Swarm(1)
     swarm.lose_node("n1")
     swarm.advance_time(WEEK_S)
@@ -120,14 +120,14 @@ def test_archived_nodes_are_listed_on_request_and_yield_hostname() -> None:
     assert [node.id for node in list_nodes(swarm.state, Filters(archived=True))] == ["n1", "n2"]
 
 
-def test_why_reports_archived_node() -> None:
+def test_why_command_reports_archived_node() -> None:
     swarm = Swarm(1)
     swarm.lose_node("n1")
     swarm.advance_time(WEEK_S)
     assert why(swarm.planning.pending, "n1", swarm.now).findings[0].state == "archived, active"
 
 
-def test_node_is_unarchived_after_promotion_or_longer_period() -> None:
+def test_node_is_unarchived_when_promoted_or_archive_period_is_extended() -> None:
     swarm = Swarm(2)
     swarm.lose_node("n1")
     swarm.lose_node("n2")

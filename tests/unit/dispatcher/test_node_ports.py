@@ -40,7 +40,7 @@ def test_service_cannot_publish_manager_port(port: int) -> None:
 
 
 @pytest.mark.parametrize("spec", [publishing(0), publishing(4245), publishing(4244, Protocol.UDP)])
-def test_other_ports_can_be_published(spec: ServiceSpec) -> None:
+def test_service_can_publish_ports_that_managers_do_not_use(spec: ServiceSpec) -> None:
     assert create_service(Swarm(1).state, CreateServiceRequest(spec=spec), ServiceId("s1"), 0.0, RAFT).ops
 
 

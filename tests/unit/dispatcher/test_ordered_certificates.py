@@ -90,7 +90,7 @@ def test_wildcard_certificate_requires_dns_driver() -> None:
     ]
 
 
-def test_pending_orders_cannot_fill_cluster_object() -> None:
+def test_service_is_rejected_when_pending_certificate_orders_would_exceed_size_limit() -> None:
     """An operator can publish any hostnames, and a full cluster object would prevent removing nodes."""
     swarm = swarm_with(ACME)
     errors: list[str] = []
@@ -122,7 +122,7 @@ def test_existing_service_can_be_updated_after_acme_server_is_unset() -> None:
     assert update_service(swarm.state, request, 2.0).ops
 
 
-def test_why_shows_acme_error_until_certificate_is_issued() -> None:
+def test_why_command_shows_acme_error_until_certificate_is_issued() -> None:
     swarm = swarm_with(ACME)
     swarm.write(*create_service(swarm.state, CreateServiceRequest(spec=site(SITE)), ServiceId("web"), 1.0).ops)
     assert certificates(swarm) == [

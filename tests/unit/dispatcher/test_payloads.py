@@ -143,7 +143,7 @@ def test_create_rejects_invalid_secret(spec: SecretSpec) -> None:
         create_secret_or_config(Swarm(0).state, SECRETS, spec, "", "x")
 
 
-def test_create_accepts_maximum_size_and_all_allowed_name_characters() -> None:
+def test_secret_and_config_creation_accepts_maximum_size_and_allowed_name_characters() -> None:
     view = Swarm(0).state
     assert create_secret_or_config(view, SECRETS, secret_spec("a.b_c-D9", bytes(511_999)), "", "x").ops
     assert create_secret_or_config(view, SECRETS, secret_spec("a", bytes(1)), "", "x").ops
@@ -153,7 +153,7 @@ def test_create_accepts_maximum_size_and_all_allowed_name_characters() -> None:
         create_secret_or_config(view, CONFIGS, _replace(config, data=bytes(1_024_000)), "", "x")
 
 
-def test_driver_secret_cannot_contain_data() -> None:
+def test_driver_backed_secret_cannot_contain_data() -> None:
     view = Swarm(0).state
     driver_spec = _replace(secret_spec(data=b""), driver=DriverConfig(name="vault"))
     assert create_secret_or_config(view, SECRETS, driver_spec, "", "x").ops
@@ -161,7 +161,7 @@ def test_driver_secret_cannot_contain_data() -> None:
         create_secret_or_config(view, SECRETS, _replace(driver_spec, data=b"hush"), "", "x")
 
 
-def test_create_is_idempotent_per_request_id() -> None:
+def test_secret_creation_is_idempotent_per_request_id() -> None:
     swarm = Swarm(0)
     first = write(swarm, create_secret_or_config(swarm.state, SECRETS, secret_spec(), "request", "x"))
     again = create_secret_or_config(swarm.state, SECRETS, secret_spec(), "request", "y")
@@ -169,7 +169,7 @@ def test_create_is_idempotent_per_request_id() -> None:
     assert again.obj == first
 
 
-def test_create_rejects_duplicate_name() -> None:
+def test_secret_creation_rejects_duplicate_name() -> None:
     swarm = Swarm(0)
     add_secret(swarm)
     outcome = create_secret_or_config(swarm.state, SECRETS, secret_spec("PASSWORD"), "", "other")
@@ -178,11 +178,11 @@ def test_create_rejects_duplicate_name() -> None:
     assert conflict.reason == "name"
 
 
-def test_without_payload_strips_secret_data() -> None:
+def test_redacted_secret_omits_data() -> None:
     assert without_payload(add_secret(Swarm(0))).spec.data == b""
 
 
-def test_update_changes_only_labels_and_requires_current_version() -> None:
+def test_secret_update_changes_only_labels_and_requires_current_version() -> None:
     swarm = Swarm(0)
     secret = add_secret(swarm)
     labeled = secret_spec(data=b"", colour="red")
@@ -238,7 +238,7 @@ def test_secret_of_rollback_target_is_retained_throughout_update(mode: ServiceMo
     assert not is_in_use(swarm), "this update must not change any task"
 
 
-def test_secret_is_retained_for_paused_rollback_target_but_not_failed_spec() -> None:
+def test_secret_stays_in_use_by_rollback_target_of_paused_update_but_not_by_failed_spec() -> None:
     swarm = Swarm(1)
     secret = add_secret(swarm)
     swarm.create_service()
@@ -313,7 +313,7 @@ def test_volume_secret_is_retained_and_driver_receives_newest_version() -> None:
     assert (users, list(swarm.state.secrets)) == ((), [created.id])
 
 
-def test_superseded_version_is_retained_while_volume_uses_it() -> None:
+def test_rotated_out_secret_version_is_retained_while_volume_uses_it() -> None:
     swarm = Swarm(1)
     secret = add_secret(swarm)
     swarm.depose()
@@ -345,7 +345,7 @@ def listed_names(swarm: Swarm, filters: Filters) -> list[str]:
         (Filters(labels={"tier": "front"}, names=("alpha",)), []),
     ],
 )
-def test_list_applies_filters(filters: Filters, names: list[str]) -> None:
+def test_secret_list_applies_filters(filters: Filters, names: list[str]) -> None:
     swarm = Swarm(0)
     add_secret(swarm, "gamma", tier="front")
     add_secret(swarm, "alpha", tier="back")
@@ -356,7 +356,7 @@ def test_list_applies_filters(filters: Filters, names: list[str]) -> None:
 # -- rotation
 
 
-def test_rotation_updates_services_and_eventually_deletes_old_version() -> None:
+def test_secret_rotation_updates_services_and_eventually_deletes_old_version() -> None:
     swarm = Swarm(2, history=1)
     secret = add_secret(swarm)
     swarm.create_service(a_service_spec(replicas=3, task=task_spec_using(secret)))
@@ -378,7 +378,7 @@ def test_rotation_updates_services_and_eventually_deletes_old_version() -> None:
     assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2]
 
 
-def test_failed_rotation_rolls_back_regardless_of_update_policy() -> None:
+def test_failed_secret_rotation_rolls_back_regardless_of_update_policy() -> None:
     swarm = Swarm(2)
     secret = add_secret(swarm)
     swarm.create_service(a_service_spec(replicas=3, task=task_spec_using(secret)))
@@ -393,7 +393,7 @@ def test_failed_rotation_rolls_back_regardless_of_update_policy() -> None:
     assert len(swarm.running()) == 3
 
 
-def test_failed_rotation_rolls_back_all_services() -> None:
+def test_failed_secret_rotation_rolls_back_all_services() -> None:
     """Otherwise, a service without a health check would keep the version that locks it out."""
     swarm = Swarm(2)
     secret = add_secret(swarm)
@@ -431,7 +431,7 @@ def test_failed_rotation_rolls_back_all_services() -> None:
     assert secrets_of(swarm, "api", "worker") == {"two"}
 
 
-def test_later_failed_update_does_not_roll_back_rotation_of_other_services() -> None:
+def test_later_failed_update_does_not_roll_back_secret_rotation_of_other_services() -> None:
     swarm = Swarm(2)
     secret = add_secret(swarm)
     for name in ("api", "worker"):
@@ -453,7 +453,7 @@ def test_later_failed_update_does_not_roll_back_rotation_of_other_services() -> 
         (FailureAction.PAUSE, {"v1", "v2"}, UpdateState.PAUSED),
     ],
 )
-def test_rotation_during_failing_update_preserves_rollback_target(
+def test_secret_rotation_during_failing_update_preserves_rollback_target(
     action: FailureAction, images: set[str], final_state: UpdateState
 ) -> None:
     swarm = Swarm(1)
@@ -469,7 +469,7 @@ def test_rotation_during_failing_update_preserves_rollback_target(
     assert set(swarm.images(swarm.tasks(where=is_task_active))) == images
 
 
-def test_reference_to_just_superseded_version_resolves_to_newest() -> None:
+def test_service_referencing_just_rotated_secret_gets_newest_version() -> None:
     swarm = Swarm(1)
     swarm.settle()
     old = add_secret(swarm)
@@ -483,7 +483,7 @@ def test_reference_to_just_superseded_version_resolves_to_newest() -> None:
     assert secrets_of(swarm) == {"three"}
 
 
-def test_next_rotation_includes_rolled_back_service() -> None:
+def test_next_secret_rotation_updates_service_that_rolled_back_previous_one() -> None:
     swarm = Swarm(2)
     swarm.create_service(a_service_spec(task=task_spec_using(add_secret(swarm))))
     swarm.settle()
@@ -495,7 +495,7 @@ def test_next_rotation_includes_rolled_back_service() -> None:
     assert secrets_of(swarm) == {"three"}
 
 
-def test_rotation_is_idempotent_per_request_id() -> None:
+def test_secret_rotation_is_idempotent_per_request_id() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(task=task_spec_using(add_secret(swarm))))
     created, users = rotate(swarm, request="r")
@@ -503,7 +503,7 @@ def test_rotation_is_idempotent_per_request_id() -> None:
     assert (again.ops, again.obj, same) == ((), created, users)
 
 
-def test_name_resolves_to_newest_version_and_removal_deletes_all_versions() -> None:
+def test_secret_name_resolves_to_newest_version_and_removal_deletes_all_versions() -> None:
     swarm = Swarm(1)
     secret = add_secret(swarm)
     swarm.create_service(a_service_spec(task=task_spec_using(secret)))
@@ -514,7 +514,7 @@ def test_name_resolves_to_newest_version_and_removal_deletes_all_versions() -> N
     assert not swarm.state.secrets
 
 
-def test_unused_superseded_version_is_deleted_immediately_after_leader_change() -> None:
+def test_unused_old_secret_version_is_deleted_immediately_after_leader_change() -> None:
     swarm = Swarm(1)
     add_secret(swarm)
     swarm.depose()

@@ -39,7 +39,7 @@ class RecordingLoop:
         return ReconcilePlan()
 
 
-def test_loop_with_many_keys_spans_several_runs_before_later_loops() -> None:
+def test_control_loop_finishes_large_backlog_in_batches_before_later_loops_run() -> None:
     calls: list[tuple[str, int]] = []
     planning = load_control_loop_runner(
         StoreState(),
@@ -54,7 +54,7 @@ def test_loop_with_many_keys_spans_several_runs_before_later_loops() -> None:
     assert calls == [("first", 1), ("many", KEYS_MAX), ("many", KEYS_MAX), ("many", 1), ("last", 1)]
 
 
-def test_reported_keys_take_priority_over_new_leader_initial_scan() -> None:
+def test_changed_objects_are_reconciled_before_new_leader_initial_scan() -> None:
     loop = RecordingLoop("loop", 2 * KEYS_MAX, [])
     planning = load_control_loop_runner(StoreState(), (loop,))
     reported = [f"reported-{number}" for number in range(KEYS_MAX + 1)]
@@ -63,7 +63,7 @@ def test_reported_keys_take_priority_over_new_leader_initial_scan() -> None:
     assert loop.latest == reported[:KEYS_MAX]
 
 
-def test_key_due_during_paused_run_is_planned_in_next_run() -> None:
+def test_work_queued_during_control_loop_run_is_handled_in_next_run() -> None:
     calls: list[tuple[str, int]] = []
     loop = RecordingLoop("loop", 3, calls)
     planning = load_control_loop_runner(StoreState(), (loop,))

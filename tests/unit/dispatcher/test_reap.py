@@ -57,7 +57,7 @@ def test_zero_history_retains_only_running_and_negative_retains_all() -> None:
 @pytest.mark.parametrize(
     "mode", [Replicated(replicas=2), Global(), ReplicatedJob(max_concurrent=2, total_completions=2)]
 )
-def test_short_history_does_not_restart_permanently_ended_tasks(mode: ServiceMode, history: int) -> None:
+def test_low_task_history_limit_does_not_restart_tasks_with_restart_disabled(mode: ServiceMode, history: int) -> None:
     swarm = Swarm(2, history=history)
     swarm.create_service(a_service_spec(mode=mode, restart=RestartPolicy(condition=RestartCondition.NONE)))
     swarm.settle()

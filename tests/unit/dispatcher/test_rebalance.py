@@ -107,7 +107,7 @@ def test_rebalance_uses_node_that_gains_matching_label() -> None:
     assert tasks_per_node(swarm) == {"n1": 2, "n2": 2}
 
 
-def test_rebalance_pauses_between_rounds() -> None:
+def test_rebalance_waits_for_interval_between_task_moves() -> None:
     swarm = make_cluster(1, moves_max=1)
     swarm.create_service(a_service_spec(replicas=6, rebalance=True))
     swarm.settle()
@@ -154,7 +154,7 @@ def test_two_tasks_from_one_node_move_concurrently_in_own_slots() -> None:
     assert sorted(counts.values()) == [1, 1, 2, 2]
 
 
-def test_unschedulable_update_is_not_treated_as_move() -> None:
+def test_rebalancer_does_not_cancel_unschedulable_start_first_update() -> None:
     swarm = make_cluster(1)
     resources = ResourceRequirements(reservations=Resources(memory_bytes=10 * GIB))
     task = TaskSpec(driver="fake", resources=resources, container=ContainerSpec(image="v1"))

@@ -74,7 +74,7 @@ class Harness:
 
 
 @pytest.mark.parametrize("reason", [ConflictReason.TOO_NEW, ConflictReason.TOO_LARGE, ConflictReason.MALFORMED])
-def test_permanently_rejected_write_is_isolated_with_long_backoff(reason: ConflictReason) -> None:
+def test_permanently_rejected_write_backs_off_without_blocking_other_writes(reason: ConflictReason) -> None:
     harness = Harness(reason)
     harness.run(PERSISTENT_REJECTION_RETRY_S / 2)
     assert harness.managers == ["w2"]
@@ -121,7 +121,7 @@ def test_node_return_is_recorded_when_down_status_was_not_yet_written() -> None:
     ]
 
 
-def test_write_awaiting_upgrade_is_excluded_from_other_transactions() -> None:
+def test_write_rejected_until_managers_upgrade_does_not_block_other_writes() -> None:
     swarm = Swarm(1)
     swarm.settle()
     port = PortConfig(target_port=80, published_port=8080)
@@ -163,7 +163,7 @@ def test_placement_unsupported_by_older_manager_is_retried_with_backoff() -> Non
     assert swarm.planning.next_pass_time() is not None
 
 
-def test_placement_written_before_retry_keeps_its_reservation() -> None:
+def test_task_assignment_committed_before_retry_keeps_its_resource_reservation() -> None:
     swarm = Swarm(1)
     large_task = TaskSpec(driver="fake", resources=ResourceRequirements(reservations=Resources(nano_cpus=5 * 10**9)))
     swarm.create_service(a_service_spec("before", task=large_task))
@@ -216,7 +216,7 @@ def test_rejected_task_creation_is_retried_after_delay() -> None:
     assert [after - before for before, after in pairwise(rejected)] == pytest.approx([RETRY_S] * 2)
 
 
-def test_why_reports_full_store_until_write_succeeds() -> None:
+def test_why_command_reports_full_store_until_write_succeeds() -> None:
     swarm = Swarm(1)
     swarm.settle()
     swarm.create_service()
@@ -234,7 +234,7 @@ def test_why_reports_full_store_until_write_succeeds() -> None:
     assert explanations() == []
 
 
-def test_task_keeps_slot_order_when_deletion_is_rejected() -> None:
+def test_slot_tasks_stay_in_creation_order_when_task_deletion_is_rejected() -> None:
     """Loops treat a slot's last task as the newest, and its outcome determines when the next task may start."""
     swarm = Swarm(1)
     swarm.create_service(replicas=1)

@@ -130,7 +130,7 @@ def test_deleted_task_is_recreated_in_same_slot() -> None:
     assert [task.slot for task in swarm.running()] == [1, 2]
 
 
-def test_permanently_ended_slot_counts_as_replica_and_is_not_refilled() -> None:
+def test_slot_with_non_restartable_finished_task_counts_as_replica_and_is_not_refilled() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=1, restart=RestartPolicy(condition=RestartCondition.NONE))
     swarm.settle()

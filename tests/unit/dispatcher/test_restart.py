@@ -21,7 +21,7 @@ def make_cluster(policy: RestartPolicy, *, nodes: int = 2, replicas: int = 1) ->
 
 
 @pytest.mark.parametrize("state", [TaskState.FAILED, TaskState.COMPLETE, TaskState.REJECTED])
-def test_condition_any_replaces_ended_task_after_delay(state: TaskState) -> None:
+def test_restart_condition_any_replaces_exited_task_after_delay(state: TaskState) -> None:
     swarm = make_cluster(RestartPolicy(delay_s=5))
     swarm.end_task(swarm.running()[0], state)
     swarm.settle()
@@ -35,7 +35,7 @@ def test_condition_any_replaces_ended_task_after_delay(state: TaskState) -> None
 
 
 @pytest.mark.parametrize("history", [0, 1])
-def test_short_history_does_not_shorten_restart_delay(history: int) -> None:
+def test_low_task_history_limit_does_not_shorten_restart_delay(history: int) -> None:
     swarm = Swarm(1, history=history)
     swarm.create_service(restart=RestartPolicy(delay_s=5))
     swarm.settle()
@@ -48,7 +48,7 @@ def test_short_history_does_not_shorten_restart_delay(history: int) -> None:
         assert len(swarm.running()) == len(swarm.tasks()) == 1, "terminated tasks must eventually be deleted"
 
 
-def test_on_failure_does_not_restart_completed_task_until_spec_changes() -> None:
+def test_restart_condition_on_failure_skips_completed_task_until_spec_changes() -> None:
     swarm = make_cluster(RestartPolicy(condition=RestartCondition.ON_FAILURE, delay_s=0))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
@@ -64,7 +64,7 @@ def test_on_failure_does_not_restart_completed_task_until_spec_changes() -> None
     assert swarm.images(swarm.running()) == ["v2"]
 
 
-def test_condition_none_does_not_restart_failed_task() -> None:
+def test_restart_condition_none_does_not_restart_failed_task() -> None:
     swarm = make_cluster(RestartPolicy(condition=RestartCondition.NONE))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.advance_time(1000)
@@ -155,7 +155,7 @@ def test_attempts_outside_window_are_not_counted() -> None:
     assert swarm.running() == []
 
 
-def test_task_failing_during_preparation_waits_for_own_delay_first() -> None:
+def test_replacement_that_fails_to_prepare_is_not_replaced_until_restart_delay_ends() -> None:
     swarm = make_cluster(RestartPolicy(delay_s=10))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()
@@ -202,7 +202,7 @@ def test_replacement_waits_at_most_one_minute_for_old_task() -> None:
     assert [task.node_id for task in swarm.running() if task.node_id != node]
 
 
-def test_second_replacement_waits_for_same_predecessor_after_node_loss() -> None:
+def test_second_replacement_still_waits_for_original_task_when_first_loses_its_node() -> None:
     swarm = make_cluster(RestartPolicy(), nodes=3)
     (old,) = swarm.running()
     assert old.node_id is not None
@@ -292,7 +292,7 @@ def test_jitter_spreads_delays_around_configured_delay() -> None:
     assert len({round(wait, 3) for wait in delays}) > 4
 
 
-def test_condition_none_replaces_task_when_spec_changes() -> None:
+def test_task_with_restart_condition_none_is_replaced_when_spec_changes() -> None:
     swarm = make_cluster(RestartPolicy(condition=RestartCondition.NONE))
     swarm.end_task(swarm.running()[0], TaskState.FAILED)
     swarm.settle()

@@ -140,7 +140,7 @@ def test_new_leader_resumes_pending_role_changes() -> None:
     assert harness.role("m2") is Role.WORKER
 
 
-def test_joining_manager_is_demoted_after_raft_confirms_non_membership() -> None:
+def test_joining_manager_is_demoted_only_after_raft_confirms_it_is_not_member() -> None:
     harness = Harness(m1=Role.MANAGER)
     harness.write(create(Node(id=NodeId("m2"), spec=NodeSpec(desired_role=Role.MANAGER), role=Role.MANAGER)))
     harness.set_desired_role("m2", Role.WORKER)

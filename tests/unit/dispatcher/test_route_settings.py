@@ -143,7 +143,7 @@ def test_mesh_traffic_is_encrypted_unless_cluster_selects_plain() -> None:
     assert {backend.is_private for backend in harness.route().backends} == {False}
 
 
-def test_cluster_transparent_setting_applies_to_all_routes() -> None:
+def test_cluster_transparent_proxy_setting_applies_to_all_routes() -> None:
     harness = Harness(IngressConfig(drain_s=3.0))
     assert not harness.route().ingress.transparent
     harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(transparent=True)))))
@@ -151,7 +151,7 @@ def test_cluster_transparent_setting_applies_to_all_routes() -> None:
     assert harness.route().ingress == IngressConfig(drain_s=3.0, transparent=True)
 
 
-def test_new_gateway_is_added_to_routes_of_local_tasks() -> None:
+def test_routes_include_node_gateway_address_once_its_mesh_port_opens() -> None:
     harness = Harness(IngressConfig())
     harness.builder.record_gateway_mesh_port(harness.state, NodeId("n1"), 4711)
     assert harness.builder.refresh(harness.state) is not None
@@ -255,7 +255,7 @@ def report(harness: Harness, task: str, **status: object) -> None:
     harness.builder = RouteTableBuilder(harness.state)
 
 
-def test_fake_task_is_not_a_backend() -> None:
+def test_task_of_fake_driver_is_excluded_from_route_backends() -> None:
     harness = Harness(IngressConfig())
     report(harness, "t1", container_id="fake-t1")
     assert [backend.task_id for backend in harness.route().backends] == ["t2"]
@@ -271,7 +271,9 @@ def test_fake_task_is_not_a_backend() -> None:
         (TaskSpec(driver="process"), "10.0.1.5", True),
     ],
 )
-def test_backend_is_isolated_unless_on_host_network(task: TaskSpec, address: str, is_isolated: bool) -> None:
+def test_route_backend_is_marked_network_isolated_unless_on_host_network(
+    task: TaskSpec, address: str, is_isolated: bool
+) -> None:
     harness = Harness(IngressConfig(), task)
     report(harness, "t1", ports=(PortStatus(target_port=80, port=20_001, address=address),))
     assert harness.route().backends[0].is_isolated is is_isolated

@@ -22,7 +22,7 @@ def state_with(cluster: Cluster) -> StoreState:
     return state
 
 
-def test_full_table_lists_all_revoked_keys() -> None:
+def test_full_route_table_lists_all_revoked_node_keys() -> None:
     assert RouteTableBuilder(state_with(cluster_with(b"a", b"b"))).build_full_table().revoked == (b"a", b"b")
 
 
@@ -33,7 +33,7 @@ def website(number: int) -> Service:
     return Service(id=ServiceId(f"s{number}"), spec=spec, endpoint=Endpoint(spec=spec.endpoint, ports=(port,)))
 
 
-def test_port_settings_size_is_limited_and_oldest_routes_are_retained() -> None:
+def test_route_table_omits_newest_routes_when_port_settings_exceed_size_limit() -> None:
     secret = Secret(id=SecretId("long"), spec=SecretSpec(annotations=Annotations(name="long"), data=b"x" * 500_000))
     most = CONFIG_BYTES_MAX // 500_000
     services = [website(number) for number in range(1, most + 3)]
@@ -52,7 +52,7 @@ def test_port_settings_size_is_limited_and_oldest_routes_are_retained() -> None:
     assert [problem.port for problem in builder.get_port_problems()] == [f"{most + 2}/tcp"]
 
 
-def test_only_newly_revoked_key_triggers_update_listing_all_keys() -> None:
+def test_route_update_lists_all_revoked_keys_only_when_new_key_is_revoked() -> None:
     old, new = cluster_with(b"a"), cluster_with(b"a", b"b")
     builder = RouteTableBuilder(state_with(old))
     event = ObjectChangeEvent(action=Action.UPDATE, table=Table.CLUSTER, old=old, new=new)

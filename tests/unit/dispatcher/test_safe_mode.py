@@ -55,7 +55,7 @@ def test_safe_mode_ends_even_when_clock_moves_backward() -> None:
     assert filter_recent_failures(stalls, NOW + EXPIRY_S) == ()
 
 
-def test_suspects_come_from_innermost_frame_with_removable_object() -> None:
+def test_crash_is_attributed_to_removable_object_in_innermost_stack_frame() -> None:
     swarm = two_services()
     (node,) = swarm.state.nodes.values()
     frames = [["text", 1], [node], [node, swarm.tasks("db")[0]], [swarm.service("web")]]
@@ -63,7 +63,7 @@ def test_suspects_come_from_innermost_frame_with_removable_object() -> None:
     assert [each.id for each in find_crash_suspect_objects(swarm.state, frames[:2])] == [node.id]
 
 
-def test_safe_mode_deletes_only_leftovers_of_removed_services() -> None:
+def test_safe_mode_deletes_only_tasks_and_specs_of_removed_services() -> None:
     swarm = two_services()
     state, db, web_tasks = swarm.state, swarm.service("db"), swarm.tasks("web")
     services = list(state.services)
@@ -83,7 +83,7 @@ def monitor(path: Path) -> FailureMonitor:
     return FailureMonitor(path, StoreReplica(dial=None), SystemClock())  # type: ignore[arg-type]
 
 
-def test_monitor_counts_death_in_new_term_but_not_orderly_end(tmp_path: Path) -> None:
+def test_failure_monitor_counts_leader_kill_but_not_clean_end_of_term(tmp_path: Path) -> None:
     path = tmp_path / "failures.json"
     first = monitor(path)
     first.on_leader_term_started()
@@ -92,7 +92,7 @@ def test_monitor_counts_death_in_new_term_but_not_orderly_end(tmp_path: Path) ->
     assert monitor(path).failures == ()
 
 
-def test_monitor_tolerates_damaged_or_unwritable_file(tmp_path: Path) -> None:
+def test_failure_monitor_tolerates_corrupt_or_unwritable_state_file(tmp_path: Path) -> None:
     path = tmp_path / "failures.json"
     path.write_text("[{")
     assert monitor(path).failures == ()

@@ -99,7 +99,7 @@ def test_tasks_stay_pending_until_node_is_ready_and_active(spec: NodeSpec, state
     assert {task.status.error for task in swarm.running()} == {""}
 
 
-def test_error_has_no_details_when_cluster_has_no_nodes() -> None:
+def test_no_suitable_node_error_has_no_details_when_cluster_has_no_nodes() -> None:
     swarm = Swarm(0)
     swarm.create_service()
     swarm.settle()
@@ -236,7 +236,7 @@ def test_filter_failures_are_counted_and_sorted_by_frequency() -> None:
     assert only_error(swarm) == expected
 
 
-def test_named_resources_are_assigned_recorded_and_restored() -> None:
+def test_named_generic_resources_are_assigned_exclusively_and_survive_leader_change() -> None:
     node = a_node("n1")
     resources = _replace(node.description.resources, generic=(GenericResource(kind="gpu", names=("a", "b", "c")),))
     swarm = make_cluster(_replace(node, description=_replace(node.description, resources=resources)))
@@ -292,7 +292,7 @@ def test_nested_preferences_spread_by_second_label_within_first() -> None:
     assert tasks_per_node(swarm) == {"n1": 2, "n2": 1, "n3": 1, "n4": 4}
 
 
-def test_full_preference_branch_overflows_to_other_branches() -> None:
+def test_spread_preference_overflows_to_other_zones_when_one_zone_is_full() -> None:
     small = _replace(labeled_node("n1", zone="a"), description=a_node("n1", memory_bytes=5 * GIB).description)
     swarm = make_cluster(small, labeled_node("n2", zone="b"), labeled_node("n3", zone="c"))
     placement = Placement(

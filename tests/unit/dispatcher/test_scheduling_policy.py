@@ -116,7 +116,7 @@ def test_affinity_waits_for_target_service_and_follows_it() -> None:
     ("strategy", "expected"),
     [(PlacementStrategy.PACK, {"small": 2}), (PlacementStrategy.LOAD, {"large": 1, "small": 1})],
 )
-def test_pack_and_load_strategies_choose_by_free_resources(
+def test_pack_and_load_placement_strategies_choose_node_by_free_resources(
     strategy: PlacementStrategy, expected: dict[str, int]
 ) -> None:
     swarm = Swarm(0)
@@ -301,7 +301,7 @@ def scheduler_of(swarm: Swarm) -> Scheduler:
     return found[0]
 
 
-def test_incremental_index_matches_rebuilt_index() -> None:
+def test_incrementally_updated_scheduler_index_matches_full_rebuild() -> None:
     swarm = Swarm(5)
     for number in range(4):
         spec = a_service_spec(f"s{number}", replicas=6, task=template(memory_bytes=GIB, max_replicas=3))

@@ -72,7 +72,7 @@ def with_generic_resources(count: int) -> TaskSpec:
         (with_generic_resources, CONSTRAINTS_MAX),
     ],
 )
-def test_list_length_limit_is_enforced(make: object, limit: int) -> None:
+def test_placement_and_mount_lists_are_accepted_up_to_length_limit(make: object, limit: int) -> None:
     assert callable(make)
     swarm = Swarm(10)
     swarm.settle()
@@ -116,7 +116,7 @@ def test_overlong_cron_schedule_is_rejected() -> None:
         ({}, IngressConfig(tls_secret="certificate"), "at most 100 ports with a certificate"),
     ],
 )
-def test_ports_that_are_costly_to_evaluate_are_rejected(
+def test_service_is_rejected_when_port_options_exceed_complexity_limits(
     labels: dict[str, str], ingress: IngressConfig, reason: str
 ) -> None:
     endpoint = EndpointSpec(ports=(PortConfig(target_port=80, ingress=ingress),) * 1000)
@@ -134,7 +134,9 @@ def test_port_label_with_many_values_is_read_in_linear_time() -> None:
 @pytest.mark.parametrize(
     ("mounts", "services", "is_checked"), [(MOUNTS_MAX, 5, True), (4000, 1, False), (1, 3000, False)]
 )
-def test_volume_notices_limit_work_per_request(mounts: int, services: int, is_checked: bool) -> None:
+def test_volume_warning_check_is_skipped_when_request_is_too_large(
+    mounts: int, services: int, is_checked: bool
+) -> None:
     specs = [replace(a_service_spec("db", replicas=1), task=with_mounts(mounts))] * services
     notices = collect_volume_warnings(Swarm().state, specs)
     assert notices

@@ -26,7 +26,7 @@ def make_sessions(period_s: float = 5.0) -> AgentSessions:
     return AgentSessions(random.Random(7), period_s)
 
 
-def test_register_replaces_session_or_resumes_valid_one() -> None:
+def test_node_registration_resumes_valid_session_or_replaces_stale_one() -> None:
     registry = make_sessions()
     assert registry.register(N, NO_SESSION, SessionId("a"), 0) == "a"
     assert registry.register(N, SessionId("a"), SessionId("b"), 1) == "a"
@@ -35,7 +35,7 @@ def test_register_replaces_session_or_resumes_valid_one() -> None:
         registry.record_heartbeat(N, SessionId("a"), 3)
 
 
-def test_rapid_registrations_are_rejected_until_gap_elapses() -> None:
+def test_rapid_node_registrations_are_rate_limited_until_cooldown_elapses() -> None:
     registry = make_sessions()
     for attempt in range(3):
         registry.register(N, NO_SESSION, SessionId(str(attempt)), attempt * 8)
@@ -116,7 +116,7 @@ def test_shorter_period_applies_from_next_heartbeat() -> None:
     assert registry.close_expired_sessions(12) == [N]
 
 
-def test_new_leader_doubles_timeout_and_skips_down_nodes() -> None:
+def test_new_leader_doubles_heartbeat_timeout_and_does_not_wait_for_down_nodes() -> None:
     registry = make_sessions(5.0)
     down = Node(id=NodeId("down"), status=NodeStatus(state=NodeState.DOWN))
     ready = Node(id=N, status=NodeStatus(state=NodeState.READY))
@@ -125,14 +125,14 @@ def test_new_leader_doubles_timeout_and_skips_down_nodes() -> None:
     assert registry.close_expired_sessions(6 * 5) == [N]
 
 
-def test_maximum_idle_sleep_does_not_extend_deadlines() -> None:
+def test_idle_leader_sleep_is_not_mistaken_for_stall_that_extends_heartbeat_deadlines() -> None:
     registry = make_sessions(5.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     assert not any(registry.detect_leader_pause(turn * registry.sleep_max_s) for turn in range(7))
     assert registry.close_expired_sessions(15) == [N]
 
 
-def test_leader_stall_extends_deadline_once_per_missed_heartbeat() -> None:
+def test_leader_stall_extends_node_deadline_only_once_until_next_heartbeat() -> None:
     registry = make_sessions(5.0)
     alive, restarts = NodeId("alive"), NodeId("restarts")
     for node in (N, alive, restarts):
@@ -206,7 +206,7 @@ def test_restart_deadline_is_not_extended_by_previous_leader_clock_skew() -> Non
     assert registry.next_heartbeat_deadline() == 3900
 
 
-def test_repeated_reconnects_leave_one_queue_entry() -> None:
+def test_session_expires_only_once_after_repeated_reconnects() -> None:
     registry = make_sessions(1.0)
     for day in range(1000):
         registry.register(N, NO_SESSION, SessionId(str(day)), day * 100)

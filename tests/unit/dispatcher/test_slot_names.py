@@ -109,13 +109,13 @@ class Swarm:
         return [row.id for row in self.rows() if row.slot == 1]
 
 
-def test_slot_name_resolves_to_task_once_assigned() -> None:
+def test_slot_dns_name_resolves_to_task_once_assigned() -> None:
     swarm = Swarm()
     swarm.put("one", ASSIGNED)
     assert swarm.named == ["one"]
 
 
-def test_waiting_replacement_takes_slot_name_after_predecessor_ends() -> None:
+def test_waiting_replacement_takes_slot_dns_name_after_previous_task_exits() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING)
     swarm.put("two", READY, READY)
@@ -125,7 +125,7 @@ def test_waiting_replacement_takes_slot_name_after_predecessor_ends() -> None:
     assert swarm.named == ["two"]
 
 
-def test_start_first_replacement_takes_slot_name_once_running() -> None:
+def test_start_first_replacement_takes_slot_dns_name_once_running() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING)
     swarm.put("two", STARTING)
@@ -134,14 +134,14 @@ def test_start_first_replacement_takes_slot_name_once_running() -> None:
     assert swarm.named == ["two"]
 
 
-def test_slot_name_moves_from_stuck_task_to_starting_replacement() -> None:
+def test_slot_dns_name_moves_from_stuck_task_to_starting_replacement() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING, SHUTDOWN)
     swarm.put("two", STARTING, node="n2")
     assert swarm.named == ["two"]
 
 
-def test_slot_name_moves_off_down_node_and_removed_task() -> None:
+def test_slot_dns_name_stops_resolving_to_removed_task_or_task_on_down_node() -> None:
     swarm = Swarm()
     swarm.put("one", RUNNING)
     swarm.put("two", ASSIGNED, node="n2")

@@ -144,7 +144,7 @@ class Harness:
         return {name for name in self.existing_names if name.startswith(PREVIEW)}
 
 
-def test_expired_stack_is_removed_with_its_resources_and_original_remains() -> None:
+def test_expired_preview_stack_is_fully_removed_and_original_stack_remains() -> None:
     harness = Harness()
     before = harness.existing_names - harness.preview_names
     harness.pass_time(3 * DAY_S - 60)
@@ -210,7 +210,7 @@ def test_stacks_with_same_name_prefix_are_not_removed(stack: str) -> None:
     assert f"{PREVIEW}_db" not in harness.existing_names
 
 
-def test_foreign_and_preexisting_volumes_are_not_removed() -> None:
+def test_stack_expiry_keeps_preexisting_volumes_and_volumes_of_other_stacks() -> None:
     harness = Harness()
     harness.run("other", "db", f"{PREVIEW}_data", labels("other", ends=False), mode=Replicated(replicas=0))
     harness.end(harness.swarm.now + DAY_S, (f"node/{PREVIEW}_data", "node/site_data", f"node/{PREVIEW}_old"))
@@ -279,7 +279,7 @@ def test_global_service_volumes_are_removed_on_every_node() -> None:
     assert f"{PREVIEW}_cache" not in harness.existing_names
 
 
-def test_removal_has_no_effect_when_expiry_changes_concurrently() -> None:
+def test_stack_is_not_removed_when_its_expiry_is_extended_concurrently() -> None:
     harness = Harness()
     swarm = harness.swarm
     swarm.now += 3 * DAY_S + 1
@@ -321,7 +321,7 @@ def test_volume_reported_late_is_still_removed() -> None:
     assert harness.preview_names == set()
 
 
-def test_record_of_never_created_volume_is_deleted() -> None:
+def test_stack_expiry_deletes_record_of_volume_that_was_never_created() -> None:
     harness = Harness()
     harness.end(harness.swarm.now)
     (volume,) = (each for each in harness.swarm.state.local_volumes.values() if each.name == f"{PREVIEW}_data")
@@ -367,7 +367,7 @@ def test_volume_on_down_node_is_removed_when_node_returns(downtime_s: float) -> 
     assert harness.preview_names == set()
 
 
-def test_expiry_record_cannot_claim_volume_of_other_stack() -> None:
+def test_stack_expiry_cannot_remove_volume_of_other_stack() -> None:
     """Otherwise, a user allowed to create a stack's configs could make the cluster remove other users' volumes."""
     end = StackEnd(stack=PREVIEW, at=1e9, volumes=("node/prod_data", f"node/{PREVIEW}1_data", f"node/{PREVIEW}_data"))
     names = ("prod_data", f"{PREVIEW}1_data", f"{PREVIEW}_data", f"{PREVIEW}-data")

@@ -125,7 +125,7 @@ def test_attachment_is_released_when_node_is_permanently_lost(swarm: Swarm) -> N
     assert swarm.state.nodes[NodeId("n1")].status.state is NodeState.DOWN
 
 
-def test_service_name_is_not_used_as_container_alias(swarm: Swarm) -> None:
+def test_standalone_container_cannot_use_service_name_as_network_alias(swarm: Swarm) -> None:
     spec = a_service_spec("db")
     config = NetworkAttachmentConfig(target=NetworkId("id-shop"), aliases=("store",))
     swarm.create_service(_replace(spec, task=_replace(spec.task, networks=(config,))))

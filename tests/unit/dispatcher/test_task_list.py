@@ -43,11 +43,11 @@ def test_limited_list_puts_pending_tasks_first_and_finished_last(most: int) -> N
     assert len(listed.specs) == 1
 
 
-def test_bare_list_omits_specs() -> None:
+def test_task_list_omits_specs_when_bare_option_is_set() -> None:
     listed = join_parts(list_tasks(make_cluster().state, ListRequest(bare=True, filters=Filters(names=("a.1",)))))
     assert len(listed.tasks) == 1
     assert not listed.specs
 
 
-def test_count_is_empty_without_tasks() -> None:
+def test_task_counts_are_empty_when_there_are_no_tasks() -> None:
     assert join_parts(count_tasks(Swarm(1).state)).counts == ()

@@ -241,7 +241,7 @@ def test_task_ending_during_paused_update_restarts_with_same_spec() -> None:
     assert swarm.images(swarm.running()) == ["v2"] * 4
 
 
-def test_continue_action_updates_all_slots_despite_failures() -> None:
+def test_failure_action_continue_updates_all_slots_despite_failures() -> None:
     swarm = make_cluster(3)
     broken = {"first"}
 
@@ -588,7 +588,7 @@ def test_start_first_fallback_is_reported_in_update_status() -> None:
     assert status.message == STOP_FIRST_FALLBACK_MESSAGE
 
 
-def test_start_first_keeps_order_when_node_has_capacity() -> None:
+def test_start_first_update_does_not_fall_back_to_stop_first_when_node_has_capacity() -> None:
     swarm = Swarm(3)
     task = TaskSpec(driver="fake", placement=Placement(max_replicas=1), container=ContainerSpec(image="v1"))
     swarm.create_service(a_service_spec(replicas=2, task=task))
@@ -638,7 +638,7 @@ def test_update_completes_after_monitor_period_of_last_task(
 
 
 @pytest.mark.parametrize("action", [FailureAction.PAUSE, FailureAction.ROLLBACK])
-def test_failing_rollback_stays_paused_with_pause_or_rollback_action(action: FailureAction) -> None:
+def test_failing_rollback_stays_paused_when_failure_action_is_pause_or_rollback(action: FailureAction) -> None:
     swarm = make_cluster()
     spec = _replace(swarm.service().spec, rollback=UpdateConfig(failure_action=action))
     swarm.update_service("web", spec)
@@ -648,7 +648,7 @@ def test_failing_rollback_stays_paused_with_pause_or_rollback_action(action: Fai
     assert state_of(swarm) is UpdateState.ROLLBACK_PAUSED
 
 
-def test_failing_rollback_completes_with_continue_action() -> None:
+def test_failing_rollback_completes_when_failure_action_is_continue() -> None:
     swarm = make_cluster()
     spec = _replace(swarm.service().spec, rollback=UpdateConfig(failure_action=FailureAction.CONTINUE))
     swarm.update_service("web", spec)
@@ -682,7 +682,9 @@ def test_failing_update_pauses_when_no_previous_spec_exists() -> None:
 
 @pytest.mark.parametrize(("parallelism", "delay_s"), [(1, 0), (2, 5), (3, 1), (0, 0), (0, 10)])
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_update_replaces_every_task_for_all_settings(parallelism: int, delay_s: float, order: UpdateOrder) -> None:
+def test_update_replaces_every_task_for_any_parallelism_delay_and_order(
+    parallelism: int, delay_s: float, order: UpdateOrder
+) -> None:
     swarm = make_cluster(5)
     swarm.set_image("web", "v2", UpdateConfig(parallelism=parallelism, delay_s=delay_s, order=order))
     swarm.advance_time(300)
@@ -710,7 +712,7 @@ def test_scaling_during_update_does_not_exceed_parallelism(order: UpdateOrder, h
     assert swarm.images(swarm.running()) == ["v2"] * 5
 
 
-def test_scaling_with_all_new_tasks_starting_still_stops_old_tasks() -> None:
+def test_scale_down_during_start_first_update_still_stops_old_tasks() -> None:
     swarm = Swarm(2)
     swarm.create_service(replicas=4)
     swarm.settle()
@@ -751,7 +753,7 @@ def test_starting_global_task_counts_toward_parallelism_after_node_pause() -> No
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_repeatedly_failing_slot_does_not_block_others_with_continue_action(order: UpdateOrder) -> None:
+def test_repeatedly_failing_slot_does_not_block_others_when_failure_action_is_continue(order: UpdateOrder) -> None:
     swarm = Swarm(2)
     config = UpdateConfig(failure_action=FailureAction.CONTINUE, order=order)
     swarm.create_service(a_service_spec(replicas=4, restart=RestartPolicy(delay_s=2), update=config))
@@ -768,7 +770,7 @@ def test_repeatedly_failing_slot_does_not_block_others_with_continue_action(orde
 
 
 @pytest.mark.parametrize("delay_s", [0, 10])
-def test_continue_action_completes_update_despite_repeated_failures(delay_s: float) -> None:
+def test_update_completes_despite_repeated_failures_when_failure_action_is_continue(delay_s: float) -> None:
     swarm = Swarm(2)
     config = UpdateConfig(failure_action=FailureAction.CONTINUE, monitor_s=30, delay_s=delay_s)
     swarm.create_service(a_service_spec(replicas=2, restart=RestartPolicy(delay_s=1), update=config))
@@ -784,7 +786,7 @@ def test_continue_action_completes_update_despite_repeated_failures(delay_s: flo
 
 
 @pytest.mark.parametrize("history", [0, 1])
-def test_failed_start_first_task_retries_after_delay_with_short_history(
+def test_failed_start_first_task_retries_after_delay_with_low_task_history_limit(
     history: int,
 ) -> None:
     swarm = Swarm(2, history=history)

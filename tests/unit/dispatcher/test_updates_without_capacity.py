@@ -161,7 +161,7 @@ def test_concurrent_updates_do_not_claim_same_capacity() -> None:
     assert sorted(len(swarm.service(name).spec.task.placement.constraints) for name in ("a", "b")) == [0, 0]
 
 
-def test_stop_first_fallback_also_retains_old_task_without_capacity() -> None:
+def test_start_first_update_with_host_port_keeps_old_task_when_new_task_cannot_fit() -> None:
     swarm = Swarm(1)
     swarm.create_service(a_service_spec(task=make_task_spec(1), endpoint=HOST_PORT))
     swarm.settle()

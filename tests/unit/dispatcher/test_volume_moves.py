@@ -143,7 +143,7 @@ def test_canceled_migration_makes_volume_available_again() -> None:
     assert [task.node_id for task in swarm.running("db")] == [node]
 
 
-def test_leftovers_of_crashed_command_are_eventually_removed() -> None:
+def test_migration_services_left_by_crashed_cli_are_eventually_removed() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     final_states = {"id-receiver": TaskState.FAILED, "id-move": TaskState.COMPLETE}
@@ -161,7 +161,7 @@ def test_leftovers_of_crashed_command_are_eventually_removed() -> None:
     assert {service.name for service in swarm.state.services.values()} == {"db"}
 
 
-def test_finished_migration_retains_user_service_named_like_receiver() -> None:
+def test_migration_cleanup_keeps_user_service_with_same_name_as_receiver_service() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.behavior = lambda task: TaskState.COMPLETE if task.service_id == "id-move" else None
@@ -307,7 +307,7 @@ def test_copy_left_by_aborted_migration_is_not_used_later() -> None:
     assert task.status.message.endswith(f"the data was abandoned, and node {target} has an old copy")
 
 
-def test_other_copies_become_stale_when_lost_node_volume_is_removed() -> None:
+def test_other_volume_copies_become_stale_when_volume_on_lost_node_is_force_removed() -> None:
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     add_copies(swarm, target)
@@ -321,7 +321,7 @@ def test_other_copies_become_stale_when_lost_node_volume_is_removed() -> None:
     assert [task.node_id for task in swarm.running("db")] == [target]
 
 
-def test_abandoned_volume_is_recreated_empty_without_stale_copy() -> None:
+def test_abandoned_volume_is_recreated_empty_once_no_stale_copy_remains() -> None:
     swarm, node, target = complete_migration()
     swarm.lose_node(target)
     swarm.write(build_remove_op(pinned_volume(swarm)))

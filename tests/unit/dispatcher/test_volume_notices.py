@@ -79,7 +79,7 @@ def test_notice_names_constraint_excluding_node_with_data() -> None:
     )
 
 
-def test_renamed_volume_notice_warns_of_empty_volume_and_names_old() -> None:
+def test_notice_warns_that_renamed_volume_starts_empty_and_names_old_volume() -> None:
     swarm, node = a_database()
     notices = notices_for(swarm, with_volume(source="pgdata"))
     assert any(
@@ -88,7 +88,7 @@ def test_renamed_volume_notice_warns_of_empty_volume_and_names_old() -> None:
     )
 
 
-def test_renamed_stack_notice_mentions_unused_data() -> None:
+def test_notice_mentions_unused_volume_when_stack_is_renamed() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("shop_db", source="shop_data"))
     swarm.advance_time(5)
@@ -112,7 +112,7 @@ def test_notice_lists_copies_on_multiple_nodes_with_details() -> None:
     )
 
 
-def test_scale_up_notice_warns_only_one_task_has_data() -> None:
+def test_scale_up_notice_warns_that_only_one_replica_has_volume_data() -> None:
     swarm, _ = a_database()
     assert notices_for(swarm, replace(with_volume(), mode=Replicated(replicas=3))) == (
         "only db.1 has the data in data: the other tasks start with empty volumes of that name. For a replicated"

@@ -204,7 +204,7 @@ def test_disabling_cluster_pinning_releases_waiting_services(is_down: bool) -> N
     assert len(swarm.running("db")) == 1
 
 
-def test_enabling_pin_on_cache_pins_it_to_current_node() -> None:
+def test_enabling_pinning_pins_cache_volume_to_its_current_node() -> None:
     swarm = Swarm(3)
     swarm.create_service(with_volume("web", keep="no"))
     swarm.advance_time(5)
@@ -219,7 +219,7 @@ def test_enabling_pin_on_cache_pins_it_to_current_node() -> None:
 
 
 @pytest.mark.parametrize("setting", ["order", "cluster"])
-def test_volume_is_pinned_as_soon_as_it_stops_being_cache(setting: str) -> None:
+def test_volume_is_pinned_once_settings_no_longer_classify_it_as_cache(setting: str) -> None:
     swarm = Swarm(1)
     swarm.set_orchestration(keep_volumes=setting != "cluster")
     order = UpdateConfig(order=UpdateOrder.START_FIRST if setting == "order" else UpdateOrder.STOP_FIRST)
@@ -309,7 +309,7 @@ def test_volume_of_rejected_task_is_not_pinned() -> None:
     assert len(swarm.running("db")) == 1
 
 
-def test_nothing_is_pinned_until_every_node_has_reported() -> None:
+def test_no_volume_is_pinned_until_every_node_has_reported_its_volumes() -> None:
     """Nodes of an older release don't report volumes, and pinning must not rely on partial information."""
     swarm = Swarm(3)
     unreported = NodeId("n3")
@@ -360,7 +360,7 @@ def test_volume_report_is_written_after_older_managers_are_upgraded() -> None:
     assert len(swarm.state.local_volumes) == 600
 
 
-def test_abandoning_volume_replaces_task_waiting_on_lost_node() -> None:
+def test_abandoning_volume_on_lost_node_reschedules_waiting_task() -> None:
     swarm, node = a_database()
     swarm.lose_node(node)
     swarm.advance_time(60)

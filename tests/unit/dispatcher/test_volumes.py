@@ -57,7 +57,7 @@ def write(state: StoreState, *ops: Op) -> None:
     assert result.conflict is None
 
 
-def test_create_is_idempotent_and_reports_all_validation_errors() -> None:
+def test_volume_creation_is_idempotent_and_reports_all_validation_errors() -> None:
     state = StoreState()
     first = create_volume(state, SPEC, "request", "fresh")
     write(state, *first.ops)
@@ -74,7 +74,7 @@ def test_create_is_idempotent_and_reports_all_validation_errors() -> None:
     assert paths == ["annotations.name", "driver.name", "capacity.required_bytes"]
 
 
-def test_update_changes_only_labels_and_availability() -> None:
+def test_volume_update_changes_only_labels_and_availability() -> None:
     state = stored(volume())
     stored_volume = state.volumes[VolumeId("v")]
     drained = _replace(SPEC, availability=VolumeAvailability.DRAIN)
@@ -107,7 +107,7 @@ def test_driver_creates_volume_before_attaching() -> None:
     assert steps.next_driver_operation(attached) is None
 
 
-def test_detach_runs_before_attach() -> None:
+def test_volume_is_detached_from_old_node_before_attaching_to_new_node() -> None:
     both = volume(
         publication_on(N2, PublicationState.PENDING_PUBLISH), publication_on(N1, PublicationState.PENDING_UNPUBLISH)
     )
@@ -115,7 +115,7 @@ def test_detach_runs_before_attach() -> None:
     assert steps.next_driver_operation(steps.mark_volume_detached(both, N1)) == steps.Attach(N2)
 
 
-def test_driver_error_is_recorded_on_publication_or_volume() -> None:
+def test_driver_error_is_recorded_in_node_publish_status_or_on_volume() -> None:
     waiting = volume(publication_on(N1, PublicationState.PENDING_PUBLISH))
     assert steps.record_operation_failure(waiting, steps.Attach(N1), "no").publications[0].message == "no"
     assert steps.record_operation_failure(waiting, steps.Create(), "no").message == "no"
@@ -176,7 +176,7 @@ def test_node_receives_current_volume_secrets_until_unpublished() -> None:
     assert change(PublicationState.PENDING_UNPUBLISH, "b").removed_secrets == ("b",)
 
 
-def test_publications_follow_task_assignments() -> None:
+def test_volume_is_published_only_to_nodes_whose_tasks_use_it() -> None:
     swarm = Swarm(1)
     swarm.create_service(replicas=1)
     swarm.settle()

@@ -65,7 +65,7 @@ def test_unknown_reference_raises_not_found() -> None:
         findings(Swarm(1), "nothing")
 
 
-def test_identical_task_findings_are_merged_with_nearest_miss() -> None:
+def test_identical_pending_task_findings_are_merged_and_name_closest_matching_node() -> None:
     swarm = Swarm(2)
     swarm.change_node("n2", spec=NodeSpec(availability=Availability.PAUSE))
     reservations = Resources(memory_bytes=40 << 30)
@@ -86,7 +86,7 @@ def test_identical_task_findings_are_merged_with_nearest_miss() -> None:
     assert finding.since > 0
 
 
-def test_nearest_miss_lists_unmet_constraints() -> None:
+def test_finding_lists_constraints_that_closest_matching_node_fails() -> None:
     swarm = Swarm(1)
     task = TaskSpec(driver="fake", placement=Placement(constraints=("node.role==worker", "node.labels.disk==ssd")))
     swarm.create_service(a_service_spec(task=task))
@@ -226,7 +226,7 @@ def test_paused_update_finding_has_failure_and_remedy() -> None:
     assert "resume" in first.mend
 
 
-def test_task_on_lost_node_waits_for_node() -> None:
+def test_finding_reports_task_waiting_for_lost_node_to_reconnect() -> None:
     swarm = Swarm(1)
     swarm.create_service()
     swarm.settle()
@@ -238,7 +238,7 @@ def test_task_on_lost_node_waits_for_node() -> None:
     assert any("the task may still be running" in text for text in states)
 
 
-def test_finding_reports_assigned_and_stopping_tasks() -> None:
+def test_finding_reports_task_waiting_to_be_accepted_or_to_stop() -> None:
     swarm = Swarm(1)
     swarm.responsive_nodes.clear()
     swarm.create_service()
@@ -249,7 +249,7 @@ def test_finding_reports_assigned_and_stopping_tasks() -> None:
     assert "the task to stop" in only_finding(swarm).waits_for
 
 
-def test_restarting_task_refers_to_last_failed_task() -> None:
+def test_finding_for_restarting_task_refers_to_last_failed_task() -> None:
     swarm = Swarm(1)
     swarm.behavior = lambda task: TaskState.FAILED
     swarm.create_service()
@@ -343,7 +343,7 @@ def test_rolled_back_update_finding_names_task_node_and_exit_reason() -> None:
         ("", None, ""),
     ],
 )
-def test_exit_reason_formatting(error: str, code: int | None, expected: str) -> None:
+def test_task_exit_reason_is_formatted_from_error_and_exit_code(error: str, code: int | None, expected: str) -> None:
     status = TaskStatus(state=TaskState.FAILED, error=error, exit_code=code)
     assert describe_exit(Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1, status=status)) == expected
 

@@ -17,7 +17,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.bitsets import (
 
 @pytest.mark.parametrize("rows", [0, 1, BLOCK, 3 * BLOCK + 5])
 @pytest.mark.parametrize("values", [1, 3, 5000])
-def test_rows_by_groups_rows_by_value(rows: int, values: int) -> None:
+def test_node_bitsets_group_nodes_by_attribute_value(rows: int, values: int) -> None:
     rng = random.Random(rows + values)
     column = [rng.randrange(values) for _ in range(rows)]
     found = {

@@ -18,7 +18,7 @@ from tests.support.convergence import a_node
 WEB = SchedulingGroup(service=ServiceId("web"), name="web", needs=build_requirements({CPU: 2 * 10**9}))
 
 
-def test_tasks_of_removed_node_count_again_when_node_returns() -> None:
+def test_reservations_of_removed_node_count_again_when_node_returns() -> None:
     reservations = ResourceReservations(NodeIndex())
     reservations.fleet.add_or_update_node(a_node("n1", cpus=4))
     reservations.place_tasks(WEB, [TaskId("t1")], 0.0)
@@ -29,7 +29,7 @@ def test_tasks_of_removed_node_count_again_when_node_returns() -> None:
     fleets.check(reservations.fleet)
 
 
-def test_row_is_reset_and_reused_only_after_last_task_ends() -> None:
+def test_index_position_of_removed_node_is_reused_only_after_its_last_task_ends() -> None:
     reservations = ResourceReservations(NodeIndex())
     fleet = reservations.fleet
     fleet.add_or_update_node(a_node("old", cpus=4))
@@ -48,7 +48,7 @@ def test_row_is_reset_and_reused_only_after_last_task_ends() -> None:
     fleets.check(fleet)
 
 
-def test_task_on_unknown_node_is_counted_once_node_is_added() -> None:
+def test_reservation_on_unknown_node_is_counted_once_node_is_added() -> None:
     reservations = ResourceReservations(NodeIndex())
     reservations.reserve_for_task(TaskId("t1"), WEB, Placement(NodeId("late")))
     reservations.reserve_for_task(TaskId("t1"), WEB, Placement(NodeId("late")))
@@ -56,7 +56,7 @@ def test_task_on_unknown_node_is_counted_once_node_is_added() -> None:
     assert len(reservations.place_tasks(WEB, [TaskId("t2"), TaskId("t3")], 0.0)) == 1
 
 
-def test_undoing_plan_restores_index() -> None:
+def test_undoing_placement_plan_restores_scheduler_index() -> None:
     fleet = NodeIndex()
     for name in ("n1", "n2", "n3"):
         fleet.add_or_update_node(a_node(name))
@@ -66,7 +66,7 @@ def test_undoing_plan_restores_index() -> None:
     fleets.check(fleet)
 
 
-def test_failing_node_gets_one_host_port_task_when_branch_is_revisited() -> None:
+def test_failure_penalized_node_gets_at_most_one_host_port_task_with_spread_preference() -> None:
     ports = ((80, Protocol.TCP),)
     group = SchedulingGroup(service=ServiceId("web"), name="web", host_ports=ports, preferences=("node.labels.dc",))
     fleet = NodeIndex()
@@ -80,7 +80,7 @@ def test_failing_node_gets_one_host_port_task_when_branch_is_revisited() -> None
     assert set(planned.rows.values()) == {1}
 
 
-def test_ties_are_broken_by_seed_not_join_order() -> None:
+def test_placement_ties_are_broken_by_random_seed_not_node_join_order() -> None:
     def chosen(seed: int) -> list[NodeId]:
         fleet = NodeIndex(seed)
         for number in range(40):
@@ -114,7 +114,7 @@ def test_new_leader_restores_device_assignments() -> None:
     assert second.place_tasks(group, [TaskId("w")], 0.0) == [assigned["y"]]
 
 
-def test_index_is_freed_without_cycle_collection() -> None:
+def test_scheduler_index_has_no_reference_cycles() -> None:
     fleet = NodeIndex()
     fleet.add_or_update_node(a_node("n1"))
     last = weakref.ref(fleet)
@@ -122,7 +122,7 @@ def test_index_is_freed_without_cycle_collection() -> None:
     assert last() is None, "the index is part of a reference cycle"
 
 
-def test_tasks_of_one_group_on_one_node_share_ledger_entry() -> None:
+def test_identical_tasks_on_same_node_share_one_reservation_entry() -> None:
     reservations = ResourceReservations(NodeIndex())
     reservations.fleet.add_or_update_node(a_node("n1", cpus=8))
     reservations.place_tasks(WEB, [TaskId("t1")], 0.0)

@@ -29,12 +29,12 @@ GROUP = (ServiceId("s"), 1)
 
 
 @given(ROWS)
-def test_rows_of_returns_ascending_rows(rows: set[int]) -> None:
+def test_bitset_converts_to_sorted_node_indexes(rows: set[int]) -> None:
     assert bitset_to_indexes(indexes_to_bitset(rows)) == sorted(rows)
 
 
 @given(ROWS, st.integers(1, 400))
-def test_highest_selects_highest_rows(rows: set[int], count: int) -> None:
+def test_bitset_selection_returns_highest_node_indexes(rows: set[int], count: int) -> None:
     count = min(count, len(rows))
     assert bitset_to_indexes(keep_highest_bits(indexes_to_bitset(rows), count)) == sorted(
         sorted(rows)[len(rows) - count :]
@@ -42,14 +42,16 @@ def test_highest_selects_highest_rows(rows: set[int], count: int) -> None:
 
 
 @given(st.integers(0, 1 << 60))
-def test_amount_is_within_its_size_class(amount: int) -> None:
+def test_resource_amount_falls_within_bounds_of_its_size_bucket(amount: int) -> None:
     cls = size_class(amount)
     assert size_class_minimum(cls) <= amount < size_class_minimum(cls + 1)
     assert size_class(size_class_minimum(cls)) == cls
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(-20, 200)), max_size=40), st.integers(1, 200))
-def test_dimension_finds_exactly_rows_with_enough_capacity(changes: list[tuple[int, int]], amount: int) -> None:
+def test_resource_index_finds_exactly_nodes_with_enough_free_capacity(
+    changes: list[tuple[int, int]], amount: int
+) -> None:
     dimension = FreeResourceIndex(10)
     for row, free in changes:
         dimension.set_free_amount(row, free)
@@ -60,7 +62,9 @@ def test_dimension_finds_exactly_rows_with_enough_capacity(changes: list[tuple[i
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 30)), max_size=40), st.sets(st.integers(0, 9), min_size=1))
-def test_lowest_level_is_found_for_any_candidates(changes: list[tuple[int, int]], candidates: set[int]) -> None:
+def test_task_count_index_finds_least_loaded_nodes_among_candidates(
+    changes: list[tuple[int, int]], candidates: set[int]
+) -> None:
     levels = NodeLoadBuckets()
     levels.grow(10)
     for row in range(10):
@@ -74,7 +78,7 @@ def test_lowest_level_is_found_for_any_candidates(changes: list[tuple[int, int]]
 
 
 @given(st.lists(st.integers(0, 4), min_size=1, max_size=4), st.integers(1, 8))
-def test_fill_produces_most_even_distribution(have: list[int], wanted: int) -> None:
+def test_task_allocation_produces_most_even_distribution(have: list[int], wanted: int) -> None:
     shares = distribute_tasks_evenly(have, have, wanted)
     assert sum(shares) == wanted
     distributions = (
@@ -87,12 +91,12 @@ def test_fill_produces_most_even_distribution(have: list[int], wanted: int) -> N
     assert roughness(tuple(shares)) == min(map(roughness, distributions))
 
 
-def test_fill_gives_remainder_to_lowest_tiebreaker() -> None:
+def test_task_allocation_gives_remainder_to_node_with_lowest_tiebreaker() -> None:
     assert distribute_tasks_evenly([0, 0, 0], [2, 1, 3], 4) == [1, 2, 1]
     assert distribute_tasks_evenly([1, 1], [5, 4], 1) == [0, 1]
 
 
-def test_failures_expire_after_five_minutes() -> None:
+def test_node_failure_penalty_expires_after_five_minutes() -> None:
     failures = RecentTaskFailures()
     for _ in range(FAILURES_MAX):
         failures.add(GROUP, 3, 100.0)
@@ -102,7 +106,7 @@ def test_failures_expire_after_five_minutes() -> None:
     assert failures.failure_counts_by_node(GROUP, 100.0) == {}
 
 
-def test_held_devices_are_not_reassigned_when_node_offer_changes() -> None:
+def test_assigned_devices_are_not_reassigned_when_node_device_list_changes() -> None:
     stock = GenericResourcePool()
     stock.set_capacity(GenericResource(kind="gpu", names=("a", "b", "c")))
     held = stock.assign("gpu", 2)

@@ -47,7 +47,7 @@ def test_host_port_is_preempted_only_from_lower_priority_task() -> None:
     assert [tenant.task for eviction in found for tenant in eviction.victims] == ["n0"]
 
 
-def test_unnecessary_eviction_is_dropped() -> None:
+def test_preemption_spares_tasks_whose_eviction_is_unnecessary() -> None:
     fleet = fleet_of(11)
     row = fleet.row_of[NodeId("n0")]
     small, large = (

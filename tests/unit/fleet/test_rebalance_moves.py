@@ -44,7 +44,7 @@ def test_new_node_gets_its_share_and_rebalancing_stops() -> None:
     assert rebalance(fleet, [group], 100, 0.0) == []
 
 
-def test_budget_limits_moves_and_moves_can_be_undone() -> None:
+def test_rebalance_respects_move_limit_and_can_be_reverted() -> None:
     group = SchedulingGroup(service=ServiceId("web"), name="web", needs=build_requirements({CPU: 10**9}))
     fleet = grown_fleet(2, 4, [group], 20)
     before = fleets.snapshot_of(fleet)
@@ -55,14 +55,14 @@ def test_budget_limits_moves_and_moves_can_be_undone() -> None:
     fleets.check(fleet)
 
 
-def test_preference_branches_are_balanced_before_nodes() -> None:
+def test_rebalance_evens_out_spread_preference_groups_before_nodes() -> None:
     group = SchedulingGroup(service=ServiceId("web"), name="web", preferences=("node.labels.dc",))
     fleet = grown_fleet(2, 3, [group], 12)
     rebalance(fleet, [group], 100, 0.0)
     assert sorted(counts(fleet, "web").values()) == [4, 4, 4]
 
 
-def test_individually_balanced_services_are_moved_to_balance_totals() -> None:
+def test_rebalance_evens_out_total_tasks_per_node_when_each_service_is_balanced() -> None:
     groups = [SchedulingGroup(service=ServiceId(f"s{number}"), name=f"s{number}") for number in range(12)]
     fleet = grown_fleet(3, 4, groups, 1)
     assert len(rebalance(fleet, groups, 100, 0.0)) == 3

@@ -33,13 +33,13 @@ def test_sharded_table_matches_dict(story: list[tuple[str, str, int]]) -> None:
     assert sorted(table.values()) == sorted(expected.values())
 
 
-def test_shards_stay_small() -> None:
+def test_shard_size_stays_bounded_as_table_grows() -> None:
     table: ShardedTable[str, None] = ShardedTable()
     table.put_all((f"task-{number}", None) for number in range(100_000))
     assert max(map(len, table._shards)) < 1_000
 
 
-def test_missing_iterator_continues_when_table_is_split() -> None:
+def test_missing_keys_iterator_stays_correct_when_shards_split() -> None:
     table: ShardedTable[str, None] = ShardedTable()
     missing = table.iter_missing_keys(f"task-{number}" for number in range(20_000))
     assert next(missing) == "task-0"

@@ -53,7 +53,7 @@ def test_equal_weights_get_equal_shares(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", [P2C, LEAST_CONN, ROUND_ROBIN, MAGLEV])
-def test_triple_weight_gets_triple_connections(algorithm: str) -> None:
+def test_backend_with_triple_weight_gets_triple_connections(algorithm: str) -> None:
     counts = count_choices(
         pool_of(LoadBalancingPolicy(algorithm), target("light"), target("heavy", weight=3.0)), keep_open=True
     )
@@ -67,7 +67,7 @@ def test_weights_apply_without_open_connections(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", [P2C, LEAST_CONN, ROUND_ROBIN, MAGLEV])
-def test_tried_draining_and_ejected_tasks_are_not_chosen(algorithm: str) -> None:
+def test_load_balancer_skips_already_tried_draining_and_ejected_backends(algorithm: str) -> None:
     pool = pool_of(LoadBalancingPolicy(algorithm), *map(target, "abcd"), target("leaving", draining=True))
     for _ in range(STRIKES_TO_EJECT):
         pool.record_failure(pool.targets["b"], 0.0, timed_out=False)

@@ -57,7 +57,7 @@ def make_waiting_clients(monkeypatch, count: int):
     return clients, pass_time, (loop, queue, published)
 
 
-def test_one_client_retries_and_all_are_served_on_success(monkeypatch) -> None:
+def test_one_waiting_client_retries_backend_and_all_are_served_when_it_succeeds(monkeypatch) -> None:
     clients, pass_time, _ = make_waiting_clients(monkeypatch, 100)
     pass_time(1.0)
     assert sum(client.dial_count for client in clients) == 100 + 10
@@ -84,7 +84,7 @@ def test_waiting_and_new_clients_are_rejected_after_timeout(monkeypatch) -> None
     assert not late.outcome
 
 
-def test_removed_client_does_not_retry(monkeypatch) -> None:
+def test_client_removed_from_wait_queue_stops_retrying(monkeypatch) -> None:
     (departed, other), pass_time, (_, queue, _) = make_waiting_clients(monkeypatch, 2)
     queue.remove(departed)
     queue.remove(departed)

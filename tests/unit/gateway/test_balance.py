@@ -51,7 +51,7 @@ def test_open_connections_are_balanced() -> None:
     assert max(counts) - min(counts) <= 6
 
 
-def test_tried_task_is_not_chosen_again() -> None:
+def test_backend_already_tried_for_connection_is_not_chosen_again() -> None:
     pool = pool_of("a", "b")
     a, b = pool.targets.values()
     assert pool.choose_target(0.0, (a,)) is b
@@ -127,7 +127,7 @@ def test_ejected_task_is_used_when_no_other_remains() -> None:
     assert pool.choose_target(0.0, (b,)) is pool.targets["a"]
 
 
-def test_replace_preserves_counts_and_returns_removed_tasks() -> None:
+def test_backend_list_update_preserves_connection_counts_and_returns_removed_backends() -> None:
     pool = pool_of("a", "b")
     a, b = pool.targets.values()
     a.open, b.open = 3, 4

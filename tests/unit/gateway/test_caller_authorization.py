@@ -89,7 +89,7 @@ def test_forwarded_caller_is_authorized_by_own_role(method: Any) -> None:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_forged_caller_stamp_is_rejected(method: Any) -> None:
+def test_forged_forwarded_caller_identity_is_rejected(method: Any) -> None:
     for forger in (UNKNOWN_PEER, WORKER_NODE, REMOVED, REMOVED_MANAGER, FOREIGN_MANAGER):
         for forwarded in (True, False):
             assert outcome(decision(method, forger, MANAGER_NODE, forwarded=forwarded)) is PermissionDenied
@@ -97,7 +97,7 @@ def test_forged_caller_stamp_is_rejected(method: Any) -> None:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_control_socket_caller_acts_as_this_manager(method: Any) -> None:
+def test_control_socket_caller_is_authorized_as_local_manager(method: Any) -> None:
     for stamp in (None, WORKER_NODE, FOREIGN_MANAGER):
         decided = decision(method, Principal(), stamp, forwarded=True, listener=ListenerKind.LOCAL)
         assert outcome(decided) is (Allowed if MANAGER in method.roles else PermissionDenied)

@@ -32,7 +32,7 @@ def test_ipv6_clients_are_limited_per_network() -> None:
     assert not rates.acquire_or_get_delay_s("2001:db8:0:1::1", "web", 100.0, per_s=1, burst=1)
 
 
-def test_client_flood_and_clock_reset_block_no_clients() -> None:
+def test_rate_limiter_blocks_no_client_after_flood_of_addresses_or_clock_reset() -> None:
     rates = ClientRateLimiter(bytearray(TABLE_BYTES))
     for number in range(ROWS * SLOTS_PER_ROW // 4):
         assert not rates.acquire_or_get_delay_s(

@@ -60,7 +60,7 @@ def test_request_waits_when_local_leader_is_not_ready() -> None:
     assert isinstance(step(Unavailable("warming up", Details(leader="m1"))), WaitForLeaderChange)
 
 
-def test_second_redirect_is_not_followed() -> None:
+def test_second_leader_redirect_is_not_followed() -> None:
     assert isinstance(step(LEADER_IS_M2, target_node="m3"), WaitForLeaderChange)
 
 
@@ -71,7 +71,7 @@ def test_possibly_executed_request_is_retried_only_when_safe() -> None:
 
 
 @pytest.mark.parametrize("kind", [kind for kind in BY_CODE.values() if kind is not Unavailable])
-def test_other_errors_are_returned_to_caller(kind: type[SwarmError]) -> None:
+def test_non_retryable_errors_are_returned_to_caller(kind: type[SwarmError]) -> None:
     assert step(kind("no", Details(leader="m2"))) == ReturnError()
 
 

@@ -149,7 +149,7 @@ def test_complete_request_head_does_not_time_out(harness: Harness) -> None:
     assert harness.state is HttpConnectionState.AWAITING_RESPONSE
 
 
-def test_response_before_full_body_is_forwarded_and_closes_connection(harness: Harness) -> None:
+def test_response_sent_before_request_body_ends_is_forwarded_and_closes_connection(harness: Harness) -> None:
     harness.client_sends(POST + b"ab")
     harness.task_sends(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nok")
     assert harness.state is HttpConnectionState.FORWARDING_RESPONSE
@@ -184,7 +184,7 @@ def test_rejected_expect_continue_closes_connection(harness: Harness) -> None:
     assert harness.state is HttpConnectionState.LINGERING
 
 
-def test_accepted_upgrade_hands_off_both_connections(harness: Harness) -> None:
+def test_accepted_http_upgrade_hands_off_client_and_backend_connections(harness: Harness) -> None:
     harness.client_sends(UPGRADE)
     assert b"upgrade: echo" in harness.task_receives()
     harness.task_sends(b"HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\nhi")
@@ -287,7 +287,7 @@ def test_draining_task_receives_no_further_requests(harness: Harness) -> None:
     assert harness.state is HttpConnectionState.AWAITING_REQUEST
 
 
-def test_non_retryable_request_reconnects_to_same_task_after_idle(harness: Harness) -> None:
+def test_non_retryable_request_opens_new_backend_connection_after_idle_period(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.task_sends(OK)
     harness.now += 2 * IDLE_REUSE_MAX_S
@@ -338,7 +338,7 @@ def test_timeout_returns_504_for_task_and_408_for_client() -> None:
         assert harness.state in TERMINAL_STATES
 
 
-def test_close_takes_effect_between_requests_or_after_response(harness: Harness) -> None:
+def test_graceful_close_waits_for_in_flight_response(harness: Harness) -> None:
     harness.client_sends(GET)
     harness.exchanges.close()
     assert harness.state is HttpConnectionState.AWAITING_RESPONSE
@@ -415,7 +415,7 @@ TASK_INPUTS = (
 )
 
 
-def test_random_input_settles_each_request_once_and_releases_each_task() -> None:
+def test_random_traffic_finishes_each_request_once_and_releases_each_backend() -> None:
     rng = random.Random(SEED)
     final_states = set()
     for number in range(3000):

@@ -84,7 +84,7 @@ def test_missing_host_header_defaults_to_local_address() -> None:
     assert forwarded_headers(headers={}, local_address="2001:db8::1")[b"host"] == b"[2001:db8::1]:8080"
 
 
-def test_connection_header_lists_hop_by_hop_headers_and_signals_close() -> None:
+def test_connection_header_is_parsed_for_hop_by_hop_headers_and_close() -> None:
     parsed_headers = {b"connection": b"Keep-Alive, X-Private , close"}
     assert named_by_connection(parsed_headers) == {b"x-private"}
     assert is_last(b"1.1", parsed_headers)

@@ -193,7 +193,7 @@ PLAIN = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length: 3\r\nConnection: keep-
         (b"x\r\n", b"x\n"),
     ],
 )
-def test_response_fast_path_applies_only_to_plain_responses(before: bytes, after: bytes) -> None:
+def test_response_parser_fast_path_applies_only_to_simple_responses(before: bytes, after: bytes) -> None:
     assert reader(PLAIN).read_passthrough_response() == PLAIN
     odd = reader(PLAIN.replace(before, after))
     assert odd.data != PLAIN

@@ -51,7 +51,7 @@ def test_draining_remote_and_loopback_tasks_get_no_rule() -> None:
     assert text(port(*left_out)) == EMPTY
 
 
-def test_userland_ports_get_no_rule() -> None:
+def test_ports_using_userland_proxy_get_no_nftables_rule() -> None:
     assert text(port(task("a"), plane=DataPlane.USERLAND)) == EMPTY
 
 

@@ -10,7 +10,7 @@ from swarmbus.gateway.plane.loop import EpollEventLoop
 from swarmbus.kit.runtime.clock import SystemClock
 
 
-def test_self_rescheduling_timer_fires_once_per_turn() -> None:
+def test_self_rescheduling_timer_fires_once_per_loop_iteration() -> None:
     loop = EpollEventLoop(SystemClock())
     fired: list[float] = []
 
@@ -39,7 +39,7 @@ def test_timer_canceled_by_simultaneous_timer_does_not_fire() -> None:
     assert fired == []
 
 
-def test_failing_callback_closes_only_its_owner(capsys: pytest.CaptureFixture[str]) -> None:
+def test_exception_in_callback_aborts_only_its_own_connection(capsys: pytest.CaptureFixture[str]) -> None:
     loop = EpollEventLoop(SystemClock())
     done: list[str] = []
 

@@ -88,7 +88,7 @@ def test_ordinary_service_deploys_on_shared_network(name: str, hostname: str) ->
         ("api.example.org", "could shadow another name"),
     ],
 )
-def test_name_of_other_service_is_rejected_however_it_is_set(name: str, reason: str) -> None:
+def test_dns_name_of_other_service_is_rejected_as_name_alias_or_hostname(name: str, reason: str) -> None:
     for each in (
         spec(f"site_{name}", "proxy"),
         spec("site_web", "proxy", alias=name),
@@ -100,7 +100,7 @@ def test_name_of_other_service_is_rejected_however_it_is_set(name: str, reason: 
 
 
 @pytest.mark.parametrize("hostname", ["cart-{{.Task.Slot}}", "front-1{{.Task.Slot}}"])
-def test_hostname_with_slot_is_checked_for_every_slot(hostname: str) -> None:
+def test_slot_templated_hostname_is_checked_for_conflicts_in_every_slot(hostname: str) -> None:
     with pytest.raises(InvalidArgument, match="taken on network proxy"):
         deploy(spec("site_web", "proxy", hostname=hostname))
 
@@ -131,13 +131,13 @@ def test_existing_hostname_is_checked_when_service_joins_shared_network() -> Non
         )
 
 
-def test_short_name_of_another_stack_is_rejected_on_bridge_network() -> None:
+def test_service_short_name_used_by_other_stack_is_rejected_on_bridge_network() -> None:
     deploy(spec("site_web", "proxy"), driver="bridge")
     with pytest.raises(InvalidArgument, match="taken on another network"):
         deploy(spec("site_db", "proxy"), driver="bridge")
 
 
-def test_own_network_is_shared_once_another_service_is_on_it() -> None:
+def test_dns_name_restrictions_apply_to_stack_network_once_outside_service_joins() -> None:
     dotted = spec("site_web", "site_default", alias="api.example.org")
     deploy(dotted)
     with pytest.raises(InvalidArgument, match="could shadow another name on network site_default"):
@@ -145,7 +145,7 @@ def test_own_network_is_shared_once_another_service_is_on_it() -> None:
 
 
 @pytest.mark.parametrize("shared", ["site,Blog", "site,bl*", "*,blog"])
-def test_prefix_of_listed_stack_is_reserved_before_it_is_deployed(shared: str) -> None:
+def test_dns_name_prefix_of_known_stack_is_reserved_before_stack_is_deployed(shared: str) -> None:
     deploy(spec("site_my_app", "proxy", alias="site_app"), shared=shared)
     for each in (spec("site_web", "proxy", alias="blog_db"), spec("site_blog_db", "proxy")):
         with pytest.raises(InvalidArgument, match="reserved on network proxy"):

@@ -163,7 +163,7 @@ def test_rollback_to_spec_with_host_access_requires_admin() -> None:
         operator_permissions.check_service_update(OPERATOR, update(rollback=True), (made_safe,))
 
 
-def test_update_must_target_checked_service_id_and_version() -> None:
+def test_operator_update_must_match_authorized_service_id_and_version() -> None:
     with pytest.raises(Conflict):
         operator_permissions.check_service_update(OPERATOR, update(version=8, pause=True), (service(docker()),))
     with pytest.raises(NotFound):  # a name or an ID prefix could refer to another service a moment later

@@ -15,7 +15,7 @@ def route(port: int, service: str, host: str = "") -> Route:
     return Route(service_id=ServiceId(service), published_port=port, ingress=IngressConfig(http=http))
 
 
-def test_problems_are_attributed_to_their_service() -> None:
+def test_port_problems_are_attributed_to_their_service() -> None:
     routes = [route(80, "a", "a.org"), route(80, "b", "b.org"), route(81, "c"), route(82, "d")]
     found = collect_port_problems(routes, {"81/tcp": "taken"}, [{}, {"80/tcp/b": "silent", "81/tcp": "silent"}], "")
     assert found == (
@@ -24,7 +24,7 @@ def test_problems_are_attributed_to_their_service() -> None:
     )
 
 
-def test_lost_worker_is_reported_first_and_report_is_bounded() -> None:
+def test_port_problem_report_lists_lost_proxy_worker_first_and_is_size_limited() -> None:
     routes = [route(number, f"s{number}") for number in range(1, 200)]
     found = collect_port_problems(routes, {each.port_key: "x" * 5000 for each in routes}, [], "lost")
     assert found[0] == PortProblem(cause="lost")

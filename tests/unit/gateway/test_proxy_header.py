@@ -56,7 +56,7 @@ def test_proxy_header_bytes_match_specification() -> None:
 
 
 @pytest.mark.parametrize("data", [b"PROXY UNKNOWN\r\n", b"PROXY UNKNOWN a b c d\r\n", SIGNATURE + b"\x20\0\0\0"])
-def test_unknown_and_local_headers_have_no_addresses(data: bytes) -> None:
+def test_proxy_headers_of_type_unknown_or_local_have_no_addresses(data: bytes) -> None:
     assert parse(data) == ProxyProtocolHeader(len(data), None, None)
 
 
@@ -88,7 +88,7 @@ def test_invalid_proxy_header_is_rejected(data: bytes) -> None:
 
 
 @given(st.binary(max_size=300) | st.binary(max_size=60).map(lambda tail: SIGNATURE + tail))
-def test_arbitrary_bytes_are_parsed_rejected_or_incomplete(data: bytes) -> None:
+def test_proxy_header_parser_never_crashes_on_arbitrary_bytes(data: bytes) -> None:
     try:
         header = parse(data)
     except InvalidHeader:

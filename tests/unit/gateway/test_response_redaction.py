@@ -65,7 +65,7 @@ def history_of(obj: Object) -> HistoryReply:
 
 
 @pytest.mark.parametrize("obj", [SERVICE, CONFIG, SECRET, RESOURCE], ids=lambda obj: type(obj).__name__)
-def test_viewer_sees_names_but_no_values(obj: Any) -> None:
+def test_viewer_role_sees_object_names_but_not_sensitive_values(obj: Any) -> None:
     responses = [history_of(obj)] + ([ServiceList(services=(obj,))] if obj is SERVICE else [])
     for response in responses:
         assert SENSITIVE.encode() in msgspec.msgpack.encode(response)
@@ -92,7 +92,7 @@ def test_user_records_are_not_redacted() -> None:
     assert decode_user(redact_for_role(UserRole.VIEWER, resource)) == ana
 
 
-def test_alerts_are_not_redacted_because_addresses_are_secrets() -> None:
+def test_alerts_need_no_redaction_because_their_addresses_are_stored_as_secrets() -> None:
     alert = Alert(name="ops", to="https://example.org/…", format=AlertFormat.JSON)
     resource = Resource(id=ResourceId("r1"), spec=encode_alert_resource(alert))
     assert decode_alert(redact_for_role(UserRole.VIEWER, resource).spec) == alert
@@ -108,7 +108,7 @@ def test_response_types_without_sensitive_fields_skip_redaction() -> None:
                 needs_no_redaction(role, getattr(method, "reply", None) or method.item)
 
 
-def test_viewer_redaction_covers_support_bundle_redaction() -> None:
+def test_viewer_redaction_hides_every_field_that_support_bundles_redact() -> None:
     """Cluster keys never appear in a response, and certificates are public."""
     redacted_keys = redaction.SECRET_KEYS | redaction.LINE_KEYS | redaction.COMMAND_KEYS | redaction.ARGUMENT_KEYS
     not_applicable = {"ca_key", "signing_ca_key", "unlock_key", "join_tokens", "certificate", "public_key"}

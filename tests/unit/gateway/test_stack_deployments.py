@@ -227,7 +227,7 @@ def updated(before: Service, **fields: Any) -> Any:
     return check_request(control.UPDATE_SERVICE, request, replace(INVENTORY, services=(PROD, before)))
 
 
-def test_settings_granted_by_admin_stay_allowed_while_present() -> None:
+def test_scoped_user_can_keep_admin_granted_settings_but_not_restore_removed_ones() -> None:
     placement = Placement(priority=9, affinity=("prod_www",))
     given = service("site", "db", replace(reading("prod-key", "prod_key"), placement=placement))
     updated(given, spec=replace(given.spec, rebalance=True))
@@ -238,7 +238,7 @@ def test_settings_granted_by_admin_stay_allowed_while_present() -> None:
         updated(taken, spec=replace(taken.spec, task=TaskSpec(placement=Placement(priority=1))))
 
 
-def test_resources_granted_by_admin_cannot_be_widened() -> None:
+def test_scoped_user_cannot_widen_volume_or_network_access_granted_by_admin() -> None:
     part = Mount(type=MountType.VOLUME, source="prod_data", target="/data", read_only=True, subpath="public")
     task = replace(joining("n1", "web"), container=ContainerSpec(mounts=(part,)))
     given = service("site", "db", task)
@@ -256,7 +256,7 @@ def test_resources_granted_by_admin_cannot_be_widened() -> None:
         check_request(control.UPDATE_SERVICE, request, replace(INVENTORY, services=(other, given)))
 
 
-def test_existing_names_on_foreign_network_stay_but_new_ones_are_rejected() -> None:
+def test_scoped_user_can_keep_but_not_add_dns_names_on_network_outside_stack() -> None:
     task = replace(joining("proxy", "www.example.org"), container=ContainerSpec(hostname="old.example.org"))
     given = service("site", "db", task)
     updated(given, spec=replace(given.spec, rebalance=True))
@@ -265,7 +265,7 @@ def test_existing_names_on_foreign_network_stay_but_new_ones_are_rejected() -> N
         updated(given, spec=replace(given.spec, task=other))
 
 
-def test_proxy_label_granted_by_admin_cannot_change_value() -> None:
+def test_scoped_user_cannot_change_traefik_label_set_by_admin() -> None:
     rule = "traefik.http.routers.x.rule"
     given = service("site", "db")
     labels = {**given.spec.annotations.labels, rule: "Host(`site.example.org`)"}
@@ -378,7 +378,7 @@ def seen(*events: control.ObjectEvent, with_old: bool = True) -> list[tuple[str,
     return [] if filtered is None else [(each.action, each.table, bool(each.old)) for each in filtered.events]
 
 
-def test_object_entering_stack_appears_created_and_leaving_appears_removed() -> None:
+def test_scoped_user_sees_object_entering_stack_as_created_and_leaving_as_removed() -> None:
     inside = secret("site", "x")
     outside = replace(inside, spec=SecretSpec(annotations=Annotations(name="site_x", labels={"password": "of others"})))
     assert seen(event("update", inside, outside)) == [("create", "secret", False)]

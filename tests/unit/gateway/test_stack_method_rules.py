@@ -17,7 +17,7 @@ from swarmbus.kit.model.security.users import User, UserRole, decode_user, encod
 CI = User(name="ci", role=UserRole.OPERATOR, public_key=b"c" * 32, ends_at=2e9, stacks=("site", "pr-*"))
 
 
-def test_every_user_method_has_stack_rule() -> None:
+def test_every_user_api_method_has_rule_for_stack_scoped_users() -> None:
     hint = (
         "name it in gateway/core/stack_permissions.py: what may a user do with it who has to do with some stacks only?"
     )
@@ -31,13 +31,13 @@ def test_admin_methods_are_unavailable_to_stack_scoped_users(name: str) -> None:
     assert RULES[name] is None
 
 
-def test_method_without_rule_is_rejected() -> None:
+def test_method_without_rule_is_denied_to_stack_scoped_users() -> None:
     for name in ("control.invented_tomorrow", "control.list_resources"):
         with pytest.raises(PermissionDenied, match=r"ci is limited to the stacks site, pr-\*, and"):
             get_stack_access_rule(name, CI)
 
 
-def test_every_write_method_checks_its_request() -> None:
+def test_every_write_method_checks_request_against_stack_scope() -> None:
     """A new write method that only filters its reply could change other stacks' objects."""
     write_methods = {name for name in RULES if isinstance(method := BY_NAME[name], Call) and method.is_write}
     free = {name for name in write_methods if (rule := RULES[name]) is not None and rule.check.__name__ == "_unchanged"}

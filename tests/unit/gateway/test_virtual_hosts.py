@@ -39,11 +39,11 @@ def virtual_hosts() -> VirtualHosts[str]:
         ("", "/status", "status"),
     ],
 )
-def test_most_specific_host_then_path_wins(name: str, path: str, owner: str | None) -> None:
+def test_routing_prefers_most_specific_host_then_most_specific_path(name: str, path: str, owner: str | None) -> None:
     assert virtual_hosts().owner(name, path) == owner
 
 
-def test_host_without_path_resolves_to_one_of_its_owners() -> None:
+def test_hostname_lookup_without_path_returns_service_that_serves_that_host() -> None:
     assert virtual_hosts().owner_of_name("shop.example.org") in {"shop", "api"}
     assert virtual_hosts().owner_of_name("x.example.org") == "wild"
     assert virtual_hosts().owner_of_name("elsewhere") == "status"
@@ -84,7 +84,7 @@ def test_server_name_is_parsed_and_partial_hello_needs_more_data(name: str) -> N
     assert all(parse_server_name(data[:length]) is None for length in range(len(data)))
 
 
-def test_hello_split_across_records_is_parsed() -> None:
+def test_tls_client_hello_split_across_records_is_parsed() -> None:
     data = hello("shop.example.org")
     body = data[5:]
     parts = [body[start : start + 7] for start in range(0, len(body), 7)]
@@ -92,7 +92,7 @@ def test_hello_split_across_records_is_parsed() -> None:
     assert parse_server_name(cut) == "shop.example.org"
 
 
-def test_hello_without_sni_has_empty_server_name() -> None:
+def test_tls_client_hello_without_sni_has_empty_server_name() -> None:
     assert parse_server_name(hello(None)) == ""
 
 
@@ -107,12 +107,12 @@ def test_hello_without_sni_has_empty_server_name() -> None:
         (b"\x16\x03\x01\x00\x01\x01" * HELLO_BYTES_MAX)[:HELLO_BYTES_MAX],
     ],
 )
-def test_invalid_hello_is_rejected(data: bytes) -> None:
+def test_invalid_tls_client_hello_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidClientHello):
         parse_server_name(data)
 
 
-def test_arbitrary_bytes_are_parsed_rejected_or_incomplete() -> None:
+def test_tls_client_hello_parser_never_crashes_on_arbitrary_bytes() -> None:
     rng = random.Random(SEED)
     for _ in range(3000):
         data = bytearray(hello("a.example") if rng.random() < 0.02 else b"\x16\x03\x01" + rng.randbytes(60))

@@ -19,7 +19,7 @@ def node(state: NodeState, message: str = "", *, archived: bool = False) -> Node
     return Node(id=NodeId("n"), status=NodeStatus(state=state, message=message, archived=archived))
 
 
-def test_expected_return_time_round_trips() -> None:
+def test_expected_return_time_of_restarting_node_round_trips_through_status() -> None:
     away = node(NodeState.DISCONNECTED, format_restarting_message(1_800_000_000.7))
     assert away.status.message == "restarting, expected by 2027-01-15T08:00:00Z"
     assert expected_by(away) == 1_800_000_000
@@ -33,7 +33,7 @@ def test_expected_return_time_round_trips() -> None:
         node(NodeState.DISCONNECTED, "restarting, expected by noon"),
     ],
 )
-def test_other_nodes_have_no_expected_return_time(other: Node) -> None:
+def test_node_without_announced_restart_has_no_expected_return_time(other: Node) -> None:
     assert expected_by(other) == 0
 
 
@@ -46,5 +46,5 @@ def test_other_nodes_have_no_expected_return_time(other: Node) -> None:
         (node(NodeState.DOWN, archived=True), "Archived"),
     ],
 )
-def test_node_state_label(subject: Node, label: str) -> None:
+def test_displayed_node_state_reflects_status_and_announced_restart(subject: Node, label: str) -> None:
     assert format_node_state(subject) == label

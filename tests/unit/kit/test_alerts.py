@@ -28,7 +28,7 @@ from swarmbus.kit.model.validation.validate import validate_cluster_spec
         ("mailto:ops@example.org", "mailto:ops@example.org", AlertFormat.MAIL),
     ],
 )
-def test_alert_address_is_redacted_and_determines_unambiguous_format(
+def test_alert_url_is_redacted_and_its_format_is_detected_when_unambiguous(
     address: str, redacted: str, kind: AlertFormat | None
 ) -> None:
     assert (redact_address(address), detect_receiver_format(address)) == (redacted, kind)

@@ -79,7 +79,7 @@ def test_resource_amounts_are_clamped() -> None:
     assert (resources.nano_cpus, resources.memory_bytes) == (NUMBER_MAX, -NUMBER_MAX)
 
 
-def test_stored_record_truncates_long_text_before_long_lists() -> None:
+def test_oversized_node_record_is_shrunk_by_truncating_text_before_lists() -> None:
     labels = {f"label-{number}": "x" * 100 for number in range(50)}
     engine = EngineDescription(labels=labels, version="v" * 100_000)
     small = truncate_to_size_limit(NodeDescription(hostname="host", engine=engine))
@@ -113,7 +113,7 @@ def test_ca_requests_cannot_overfill_node_record() -> None:
             assert len(encode(clamp_message(message, NOW))) <= 3 * RECORD_BYTES_MAX, method.name
 
 
-def test_method_table_clamps_worker_requests_but_not_manager_requests() -> None:
+def test_rpc_server_clamps_worker_requests_but_not_manager_only_requests() -> None:
     received_texts: list[str] = []
 
     async def handle(context: Context, request: Word) -> Word:

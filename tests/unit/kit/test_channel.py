@@ -33,7 +33,7 @@ class Pipe:
         self.has_capacity = False
 
 
-def test_peer_is_disconnected_only_while_its_pipe_is_full() -> None:
+def test_slow_peer_is_disconnected_only_when_send_buffer_overflows() -> None:
     async def check() -> None:
         pipe = Pipe()
         limits = Limits(outbox_bytes_max=3 * len(PONG))
@@ -72,7 +72,7 @@ def open_channel(limits: Limits | None = None) -> tuple[Channel, Pipe]:
     return Channel(pipe, peer=Caller(), limits=limits or Limits(), heartbeat_s=60.0, pings=False), pipe
 
 
-def test_batches_are_sent_only_after_peer_has_sent_one() -> None:
+def test_frames_are_batched_only_after_peer_shows_batch_support() -> None:
     async def check() -> None:
         channel, pipe = open_channel()
         channel.accept_batches()

@@ -36,7 +36,7 @@ def orders(has_records: bool = False) -> tuple[CertificateOrder, ...]:
     return tuple(replace(one, secret=str(number)) for number in range(ORDERS_BYTES_MAX // max_acme_order_bytes(NAMES)))
 
 
-def test_ten_thousand_revocations_fit_by_evicting_certificate_orders() -> None:
+def test_cluster_record_fits_ten_thousand_revoked_keys_by_evicting_certificate_orders() -> None:
     assert not validate_settings_size(FULL_SETTINGS)
     cluster = Cluster(id=ClusterId("c"), spec=FULL_SETTINGS, certificate_orders=orders())
     before = replace(cluster, revoked=tuple(map(removed, range(1_000))))
@@ -50,7 +50,7 @@ def test_ten_thousand_revocations_fit_by_evicting_certificate_orders() -> None:
     assert len(encode_object(after)) <= RECORD_BYTES_MAX
 
 
-def test_orders_with_dns_records_are_evicted_last() -> None:
+def test_certificate_orders_with_dns_records_are_evicted_last() -> None:
     with_records = orders(has_records=True)[:3]
     many = tuple(map(removed, range(9_000)))
     cluster = Cluster(id=ClusterId("c"), certificate_orders=(*orders(), *with_records), revoked=many)

@@ -146,7 +146,7 @@ def test_unknown_time_zone_is_rejected() -> None:
         parse_zone("Mars/Olympus")
 
 
-def test_last_before_returns_latest_due_time_in_range() -> None:
+def test_cron_previous_run_lookup_returns_latest_due_time_in_range() -> None:
     cron, zone = parse_cron("0 * * * *"), parse_zone("UTC")
     start = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
     assert cron.last_due_time(start + 3 * 3600 + 60, start, zone) == start + 3 * 3600
@@ -155,7 +155,7 @@ def test_last_before_returns_latest_due_time_in_range() -> None:
 
 @pytest.mark.parametrize("text", ["* * * * * *", "*/7 * * * *", "0 4 * * *", "0 0 1 1 *"])
 @pytest.mark.parametrize("since_s", [0.01, 0.9, 40.0, 4000.0, 80_000.0, 1e7])
-def test_last_before_has_no_later_due_time_in_range(text: str, since_s: float) -> None:
+def test_cron_previous_run_lookup_never_misses_later_due_time(text: str, since_s: float) -> None:
     cron, zone = parse_cron(text), parse_zone("UTC")
     for start in (
         datetime(2026, 1, 1, tzinfo=UTC).timestamp(),

@@ -28,10 +28,10 @@ from swarmbus.operations.stack.drift import REPLACED
         ("task: non-zero exit (1)", "task: non-zero exit (1)"),
     ],
 )
-def test_display_text_rewords_only_frozen_phrases(stored: str, displayed: str) -> None:
+def test_stored_status_text_is_reworded_for_display_only_for_known_phrases(stored: str, displayed: str) -> None:
     assert format_status_message(stored) == displayed
 
 
-def test_why_rewords_duplicate_identity_issue() -> None:
+def test_duplicate_node_identity_issue_is_reworded_for_display() -> None:
     issue = Need(kind="node", id="n1", name="n1", severity="bad", text=f"node n1: {TWO_MACHINES}")
     assert list(format_issues([issue], 0.0)) == ["node n1: two hosts are using this node's identity"]

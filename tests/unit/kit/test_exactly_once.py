@@ -27,14 +27,14 @@ def test_acknowledged_transaction_is_evicted_and_never_reapplied() -> None:
     assert again.conflict.reason is ConflictReason.REPEATED
 
 
-def test_late_first_attempt_is_not_treated_as_duplicate() -> None:
+def test_out_of_order_transaction_is_not_treated_as_duplicate() -> None:
     state = StoreState()
     state.apply(write(2, unanswered_from=1))
     result, _ = state.apply(write(1, unanswered_from=1))
     assert result == TxResult(version=2)
 
 
-def test_newest_results_are_retained_when_client_never_acknowledges() -> None:
+def test_newest_transaction_results_stay_cached_when_client_never_acknowledges() -> None:
     state = StoreState()
     for sequence in range(RESULTS_MAX + 5):
         state.apply(Transaction(client="c", sequence=sequence, at=1.0, ops=()))
@@ -52,7 +52,7 @@ def test_snapshot_preserves_client_sessions() -> None:
     assert loaded.dump() == state.sessions.dump()
 
 
-def test_sessions_track_version_since_last_client_eviction() -> None:
+def test_deduplication_table_tracks_store_version_from_which_it_is_complete() -> None:
     state = StoreState()
     wrote: dict[str, int] = {}
     for number in range(CLIENTS_MAX + 9):

@@ -23,7 +23,7 @@ def test_omitting_default_health_times_does_not_replace_tasks() -> None:
     )
 
 
-def test_template_fields_show_effective_health_times() -> None:
+def test_task_spec_comparison_treats_unset_health_check_times_as_defaults() -> None:
     assert format_task_template_fields(task_with_check(UNSPECIFIED)) == format_task_template_fields(
         task_with_check(WITH_DEFAULTS)
     )

@@ -61,7 +61,9 @@ def test_valid_certificate_identifies_caller(authority: Authority, me: Identity)
     assert Identity.key_in(certificate) == key.public
 
 
-def test_certificate_validity_period_is_checked_every_time(authority: Authority, me: Identity) -> None:
+def test_certificate_validity_period_is_rechecked_after_successful_verification(
+    authority: Authority, me: Identity
+) -> None:
     key = generate_key()
     certificate = authority.issue(public_key=key.public, days=1)
     assert me.check(certificate, key.public, now=NOW).node_id
@@ -72,7 +74,7 @@ def test_certificate_validity_period_is_checked_every_time(authority: Authority,
     assert {type(late), type(early)} == {Unavailable}, "the error must be retryable, because clocks may be wrong"
 
 
-def test_certificate_key_is_checked_every_time(authority: Authority, me: Identity) -> None:
+def test_certificate_public_key_is_rechecked_after_successful_verification(authority: Authority, me: Identity) -> None:
     key = generate_key()
     certificate = authority.issue(public_key=key.public)
     me.check(certificate, key.public, now=NOW)
@@ -130,7 +132,7 @@ def test_every_root_in_bundle_is_trusted(authority: Authority) -> None:
         assert me.check(issuer.issue(public_key=key.public), key.public, now=NOW).node_id == "node"
 
 
-def test_other_cluster_is_rejected_unless_node_is_joining(authority: Authority, me: Identity) -> None:
+def test_certificate_from_other_cluster_is_rejected_unless_node_is_joining(authority: Authority, me: Identity) -> None:
     key = generate_key()
     certificate = authority.issue(cluster="cluster-2", public_key=key.public)
     assert isinstance(verification_error(me, certificate, key.public), PermissionDenied)

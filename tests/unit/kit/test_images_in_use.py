@@ -49,5 +49,5 @@ def task(version: int, digest: str = "", state: TaskState = TaskState.RUNNING) -
     ],
     ids=["versions", "nodes", "the same by tag and digest", "nobody knows of one", "one has ended"],
 )
-def test_different_images_lists_images_when_running_tasks_differ(tasks: list[Task], expected: str) -> None:
+def test_image_mismatch_is_reported_when_running_tasks_use_different_images(tasks: list[Task], expected: str) -> None:
     assert describe_running_images(tasks, SPECS) == expected

@@ -193,7 +193,7 @@ def test_ingress_validation_error_includes_field_path(port: PortConfig, path: st
     assert [problem.path for problem in problems] == [f"endpoint.ports[0].ingress.{path}"]
 
 
-def test_nft_plane_rejects_options_that_need_proxy() -> None:
+def test_nftables_data_plane_rejects_options_that_need_userland_proxy() -> None:
     ingress = IngressConfig(
         plane=DataPlane.NFT, http=HttpConfig(), proxy_from=("10.0.0.0/8",), proxy_to=ProxyVersion.V1, connections_max=5
     )
@@ -275,7 +275,7 @@ def test_port_sharing_considers_ingress_labels() -> None:
     assert index.find_conflict(service("three", PLAIN)) is not None
 
 
-def test_port_conflict_check_avoids_host_path_cross_product() -> None:
+def test_port_conflict_check_uses_bounded_memory_with_many_hosts_and_paths() -> None:
     """Every manager runs this comparison, and every gateway looks up the owners."""
     hosts, paths = (tuple(f"{sort}{number}" for number in range(1000)) for sort in ("h", "/p"))
     one = PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig(hosts=hosts, paths=paths)))

@@ -56,7 +56,7 @@ def _measure(counter: Counter, histogram: Histogram, label: str) -> None:
     histogram.observe(1.0, label)
 
 
-def test_gauge_replace_removes_old_series() -> None:
+def test_replacing_gauge_values_removes_old_series() -> None:
     gauge = Gauge("g", "G", "which")
     gauge.set(1, "a")
     gauge.replace({("b",): 2.0})

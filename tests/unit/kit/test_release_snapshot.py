@@ -82,5 +82,5 @@ print(swarmbus.late.said)
     assert done.stdout == "first\n"
 
 
-def test_installed_directory_contains_package() -> None:
+def test_installed_release_path_contains_swarmbus_package() -> None:
     assert Path(release_snapshot.__file__).is_relative_to(release_snapshot.INSTALLED / "swarmbus")

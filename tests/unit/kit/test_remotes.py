@@ -68,7 +68,7 @@ def test_observation_of_unknown_manager_is_ignored() -> None:
     assert remotes.get_weight(NodeId("m9")) == 0
 
 
-def test_selection_skips_excluded_and_uncertified_managers() -> None:
+def test_manager_selection_skips_excluded_managers_and_those_without_certificate() -> None:
     remotes = WeightedManagerSelector([peer(1), peer(2, certificate=b"")])
     rng = random.Random(SEED)
     assert remotes.select_manager(rng, {NodeId("m1")}) is None

@@ -88,12 +88,12 @@ def test_local_calls_allow_all_methods_and_trust_forwarded_identity() -> None:
         assert outcome(method, peer, trusted=True, inside=True) == ""
 
 
-def test_trusted_table_checks_roles_on_network_listener() -> None:
+def test_trusted_rpc_server_still_checks_roles_on_network_listener() -> None:
     assert outcome("inside", MANAGER_CALLER, trusted=True, inside=False) == "PermissionDenied"
     assert outcome("nodes", WORKER_CALLER, Meta(caller=MANAGER_CALLER), trusted=True, inside=False) == "w"
 
 
-def test_untrusted_table_checks_roles_on_local_socket() -> None:
+def test_untrusted_rpc_server_checks_roles_even_on_local_socket() -> None:
     assert (
         outcome("nodes", Caller(addr="uid:0"), Meta(caller=MANAGER_CALLER), trusted=False, inside=True)
         == "Unauthenticated"

@@ -66,7 +66,7 @@ def test_equal_spec_parts_share_one_object() -> None:
             assert getattr(service.spec, name) is getattr(service.previous_spec, name) is getattr(template, name)
 
 
-def test_spec_sharing_preserves_exact_encoding() -> None:
+def test_spec_interning_preserves_label_order() -> None:
     managers = Managers()
     managers.write(create(make_service(a="1", b="2")), create(build_spec_version(make_service(a="1", b="2"))))
     again = structs.replace(make_service(b="2", a="1"), meta=managers.store.services[WEB].meta)

@@ -144,7 +144,7 @@ def test_task_state_cannot_move_backward(writer: Writer, field: str) -> None:
 
 
 @pytest.mark.parametrize("node", [None, NodeId("n1")])
-def test_template_cannot_be_removed_while_task_references_it(writer: Writer, node: NodeId | None) -> None:
+def test_task_spec_cannot_be_removed_while_task_references_it(writer: Writer, node: NodeId | None) -> None:
     web = service()
     writer.run(create(web), create(template(web)), create(task(web, node_id=node)))
     assert writer.run(build_remove_op(template(web), base=ANY_VERSION)) is ConflictReason.REFERENCE
@@ -184,7 +184,7 @@ def test_transaction_that_raises_during_apply_is_rejected_atomically(writer: Wri
     assert list(writer.state.iter_objects_as_creates()) == before
 
 
-def test_replica_matches_state_after_absorbing_all_changes(writer: Writer) -> None:
+def test_replica_matches_store_after_applying_all_changes(writer: Writer) -> None:
     replica = StoreState()
     web = service()
     script = [

@@ -134,7 +134,7 @@ def test_update_is_rejected_when_label_makes_template_too_large() -> None:
         swarm.update_service("web", spec)
 
 
-def test_templated_payload_with_too_many_actions_is_rejected() -> None:
+def test_templated_secret_or_config_with_too_many_template_actions_is_rejected() -> None:
     fields = {"annotations": Annotations(name="a"), "data": b"{{1}}" * 20_000}
     for kind, check in ((ConfigSpec, validate_config_spec), (SecretSpec, validate_secret_spec)):
         assert check(kind(**fields)) == ()  # type: ignore[arg-type, operator]
@@ -155,7 +155,7 @@ def test_templated_payload_with_too_many_actions_is_rejected() -> None:
     ],
     ids=["labels", "many targets", "configs", "variables", "no output", "total size"],
 )
-def test_oversized_payloads_are_rejected_by_leader_and_agent(text: str, targets: int, reason: str) -> None:
+def test_oversized_rendered_configs_are_rejected_by_leader_and_agent(text: str, targets: int, reason: str) -> None:
     configs = config("plain", "x" * 1_000_000, templating=""), config("templated", text)
     references = (reference("plain"), *(reference("templated", f"t{number}") for number in range(targets)))
     container = ContainerSpec(configs=references, env=(f"A={'x' * 100_000}",))
@@ -168,7 +168,7 @@ def test_oversized_payloads_are_rejected_by_leader_and_agent(text: str, targets:
         bundle(container, *configs)
 
 
-def test_variables_with_configs_count_toward_environment_limit() -> None:
+def test_config_data_in_environment_variables_counts_toward_size_limit() -> None:
     env = tuple(f'A{number}={{{{config "plain"}}}}' for number in range(11))
     container = ContainerSpec(command=("true",), env=env, configs=(reference("plain"),))
     with pytest.raises(TemplateError, match=r"variable A10: .* 1,048,576"):

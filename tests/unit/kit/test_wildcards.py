@@ -63,7 +63,7 @@ def test_wildcards_match_like_fnmatch(pattern: str, name: str) -> None:
 
 
 @given(st.sets(st.text("a.-", min_size=1, max_size=3), min_size=1), st.text("a.- ", max_size=12))
-def test_word_set_replaces_longest_whole_words(words: set[str], text: str) -> None:
+def test_name_replacement_matches_longest_whole_word(words: set[str], text: str) -> None:
     alternatives = "|".join(map(re.escape, sorted(words, key=len, reverse=True)))
     expected = re.sub(rf"(?<![\w.-])(?:{alternatives})(?![\w-])", r"<\g<0>>", text)
     assert NameSet(words).replace(text, "<{}>".format) == expected
@@ -82,17 +82,19 @@ def test_word_set_replaces_longest_whole_words(words: set[str], text: str) -> No
         ("data", "data", None),
     ],
 )
-def test_find_slot_uses_one_number_for_all_placeholders(pattern: str, name: str, slot: int | None) -> None:
+def test_slot_pattern_matches_only_when_all_placeholders_have_same_number(
+    pattern: str, name: str, slot: int | None
+) -> None:
     assert extract_slot_number(pattern, "*", name) == slot
 
 
-def test_stack_expiry_does_not_backtrack_on_many_wildcards() -> None:
+def test_stack_expiry_volume_pattern_does_not_backtrack_on_many_wildcards() -> None:
     end = StackEnd(stack="site", at=0.0, volumes=(f"node/site_{'*' * 12}x",))
     assert not end.includes_volume(VolumeKey(engine="", name=f"site_{'1' * 60}"))
     assert end.includes_volume(VolumeKey(engine="", name=f"site_{'1' * 60}x"))
 
 
-def test_may_mount_does_not_backtrack_on_many_templates() -> None:
+def test_templated_volume_name_matching_does_not_backtrack_on_many_placeholders() -> None:
     mount = Mount(type=MountType.VOLUME, source="{{.Task.Slot}}1" * 20 + "x", target="/data")
     task = TaskSpec(driver="fake", container=ContainerSpec(mounts=(mount,)))
     assert not can_mount_volume(task, VolumeKey(engine="", name="1" * 100))
@@ -102,7 +104,7 @@ def test_may_mount_does_not_backtrack_on_many_templates() -> None:
 @pytest.mark.parametrize(
     ("volumes", "expected_count"), [(("node/site_a",) * 5000, VOLUMES_MAX), (("node/site_" + "*" * 300,), 0)]
 )
-def test_stack_expiry_label_is_limited(volumes: tuple[str, ...], expected_count: int) -> None:
+def test_stack_expiry_volume_list_label_is_size_limited(volumes: tuple[str, ...], expected_count: int) -> None:
     labels = StackEnd(stack="site", at=0.0, volumes=volumes).labels
     spec = ConfigSpec(annotations=Annotations(name=expiry_record_name("site"), labels=labels), data=b"x")
     for problems in (validate_config_spec(spec), validate_label_update(labels)):
@@ -112,11 +114,11 @@ def test_stack_expiry_label_is_limited(volumes: tuple[str, ...], expected_count:
     assert len(stored.volumes) == expected_count
 
 
-def test_certificate_check_is_linear_in_unclosed_blocks() -> None:
+def test_pem_validation_takes_linear_time_on_unclosed_blocks() -> None:
     assert find_certificate_problem(b"-----BEGIN A-----\n" * 28_000) == "it contains no certificate"
 
 
-def test_duration_and_pair_parsing_are_linear() -> None:
+def test_duration_and_key_value_parsing_take_linear_time() -> None:
     with pytest.raises(InvalidArgument, match="is not a duration"):
         parse_duration_s("1" * 200_000 + "x", "delay")
     assert pair("a" + " " * 500_000 + "b", "label")[1] == ""

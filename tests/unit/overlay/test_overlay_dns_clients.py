@@ -65,7 +65,7 @@ def response_code(server: NameServer, name: str, client_address: str) -> int:
     return resolve(server, name, client_address)[0][3] & 15
 
 
-def test_dns_query_waits_for_first_table_from_leader(known: KnownNetworks) -> None:
+def test_dns_query_waits_for_first_overlay_table_from_leader(known: KnownNetworks) -> None:
     server, joined_only = NameServer(known.find_task_by_address, random.Random(1)), KnownNetworks(ME)
     joined_only.add_local_task(
         JoinNetworks(task_id=TASK.id, networks=(JoinedNetwork(network=INNER, addresses=("10.0.0.10",)),))
@@ -86,7 +86,7 @@ def test_external_names_are_not_forwarded_for_internal_networks(known: KnownNetw
     assert response_code(server, "example", "10.0.0.10") == dns.NXDOMAIN
 
 
-def test_agent_task_info_takes_precedence_over_leader_table(known: KnownNetworks) -> None:
+def test_dns_server_prefers_task_info_from_local_agent_over_leader(known: KnownNetworks) -> None:
     client = known.find_task_by_address("10.0.0.10")
     assert client is not None
     assert (client.task_id, client.name_servers) == (TASK.id, ())

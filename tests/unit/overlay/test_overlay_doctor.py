@@ -47,7 +47,7 @@ def test_missing_overlay_requirement_is_reported_with_remedy() -> None:
     assert next(check_overlay_support("")).level is FindingSeverity.FINE
 
 
-def test_silent_overlay_peer_is_reported_with_its_port() -> None:
+def test_unresponsive_overlay_peer_is_reported_with_its_port() -> None:
     peers = (
         OverlayPeer(addr="10.0.0.1", port=4245, heard_at=NOW - 100),
         OverlayPeer(addr="10.0.0.2", port=4245, heard_at=NOW - PEER_TIMEOUT_S - 1),

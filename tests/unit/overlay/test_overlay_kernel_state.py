@@ -299,7 +299,7 @@ def replace_networks(held: KernelState) -> KernelState:
     )
 
 
-def test_tasks_follow_node_when_its_key_changes() -> None:
+def test_task_routes_switch_to_new_tunnel_key_when_node_key_changes() -> None:
     far = task("t1", FAR, 12, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, node(FAR), far))
@@ -310,7 +310,7 @@ def test_tasks_follow_node_when_its_key_changes() -> None:
     assert step.gone_ends == (node(FAR).public_key,)
 
 
-def test_local_task_keeps_route_until_agent_reports_it() -> None:
+def test_local_task_keeps_existing_route_before_agent_reports_it() -> None:
     mine = task("t1", ME, 10, 0)
     known = KnownNetworks(ME)
     known.apply(table(*NETWORKS, mine))
@@ -377,7 +377,7 @@ def test_unencrypted_path_is_used_only_when_both_nodes_accept_it() -> None:
     assert (step.closes, step.routes) == (True, {"10.0.0.11": TUNNEL})
 
 
-def test_reallocated_address_waits_for_its_new_interface() -> None:
+def test_reallocated_ip_address_is_not_mapped_until_new_interface_exists() -> None:
     old, new = task("t1", ME, 10, 0), task("t2", ME, 10, 0)
     known = KnownNetworks(ME)
     known.add_local_task(joined(old), {"10.0.0.10": "veth1"})
@@ -388,7 +388,7 @@ def test_reallocated_address_waits_for_its_new_interface() -> None:
     assert known.compute_desired_kernel_state(KernelState()).ports == {"10.0.0.10": "veth2"}
 
 
-def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
+def test_gateway_gets_routes_to_remote_overlay_namespaces_and_forwarded_ports() -> None:
     mine, far = (replace(task(f"t{name}", name, 11, 0), entrances={2000: 80}) for name in (ME, FAR))
     known = KnownNetworks(ME)
     rows = (*NETWORKS, mine, far)
@@ -431,7 +431,7 @@ def test_gateways_are_routed_to_remote_namespaces_and_forwarded_ports() -> None:
     assert not diff_kernel_states(held, wanted).gone_networks
 
 
-def test_colliding_namespace_addresses_are_not_routed() -> None:
+def test_overlay_namespace_address_is_not_routed_when_two_nodes_share_it() -> None:
     mine, other = (replace(task(f"t{host}", ME, host, 0), entrances={2000: 80}) for host in (11, 12))
     known = KnownNetworks(ME)
     both = (
@@ -473,7 +473,7 @@ def test_gateway_traffic_stays_encrypted_when_task_networks_are_not() -> None:
     ] == format_unencrypted_route("addr-far")
 
 
-def test_doctor_peers_include_only_nodes_with_tasks() -> None:
+def test_doctor_checks_only_overlay_peers_that_run_tasks() -> None:
     known = KnownNetworks(ME)
     known.apply(
         table(

@@ -118,7 +118,7 @@ def test_shared_alias_resolves_to_all_services() -> None:
     assert resolve("tasks.store") == (0, {"10.0.0.11", "10.0.0.12", "10.0.0.13"})
 
 
-def test_task_resolves_by_own_names_and_shared_hostname() -> None:
+def test_task_resolves_by_task_name_container_id_and_shared_hostname() -> None:
     assert resolve("web.1.t1") == resolve("c0ffee") == (0, {"10.0.0.11"})
     assert resolve("shared") == (0, {"10.0.0.11", "10.0.0.12"})
 
@@ -137,7 +137,7 @@ def test_slot_name_resolves_before_task_accepts_connections() -> None:
     assert resolve("idle.1") == (0, {"10.0.0.14"})
 
 
-def test_empty_slot_query_is_not_forwarded() -> None:
+def test_dns_query_for_slot_without_task_is_not_forwarded_upstream() -> None:
     assert resolve("web.3") == resolve("web.2", on=(FRONT,)) == (0, set())
     assert resolve("nobody.1") is None
 
@@ -162,12 +162,12 @@ def test_reverse_lookup_of_cluster_address_is_not_forwarded() -> None:
     assert resolve("1.1.168.192.in-addr.arpa", dns.PTR) is None
 
 
-def test_unknown_names_and_other_networks_are_forwarded() -> None:
+def test_dns_queries_for_unknown_names_or_unattached_networks_are_forwarded_upstream() -> None:
     assert resolve("cache", on=(FRONT,)) is None
     assert resolve("example.org") is None
 
 
-def test_first_network_with_name_takes_precedence() -> None:
+def test_name_on_several_networks_resolves_on_first_attached_network() -> None:
     assert resolve("web", on=(FRONT, BACK)) == (0, {"10.0.1.11"})
     assert resolve("web", on=(BACK, FRONT)) == (0, {"10.0.0.2"})
     assert resolve("cache", on=(FRONT, BACK)) == (0, {"10.0.0.3"})

@@ -54,7 +54,7 @@ def ruleset(space: tuple[str, ...]) -> str:
 
 
 @pytest.mark.system
-def test_overlay_namespace_rules_reload_and_remove_individually(space: tuple[str, ...]) -> None:
+def test_overlay_namespace_nftables_rules_load_idempotently_and_can_be_removed(space: tuple[str, ...]) -> None:
     load(space, nftables_rules.build_namespace_rules("tunnel", "plain"), "-c")
     load(space, nftables_rules.build_namespace_rules("tunnel", "plain"))
     empty = ruleset(space)
@@ -85,7 +85,7 @@ def test_overlay_namespace_rules_reload_and_remove_individually(space: tuple[str
 
 
 @pytest.mark.system
-def test_host_rules_reload_and_remove_individually(space: tuple[str, ...]) -> None:
+def test_host_nftables_rules_load_idempotently_and_can_be_removed_per_network(space: tuple[str, ...]) -> None:
     for network in NETWORKS:
         script = nftables_rules.build_bridge_rules("swarmbus_n", network, "bridge", "plug")
         load(space, script, "-c")

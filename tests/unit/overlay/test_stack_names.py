@@ -90,7 +90,7 @@ class Cluster:
 
 @pytest.mark.parametrize("name", ["db", "DB", "tasks.db", "db.1", "db.shop_default", "shop_db", "shop_db.1"])
 @pytest.mark.parametrize("field", ["alias", "hostname"])
-def test_own_stack_wins_over_shared_network_listed_first(name: str, field: str) -> None:
+def test_dns_prefers_own_stack_even_when_shared_network_is_listed_first(name: str, field: str) -> None:
     cluster = Cluster()
     cluster.add("shop_web", "proxy", "shop_default")
     cluster.add("shop_db", "shop_default", alias="db")
@@ -99,7 +99,7 @@ def test_own_stack_wins_over_shared_network_listed_first(name: str, field: str) 
     assert cluster.resolve("shop_web", name) == {"shop_db"}
 
 
-def test_own_stack_wins_on_shared_network_itself() -> None:
+def test_dns_prefers_own_stack_among_services_on_shared_network() -> None:
     cluster = Cluster()
     cluster.add("shop_web", "proxy")
     cluster.add("shop_db", "proxy", alias="db", hostname="db-{{.Task.Slot}}")
@@ -109,7 +109,7 @@ def test_own_stack_wins_on_shared_network_itself() -> None:
     assert cluster.resolve("site_thief", "db") == {"site_db"}
 
 
-def test_empty_slot_does_not_fall_through_to_another_stack() -> None:
+def test_dns_query_for_slot_without_task_does_not_resolve_to_other_stack() -> None:
     cluster = Cluster()
     cluster.add("shop_web", "proxy", "shop_default")
     cluster.add("shop_db", "shop_default", alias="db")
@@ -117,7 +117,7 @@ def test_empty_slot_does_not_fall_through_to_another_stack() -> None:
     assert cluster.resolve("shop_web", "db.2") == set()
 
 
-def test_own_network_is_searched_first_for_services_of_others() -> None:
+def test_dns_searches_own_stack_network_first_for_services_of_other_stacks() -> None:
     cluster = Cluster()
     cluster.add("shop_web", "proxy", "shop_default")
     cluster.add("data_main", "shop_default", alias="db")
@@ -126,7 +126,7 @@ def test_own_network_is_searched_first_for_services_of_others() -> None:
 
 
 @pytest.mark.parametrize(("name", "network"), [("shop_web", "proxy"), ("redis", "backend")])
-def test_full_service_name_wins_over_alias_of_another_stack(name: str, network: str) -> None:
+def test_dns_prefers_full_service_name_over_alias_from_other_stack(name: str, network: str) -> None:
     cluster = Cluster()
     cluster.add("traefik", "proxy", "backend")
     cluster.add("site_thief", "proxy", alias=name)

@@ -70,7 +70,7 @@ def test_local_state_is_served_after_timeout_without_leader(group: Group) -> Non
     group.close()
 
 
-def test_joiner_without_state_never_serves_reads(group: Group) -> None:
+def test_joining_member_without_state_never_serves_reads(group: Group) -> None:
     joiner = group.start("d", initial_members=[])
     group.run(2 * LEADERLESS_S)
     assert not joiner.may_be_read

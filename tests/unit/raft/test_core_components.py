@@ -38,7 +38,7 @@ def append(log: InMemoryLog, prev: int, last: int, *, term: int = 1, commit: int
 # -- entries
 
 
-def test_entries_track_terms_and_size() -> None:
+def test_raft_log_tracks_index_range_terms_and_byte_size() -> None:
     log = entries(1, 1, 2, first=5)
     assert (log.first_index, log.last_index, log.last_term, log.bytes) == (5, 7, 2, 3)
     assert [log.term_at(index) for index in (4, 5, 7, 8)] == [None, 1, 2, None]
@@ -47,13 +47,13 @@ def test_entries_track_terms_and_size() -> None:
     assert (log.first_index, log.last_index, log.bytes) == (6, 6, 1)
 
 
-def test_last_entry_is_never_dropped() -> None:
+def test_log_compaction_never_drops_last_entry() -> None:
     log = entries(1, 1, 1)
     log.drop_before(99)
     assert (log.first_index, log.last_index) == (3, 3)
 
 
-def test_retained_tail_is_limited_by_count_and_bytes() -> None:
+def test_log_entries_retained_after_compaction_are_limited_by_count_and_bytes() -> None:
     log = InMemoryLog()
     for index in range(1, 101):
         log.append(Entry(bytes(100), index, 1))
@@ -69,26 +69,26 @@ def packed(*payloads: bytes) -> bytes:
     return b"".join(frames.pack_frame(sequence, payload) for sequence, payload in enumerate(payloads))
 
 
-def test_torn_final_frame_is_not_corruption() -> None:
+def test_partially_written_last_log_frame_is_not_treated_as_corruption() -> None:
     data = packed(b"one", b"two")
     scan = frames.scan_frames(data[:-1], 0, 0)
     assert [bytes(frame.payload) for frame in scan.frames] == [b"one"]
     assert not scan.damaged
 
 
-def test_invalid_frame_before_valid_frame_is_corruption() -> None:
+def test_invalid_log_frame_followed_by_valid_frame_is_treated_as_corruption() -> None:
     data = bytearray(packed(b"one", b"two", b"three"))
     data[frames.HEADER_BYTES] ^= 1
     assert frames.scan_frames(bytes(data), 0, 0).damaged
 
 
-def test_corrupt_length_does_not_hide_later_frames() -> None:
+def test_corrupt_frame_length_is_detected_when_valid_frames_follow() -> None:
     data = bytearray(packed(b"one", b"two"))
     data[5] ^= 0xFF
     assert frames.scan_frames(bytes(data), 0, 0).damaged
 
 
-def test_records_are_batched_into_size_limited_frames() -> None:
+def test_log_records_are_batched_into_size_limited_frames() -> None:
     items = [bytes(3 << 20)] * 7
     sizes = [len(payload) for payload in records.batch_into_frame_payloads(items)]
     assert sum(sizes) == 21 << 20
@@ -96,7 +96,7 @@ def test_records_are_batched_into_size_limited_frames() -> None:
     assert list(records.batch_into_frame_payloads([])) == []
 
 
-def test_invalid_record_is_rejected() -> None:
+def test_invalid_log_record_is_rejected_during_replay() -> None:
     with pytest.raises(records.CorruptRecordError):
         records.Recovered().replay_frame(b"\x09\x00\x00\x00\x00")
 
@@ -104,31 +104,31 @@ def test_invalid_record_is_rejected() -> None:
 # -- repair
 
 
-def test_repair_skips_known_entries_and_keeps_new_ones() -> None:
+def test_append_entries_skips_existing_entries_and_keeps_new_ones() -> None:
     leader, mine = entries(1, 1, 1, 1), entries(1, 1)
     repaired = sanitize_append(mine, 0, append(leader, 1, 4))
     assert (repaired.prev_index, [entry.index for entry in repaired.entries]) == (2, [3, 4])
 
 
-def test_repair_keeps_unverified_tail_without_acknowledging_it() -> None:
+def test_append_entries_keeps_unverified_log_tail_without_acknowledging_it() -> None:
     log = entries(1, 1, 1, 1)
     repaired = sanitize_append(log, 0, append(log, 1, 2, commit=9))
     assert (repaired.prev_index, repaired.verified, repaired.commit_index) == (4, 2, 2)
 
 
-def test_repair_truncates_from_first_conflicting_entry() -> None:
+def test_append_entries_truncates_log_from_first_conflicting_entry() -> None:
     leader, mine = entries(1, 1, 2), entries(1, 1, 1, 1)
     repaired = sanitize_append(mine, 2, append(leader, 1, 3, term=2))
     assert (repaired.prev_index, [entry.index for entry in repaired.entries]) == (2, [3])
 
 
-def test_repair_rejects_conflict_with_committed_entry() -> None:
+def test_append_entries_conflicting_with_committed_entry_raises_data_loss() -> None:
     leader, mine = entries(1, 2, 2), entries(1, 1, 1)
     with pytest.raises(DataLoss, match="entry 2 is committed on this manager, but the other managers continued"):
         sanitize_append(mine, 3, append(leader, 1, 3, term=2))
 
 
-def test_append_rejection_resumes_after_commit_index() -> None:
+def test_replication_resumes_after_commit_index_when_append_is_rejected() -> None:
     log = entries(1, 1, 1, 1, 1)
     assert compute_resume_index(log, 2, 5) == 3
     assert compute_resume_index(log, 2, 9) == 9
@@ -137,7 +137,7 @@ def test_append_rejection_resumes_after_commit_index() -> None:
 # -- window
 
 
-def test_send_window_skips_in_flight_entries() -> None:
+def test_leader_does_not_resend_entries_already_in_flight() -> None:
     log = entries(1, 1, 1, 1, 1)
     window = InflightEntries(0.05)
     assert window.drop_already_sent_entries(append(log, 1, 3), log, 0.0) == append(log, 1, 3)
@@ -146,14 +146,14 @@ def test_send_window_skips_in_flight_entries() -> None:
     assert window.drop_already_sent_entries(append(log, 1, 5), log, 0.06) == append(log, 5, 5)
 
 
-def test_send_window_sends_new_commit_index() -> None:
+def test_leader_sends_new_commit_index_even_without_new_entries() -> None:
     log = entries(1, 1, 1)
     window = InflightEntries(0.05)
     window.drop_already_sent_entries(append(log, 1, 3), log, 0.0)
     assert window.drop_already_sent_entries(append(log, 3, 3, commit=3), log, 0.0) == append(log, 3, 3, commit=3)
 
 
-def test_send_window_resends_after_connection_loss() -> None:
+def test_leader_resends_in_flight_entries_after_connection_loss() -> None:
     log = entries(1, 1, 1)
     window = InflightEntries(0.05)
     window.drop_already_sent_entries(append(log, 1, 3), log, 0.0)
@@ -259,7 +259,7 @@ def test_full_proposal_queue_rejects_proposals() -> None:
 # -- ring
 
 
-def test_watch_ring_is_size_limited_and_tracks_resumable_versions() -> None:
+def test_watch_event_buffer_is_size_limited_and_tracks_resumable_versions() -> None:
     ring = WatchRingBuffer(bytes_max=3000)
     for version in range(1, 11):
         ring.append(version, (StoredObjectChange(action=create(Node(id=NodeId("n"))).action, table="node", id="n"),))  # type: ignore[arg-type]
@@ -268,7 +268,7 @@ def test_watch_ring_is_size_limited_and_tracks_resumable_versions() -> None:
     assert ring.get_transaction_after(5)[0] == 6
 
 
-def test_watch_ring_shrinks_gradually_to_target_size() -> None:
+def test_watch_event_buffer_shrinks_gradually_to_target_size() -> None:
     ring = WatchRingBuffer(bytes_max=60_000)
     sizes = []
     for version in range(1, 131):

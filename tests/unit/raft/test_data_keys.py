@@ -69,7 +69,7 @@ def test_data_key_rotates_only_when_autolock_is_enabled_on_plaintext_key(tmp_pat
     assert path.read_bytes() == sealed
 
 
-def test_repeated_locking_retains_limited_number_of_keys(tmp_path: Path) -> None:
+def test_repeatedly_toggling_autolock_retains_limited_number_of_data_keys(tmp_path: Path) -> None:
     path, source = tmp_path / "data.key", entropy()
     key = load_key_file(path, source)
     for _ in range(2 * KEYS_MAX):

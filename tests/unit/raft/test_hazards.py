@@ -90,7 +90,7 @@ def test_h1_repeated_append_does_not_truncate_acknowledged_entries(group: Group)
     assert [ack.next_index for ack in acks if isinstance(ack, messages.Ack)] == [5]
 
 
-def test_h1_unpatched_library_truncates_acknowledged_entries(group: Group) -> None:
+def test_h1_unpatched_pysyncobj_truncates_acknowledged_entries(group: Group) -> None:
     leader = start_and_write(group)
     follower = follower_of(group, leader)
     append = delayed_append(leader, 4)
@@ -282,7 +282,7 @@ def test_h8_restarted_member_uses_membership_from_log(group: Group) -> None:
     assert group.leader().me not in pair
 
 
-def test_joiner_is_not_admitted_when_desired_role_is_worker(group: Group) -> None:
+def test_joining_node_is_not_admitted_when_desired_role_is_worker(group: Group) -> None:
     leader = start_and_write(group)
     results: list[TxResult | SwarmError] = []
     worker = Node(id=NodeId("d"), role=Role.MANAGER)
@@ -302,7 +302,7 @@ def test_joiner_is_not_admitted_when_desired_role_is_worker(group: Group) -> Non
     assert leader.member_ids == set(THREE)
 
 
-def test_joiner_with_higher_term_receives_log(group: Group) -> None:
+def test_joining_member_with_higher_term_receives_log(group: Group) -> None:
     """The joiner started an election that no peer saw, and was then removed."""
     start_and_write(group)
     log = bootstrapped_log(group.directory / "d", [], entropy=bytes)
@@ -416,7 +416,7 @@ def test_h10_duplicate_vote_counts_once(five: Group) -> None:
 # -- H11
 
 
-def test_h11_late_snapshot_does_not_replace_covering_log(group: Group) -> None:
+def test_h11_late_snapshot_is_ignored_when_log_already_covers_it(group: Group) -> None:
     from swarmbus.raft.core.snapshot import SnapshotAssembler, encode_parts
 
     leader = start_and_write(group)
@@ -513,7 +513,7 @@ def test_h14_returning_member_does_not_depose_leader(group: Group) -> None:
     assert {member.term for member in group.members.values()} == {1}
 
 
-def test_h14_former_transfer_target_does_not_depose_leader(group: Group) -> None:
+def test_h14_returning_target_of_earlier_leadership_transfer_does_not_depose_leader(group: Group) -> None:
     first = start_and_write(group)
     offline = group.members[first.proposing.transfer_leadership(None)]
     group.until(lambda: offline.ready)
@@ -525,7 +525,7 @@ def test_h14_former_transfer_target_does_not_depose_leader(group: Group) -> None
     assert (leader.is_leader, leader.term) == (True, term)
 
 
-def test_h14_only_electable_member_learns_higher_term(group: Group) -> None:
+def test_h14_member_with_longest_log_is_elected_despite_lower_term(group: Group) -> None:
     longer = bootstrapped_log(group.directory / "a", THREE, entropy=bytes)
     longer.append(Entry(NO_OP, longer.entries.last_index + 1, 1))
     longer.set_term(1, "a")
@@ -617,7 +617,7 @@ def admit_member(group: Group, name: str, incarnation: str = "1") -> None:
     leader.drop_observer(NodeId(name))
 
 
-def test_h16_removed_member_with_new_incarnation_is_joining(group: Group) -> None:
+def test_h16_removed_member_with_wiped_disk_rejoins_in_joining_state(group: Group) -> None:
     start_and_write(group)
     gone = follower_of(group, group.leader()).me
     commit_membership_change(group, MembershipChangeKind.REMOVE, gone)
@@ -741,7 +741,7 @@ def test_h19_full_disk_stops_member_without_losing_synced_entries(tmp_path: Path
 # -- H20
 
 
-def test_h20_library_journal_pipe_queue_and_callbacks_are_unused(group: Group) -> None:
+def test_h20_pysyncobj_journal_pipe_queue_and_callbacks_are_unused(group: Group) -> None:
     leader = start_and_write(group, writes=100)
     follower = follower_of(group, leader)
     follower.proposing.propose(transaction("c", 1, "n"), lambda _: None)

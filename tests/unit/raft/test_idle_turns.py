@@ -70,7 +70,9 @@ class Scenario:
 
 
 @pytest.mark.parametrize("seed", range(2, 5))
-def test_turns_before_member_is_due_change_nothing(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skipping_idle_raft_ticks_does_not_change_behavior(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     scenarios = []
     for rests in (False, True):
         clock = ManualClock()
@@ -85,7 +87,7 @@ def test_turns_before_member_is_due_change_nothing(seed: int, tmp_path: Path, mo
     assert resting.group.turns < always.group.turns
 
 
-def test_single_member_is_never_due(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_member_cluster_schedules_no_timer_wakeups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ManualClock()
     use_clock(monkeypatch, clock)
     group = Group(tmp_path, ["a"], clock=clock)
@@ -140,7 +142,7 @@ class DrivenGroup:
                 await asyncio.sleep(0.001)
 
 
-def test_idle_member_runs_once_per_heartbeat_and_single_member_rarely(
+def test_idle_member_wakes_once_per_heartbeat_and_single_member_wakes_rarely(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def idle(names: str, loop: VirtualLoop) -> Counter[str]:

@@ -76,7 +76,7 @@ def test_removed_member_list_is_limited() -> None:
     assert "n0" not in configuration.removed
 
 
-def test_forced_cluster_has_one_member_and_marks_others_removed() -> None:
+def test_force_new_cluster_keeps_one_member_and_marks_others_removed() -> None:
     configuration = MembershipConfiguration()
     for name in "abc":
         configuration = configuration.with_change(change(MembershipChangeKind.ADD, name))

@@ -88,7 +88,7 @@ def test_power_failure_loses_only_unsynced_entries(tmp_path: Path) -> None:
     assert _open(tmp_path, disk).entries.last_index == 1
 
 
-def test_segment_under_removed_key_stays_deleted_after_power_failure(tmp_path: Path) -> None:
+def test_log_segment_encrypted_with_removed_key_stays_deleted_after_power_failure(tmp_path: Path) -> None:
     disk, key = TornDisk(), bytes(range(32))
     log = _open(tmp_path, disk)
     log.append(Entry(NO_OP, 1, 0))

@@ -54,7 +54,7 @@ def stays_leaderless(group: Group) -> bool:
     return not any(member.is_leader for member in group.members.values())
 
 
-def test_stale_member_cannot_form_quorum_without_member_that_has_lost_writes(
+def test_stale_member_cannot_form_quorum_that_would_lose_acknowledged_writes(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     group = group_of("abc", tmp_path, clock)
@@ -90,7 +90,9 @@ def test_two_members_elect_leader_when_neither_is_stale(tmp_path: Path, clock: M
     assert "acknowledged" in names(group.leader())
 
 
-def test_copy_of_running_member_is_detected_after_one_minute(tmp_path: Path, clock: ManualClock) -> None:
+def test_restore_of_disk_image_taken_while_running_is_detected_after_one_minute(
+    tmp_path: Path, clock: ManualClock
+) -> None:
     group = group_of("abc", tmp_path, clock)
     group.copy("b")
     group.run(HANDSHAKE_INTERVAL_S + 1)
@@ -107,7 +109,7 @@ def test_copy_of_running_member_is_detected_after_one_minute(tmp_path: Path, clo
     assert stays_leaderless(group)
 
 
-def test_candidate_detects_stale_voter_from_other_voter(tmp_path: Path, clock: ManualClock) -> None:
+def test_candidate_detects_stale_voter_using_report_from_another_voter(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abcde", tmp_path, clock)
     group.kill("d")
     group.kill("b")
@@ -126,7 +128,7 @@ def test_candidate_detects_stale_voter_from_other_voter(tmp_path: Path, clock: M
     assert group.members["b"].state_name != "older", "no member could have detected that b is stale"
 
 
-def test_group_recovers_when_all_members_are_restored(tmp_path: Path, clock: ManualClock) -> None:
+def test_cluster_recovers_when_all_members_are_restored_from_disk_images(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abc", tmp_path, clock)
     for name in "abc":  # back up the hosts one at a time
         group.copy(name)
@@ -149,7 +151,9 @@ def test_group_recovers_when_all_members_are_restored(tmp_path: Path, clock: Man
     )
 
 
-def test_member_with_writes_lost_by_others_reports_remedy(tmp_path: Path, clock: ManualClock) -> None:
+def test_member_reports_data_loss_with_remedy_when_majority_was_restored_to_older_state(
+    tmp_path: Path, clock: ManualClock
+) -> None:
     group = group_of("abc", tmp_path, clock)
     for name in "ab":
         group.copy(name)
@@ -177,7 +181,7 @@ def test_restored_single_member_becomes_leader(tmp_path: Path, clock: ManualCloc
     assert names(group.leader()) == {"before"}
 
 
-def test_two_member_group_recovers_when_one_is_restored(tmp_path: Path, clock: ManualClock) -> None:
+def test_two_member_cluster_recovers_when_one_is_restored_from_disk_image(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("ab", tmp_path, clock)
     group.copy("b")
     restart(group, "b")
@@ -223,7 +227,9 @@ def test_stale_leader_steps_down(tmp_path: Path, clock: ManualClock) -> None:
     assert not leader.is_leader
 
 
-def test_entry_from_leader_resumed_from_memory_snapshot_is_discarded(tmp_path: Path, clock: ManualClock) -> None:
+def test_uncommitted_entry_from_leader_resumed_from_vm_snapshot_is_discarded(
+    tmp_path: Path, clock: ManualClock
+) -> None:
     """Its entry has the same index and term as the one that the others committed."""
     group = group_of("abc", tmp_path, clock)
     leader = group.leader()
@@ -263,7 +269,7 @@ def test_acknowledgments_from_stale_member_are_not_counted(tmp_path: Path, clock
     assert leader.consensus.match_index(NodeId(other)) == before
 
 
-def test_outdated_hello_is_rechecked_before_marking_member_stale(tmp_path: Path, clock: ManualClock) -> None:
+def test_outdated_handshake_is_rechecked_before_marking_member_stale(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abc", tmp_path, clock)
     restart(group, "b")
     group.members["a"].receive(NodeId("b"), encode(Hello(record("b").incarnation, "1", memory=ReportedState())))
@@ -273,7 +279,7 @@ def test_outdated_hello_is_rechecked_before_marking_member_stale(tmp_path: Path,
     assert group.members["b"].state_name != "older"
 
 
-def test_stale_member_does_not_vote_for_older_version_candidate(tmp_path: Path, clock: ManualClock) -> None:
+def test_stale_member_does_not_vote_for_candidate_running_older_release(tmp_path: Path, clock: ManualClock) -> None:
     group = group_of("abc", tmp_path, clock)
     voter = next(member for member in group.members.values() if not member.is_leader)
     voter.receive(
@@ -301,7 +307,7 @@ def test_duplicate_member_is_distinguished_from_restart(tmp_path: Path, clock: M
     assert not peers.has_duplicate_member(NodeId("b"), clock.monotonic() + DUPLICATE_TIMEOUT_S)
 
 
-def test_delayed_hello_from_dead_process_is_not_treated_as_duplicate() -> None:
+def test_delayed_handshake_from_dead_process_is_not_treated_as_duplicate_member() -> None:
     peers, b = PeerTracker(silent_after_s=3), NodeId("b")
 
     def receive_hello(run: str, now: float, *, late_s: float = 0.0, paused_s: float = 0.0) -> bool:
@@ -319,7 +325,7 @@ def test_delayed_hello_from_dead_process_is_not_treated_as_duplicate() -> None:
     )
 
 
-def test_handshake_counters_persist_per_incarnation(tmp_path: Path) -> None:
+def test_handshake_counters_survive_restart_but_reset_for_new_incarnation(tmp_path: Path) -> None:
     counter_file = CounterFile(tmp_path, "me")
     counter_file.counters.count_handshake("them", ReportedState(), (1, 1), 0.0)
     counter_file.sync()

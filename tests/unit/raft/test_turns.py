@@ -106,7 +106,9 @@ def test_follower_acknowledges_before_applying(tmp_path: Path, monkeypatch: pyte
     group.close()
 
 
-def test_exception_in_turn_or_condition_stops_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_raft_tick_or_wait_condition_stops_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken() -> bool:
         raise AssertionError("broken on purpose")
 

@@ -46,7 +46,7 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
 
 
 @pytest.mark.parametrize("release", sorted(SAMPLES.glob("*/words.txt")), ids=lambda path: path.parent.name)
-def test_stored_names_from_earlier_releases_are_preserved(release: Path) -> None:
+def test_schema_names_stored_by_earlier_releases_are_preserved(release: Path) -> None:
     """Otherwise, a partially upgraded cluster couldn't write anything."""
     lost = set(release.read_text().split("\n")) - {""} - collect_supported_schema_names()
     assert not lost, "add the original names of these classes to raft/core/schema_compatibility.py"
@@ -86,7 +86,7 @@ def writes(*ops: Op) -> Transaction:
 # -- Vocabulary
 
 
-def test_vocabulary_lists_all_storable_types_fields_and_values() -> None:
+def test_schema_descriptor_lists_all_storable_types_fields_and_values() -> None:
     vocabulary = collect_supported_schema_names()
     assert {
         "Table extension",
@@ -102,7 +102,7 @@ def test_vocabulary_lists_all_storable_types_fields_and_values() -> None:
 # -- Checks on the leader
 
 
-def test_leader_rejects_write_unknown_to_member_and_names_it(group: Group) -> None:
+def test_leader_rejects_write_unsupported_by_older_member_and_names_that_member(group: Group) -> None:
     older = frozenset(term for term in collect_supported_schema_names() if "xtension" not in term)
     set_vocabulary(group, "b", older)
     versions = group.leader().versions
@@ -123,7 +123,7 @@ def test_retry_returns_cached_result_after_older_manager_joins(group: Group) -> 
     assert proposed(leader, extension()) == written
 
 
-def test_new_field_is_allowed_with_default_value(group: Group) -> None:
+def test_field_unknown_to_older_member_can_be_written_only_with_default_value(group: Group) -> None:
     set_vocabulary(group, "b", collect_supported_schema_names() - {"NodeSpec.availability"})
     versions = group.leader().versions
     assert versions.check_members_support(writes(create(Node(id=NodeId("n"), spec=NodeSpec())))) is None
@@ -134,7 +134,7 @@ def test_new_field_is_allowed_with_default_value(group: Group) -> None:
 # -- Checks on an older member
 
 
-def test_member_exits_on_unknown_field(group: Group) -> None:
+def test_member_exits_when_log_entry_has_field_from_newer_release(group: Group) -> None:
     set_vocabulary(group, "a", NEWER)
     result = proposed(group.leader(), with_extra_fields(create(Node(id=NodeId("n"))), colour="blue"))
     with pytest.raises(

@@ -21,7 +21,7 @@ def node(name: str, addr: str = "") -> Node:
     return Node(id=NodeId(name), remote_addr=addr)
 
 
-def test_difference_yields_creates_updates_and_removes() -> None:
+def test_full_resync_diff_yields_create_update_and_remove_events() -> None:
     old = state_of(create(node("gone")), create(node("same")), create(node("changed")))
     new = state_of(
         create(node("gone")),
@@ -44,6 +44,6 @@ def test_difference_yields_creates_updates_and_removes() -> None:
     assert {event.action for event in events} == {Action.REMOVE, Action.UPDATE, Action.CREATE}
 
 
-def test_difference_of_equal_states_is_empty() -> None:
+def test_full_resync_diff_is_empty_when_states_are_equal() -> None:
     state = state_of(create(node("a")))
     assert diff_against_snapshot(state, list(state.iter_objects_as_creates())) == []

@@ -89,7 +89,7 @@ def test_crash_exit_code_is_logged_with_cause() -> None:
 
 
 @pytest.mark.parametrize("code", [code for code in ExitCode if code.is_permanent])
-def test_child_is_not_restarted_after_final_exit_code(code: ExitCode) -> None:
+def test_child_is_not_restarted_after_fatal_exit_code(code: ExitCode) -> None:
     child = after(new_child(), (0, StartRequested()))
     (action,) = child.step(1, ChildExited(code=code))
     assert isinstance(action, FailNodeAction)
@@ -197,7 +197,7 @@ def test_unresponsive_child_is_killed_with_increasing_timeout() -> None:
     )
 
 
-def test_unresponsive_timeout_restarts_after_host_pause() -> None:
+def test_unresponsive_child_timeout_is_reset_after_host_pause() -> None:
     child = after(new_child(), (0, StartRequested()), (1, ChildReady()), (20, ChildDisconnected()))
     assert child.step(20 + UNRESPONSIVE_FIRST_S + 60, TimerExpired()) == []
     assert child.deadline() == 20 + 2 * UNRESPONSIVE_FIRST_S + 60
@@ -219,7 +219,7 @@ def test_unresponsive_child_is_stopped_normally() -> None:
 
 
 @pytest.mark.parametrize("code", [ExitCode.USAGE, ExitCode.LOCKED])
-def test_transient_error_does_not_stop_node_after_child_has_served(code: ExitCode) -> None:
+def test_transient_child_error_does_not_stop_node_once_child_has_been_ready(code: ExitCode) -> None:
     child = after(new_child(), (0, StartRequested()), (1, ChildReady()))
     assert [type(action) for action in child.step(STEADY_S + 1, ChildExited(code=code))] == [LogExitAction, SpawnAction]
     assert [type(action) for action in child.step(STEADY_S + 2, ChildExited(code=code))] == [LogExitAction], (

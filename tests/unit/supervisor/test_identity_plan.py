@@ -101,7 +101,7 @@ def test_existing_store_never_gets_new_identity() -> None:
             assert isinstance(plan(found, token), LoadIdentityPlan | RejectStartupPlan)
 
 
-def test_manager_requires_store_unless_it_can_obtain_one() -> None:
+def test_manager_without_raft_store_is_rejected_unless_it_can_rejoin_or_bootstrap() -> None:
     whole = {"root_certificate": True, "node_certificate": True, "node_key": True}
     lost = ExistingStateFiles(**whole)  # type: ignore[arg-type]
     assert "raft/ is empty" in lost_store_error(lost, is_manager=True, knows_others=False)

@@ -40,7 +40,7 @@ def test_nonempty_directory_of_other_user_is_rejected(traversable_dir: Path, nam
 
 
 @needs_root
-def test_empty_directory_of_other_user_is_claimed(traversable_dir: Path) -> None:
+def test_root_takes_ownership_of_empty_state_directory_of_other_user(traversable_dir: Path) -> None:
     state = directory(traversable_dir / "n1", 0o777, UNPRIVILEGED_UID)
     claim(state)
     assert (state.stat().st_uid, state.stat().st_mode & 0o777) == (0, 0o700)
@@ -109,7 +109,7 @@ def test_full_disk_at_startup_is_transient_error(traversable_dir: Path) -> None:
 
 
 @pytest.mark.skipif(unavailable_reason() != "" or shutil.which("unshare") is None, reason="needs namespaces")
-def test_store_on_separate_mount_is_emptied_not_removed(traversable_dir: Path) -> None:
+def test_raft_directory_on_separate_mount_is_emptied_not_removed(traversable_dir: Path) -> None:
     (traversable_dir / "n1" / "raft").mkdir(parents=True)
     script = """
 import os, sys

@@ -20,7 +20,7 @@ def can_start(child: str, *ready: str, has_identity: bool = True, bootstrapping:
     return can_start_process(child, has_identity=has_identity, bootstrapping=bootstrapping, ready=frozenset(ready))
 
 
-def test_worker_runs_gateway_and_agent_and_manager_runs_all() -> None:
+def test_worker_runs_gateway_and_agent_while_manager_runs_all_child_processes() -> None:
     assert list_processes_for_role(Role.WORKER) == list_processes_for_role(None) == ("gateway", "agent")
     assert set(list_processes_for_role(Role.MANAGER)) == set(CHILDREN)
 
@@ -30,7 +30,7 @@ def test_web_process_runs_only_with_listen_http() -> None:
     assert list_optional_processes(listen_http=("unix:///run/docker.sock",)) == ("web",)
 
 
-def test_only_bootstrapping_ca_starts_without_identity() -> None:
+def test_only_ca_process_starts_without_node_identity_during_bootstrap() -> None:
     assert [child for child in CHILDREN if can_start(child, has_identity=False, bootstrapping=True)] == ["ca"]
     assert not any(can_start(child, has_identity=False) for child in CHILDREN)
 

@@ -24,7 +24,7 @@ def test_announced_downtime_comes_from_request_or_settings() -> None:
     ("request_", "tasks_keep_running", "failed"),
     [(StopRequest(ends_tasks=True), True, False), (StopRequest(), False, False), (StopRequest(), True, True)],
 )
-def test_no_return_is_announced_when_tasks_stop_or_node_fails(
+def test_shutdown_announces_no_restart_when_tasks_are_stopped_or_node_fails(
     request_: StopRequest, tasks_keep_running: bool, failed: bool
 ) -> None:
     assert (

@@ -25,6 +25,6 @@ ALL, BUT_AGENT = frozenset(CHILDREN), frozenset(CHILDREN) - {"agent"}
         ({"role": Role.MANAGER, "serving": ALL - {"raft"}, "was_ready": True}, "its processes to start: raft"),
     ],
 )
-def test_startup_status_names_pending_condition(state: dict[str, object], expected: str) -> None:
+def test_startup_status_reports_what_node_is_waiting_for(state: dict[str, object], expected: str) -> None:
     defaults = {"is_locked": False, "is_joining": False, "was_ready": False, "role": None, "serving": ALL}
     assert describe_startup_wait(**{**defaults, **state}) == expected

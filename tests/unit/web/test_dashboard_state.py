@@ -221,7 +221,7 @@ def test_command_is_shell_quoted_and_truncated_with_ellipsis() -> None:
     assert entry["runs"].endswith("x…")
 
 
-def test_redacted_state_shows_only_executable() -> None:
+def test_dashboard_shows_only_executable_when_command_arguments_are_hidden() -> None:
     (entry,) = build_dashboard_state((), (WEB,), (), (), (), now=NOW, show_arguments=False)["services"]
     assert re.fullmatch(r"process: sh", entry["runs"])
 

@@ -67,7 +67,7 @@ def drawn(*tasks: Task, schedule: CronSchedule | None = None) -> dict[str, Any]:
     )
 
 
-def test_job_run_uses_last_attempt_and_newest_is_first() -> None:
+def test_job_runs_are_listed_newest_first_with_result_of_last_attempt() -> None:
     failed = "task: non-zero exit (3)"
     tasks = (
         task(1, TaskState.FAILED, error=failed),

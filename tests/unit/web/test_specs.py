@@ -203,7 +203,7 @@ def test_spec_round_trips_through_docker_json(spec: ServiceSpec) -> None:
     assert parse_service_spec(service_spec(spec, defaults=False), spec) == spec
 
 
-def test_fields_unknown_to_docker_are_lost_only_on_create() -> None:
+def test_fields_missing_from_docker_api_are_dropped_only_on_service_create() -> None:
     made = parse_service_spec(through_json(FULL), None)
     container = replace(FULL.task.container, registry_auth="", devices=())
     task = replace(FULL.task, driver="docker", container=container, driver_options={"network": "host"})
@@ -251,7 +251,7 @@ def test_explicit_values_from_older_clients_are_returned_unchanged() -> None:
     assert parse_service_spec(service_spec(made, defaults=False), made) == made
 
 
-def test_networks_are_returned_in_field_where_they_were_written() -> None:
+def test_service_networks_are_returned_in_same_json_field_that_client_used() -> None:
     on = [{"Target": "a"}]
     older = parse_service_spec({"Name": "web", "Networks": on}, None)
     document = service_spec(older, defaults=False)
@@ -265,7 +265,7 @@ def test_networks_are_returned_in_field_where_they_were_written() -> None:
         parse_service_spec({"Name": "web", "Networks": on, "TaskTemplate": {"Networks": [{"Target": "b"}]}}, None)
 
 
-def test_unspecified_fields_are_returned_only_with_defaults_option() -> None:
+def test_unspecified_fields_are_returned_only_when_defaults_are_requested() -> None:
     """This matches Docker. Otherwise, tools that diff a service against their input would update it on every run."""
     policy = {"Condition": "on-failure", "MaxAttempts": 5}
     template = {

@@ -104,7 +104,7 @@ def backup(**fields: Any) -> Service:
     return Service(id=ServiceId("job"), spec=replace(spec, task=task, mode=mode), **fields)
 
 
-def test_volume_includes_backups_and_next_backup() -> None:
+def test_volume_view_lists_backups_and_next_scheduled_backup() -> None:
     saved = (SavedVolume(id="old", at=NOW - 90_000), SavedVolume(id="new", at=NOW - 3600, size_bytes=9))
     result = seen(backup(job_status=JobStatus(saved=saved)), local=(VOLUME,))
     [volume] = result["volumes"]

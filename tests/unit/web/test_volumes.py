@@ -63,7 +63,7 @@ def test_cluster_volume_includes_publish_status() -> None:
     ]
 
 
-def test_engine_volume_and_invalid_volume_spec_are_rejected() -> None:
+def test_local_volume_request_and_invalid_cluster_volume_spec_are_rejected() -> None:
     with pytest.raises(Unimplemented, match="engine creates a local volume"):
         parse_volume_spec({"Name": "x", "Driver": "local"})
     with pytest.raises(InvalidArgument, match="Scope"):
