@@ -39,8 +39,12 @@ _CHANGES = (
         'never form reference cycles.\n    """\n',
         f'never form reference cycles.\n    """\n{_MORE}',
     ),
-    ("swarmbus/kit/state/packed.py", "value import Value", "value import Plain as Value"),
-    ("swarmbus/kit/state/packed.py", "    places: Places\n", '    places: Places\n    colour: str = "blue"\n'),
+    ("swarmbus/kit/state/packed_task_writes.py", "value import Value", "value import Plain as Value"),
+    (
+        "swarmbus/kit/state/packed_task_writes.py",
+        "    places: Places\n",
+        '    places: Places\n    colour: str = "blue"\n',
+    ),
     (
         "swarmbus/kit/wire/frames.py",
         f"    window: Small\n{_BODY}",

@@ -45,7 +45,7 @@ BROKEN = b"raise RuntimeError('this release is broken')\n"
 def install(install_dir: Path, *, is_older: bool = False) -> None:
     """Install this release in a directory, as `swarmctl node add` does.
 
-    ``is_stale`` modifies it to look like another release.
+    ``is_older`` modifies it to look like another release.
     """
     subprocess.run(
         [sys.executable, "-c", INSTALL, install_dir],

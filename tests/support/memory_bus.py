@@ -311,7 +311,7 @@ class MemoryListener:
         self.connections.demote(node_id)
 
     async def close(self, *, drain_s: float = 0.0) -> None:
-        """Stop accepting connections, wait up to ``get_drain_timeout_s`` for calls to finish, and close. Idempotent."""
+        """Stop accepting connections, wait up to ``drain_s`` for calls to finish, and close. Idempotent."""
         self.bus.network._listeners.pop(self._name, None)
         self.bus._listeners.pop(self, None)
         await self.connections.close(drain_s, Unavailable("the listener was closed"))

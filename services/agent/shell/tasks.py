@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import msgspec
-from msgspec import Struct, field
 
 from swarmbus.agent.core.driver_results import Handle
 from swarmbus.agent.core.resources import find_resource_holder
@@ -56,6 +55,7 @@ from swarmbus.agent.shell.database import StoredTask, TaskDatabase, TaskStatusCh
 from swarmbus.agent.shell.driver_calls import error_to_event, run_driver_operation
 from swarmbus.agent.shell.drivers import NoSuchDriver, TaskDriverRegistry
 from swarmbus.agent.shell.health import HealthCheckRunner
+from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.shell.orphans import OrphanTaskTracker
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.overlay import OverlayClient
@@ -75,32 +75,6 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 _NEEDS_FULL_BUNDLE = frozenset({DriverOperation.PREPARE, DriverOperation.START})
-
-
-class _ManagedTask(Struct, eq=False):
-    task: Task
-    spec: SpecVersion
-    machine: TaskStateMachine
-    stored_status: TaskStatus
-    """The latest status that is on disk and may be reported."""
-    controller: Controller | None = None
-    operation: asyncio.Task[None] | None = None
-    cancelled: set[asyncio.Task[None]] = field(default_factory=set)
-    """Canceled operations that may not have returned yet."""
-    timer: asyncio.TimerHandle | None = None
-    followers: set[asyncio.Event] = field(default_factory=set)
-    write_targets: frozenset[WritableLocation] = frozenset()
-    """The locations where the task writes persistent data."""
-    was_running: bool = False
-    """Whether the driver found the task already running before its start operation completed."""
-    waits_for_driver: bool = False
-    grace_s: float = 0.0
-    """A stop grace period from the dispatcher, which overrides the one in the task's spec if it is longer."""
-    stopped_at: float = 0.0
-    """The wall-clock time at which this agent started stopping the task."""
-
-    def record_stop_time(self, now: float) -> None:
-        self.stopped_at = self.stopped_at or now
 
 
 class TaskRunner:
@@ -141,7 +115,7 @@ class TaskRunner:
         self._copies = copies
         self._log = Log("tasks")
         self._worker = AssignmentTracker()
-        self._entries: dict[TaskId, _ManagedTask] = {}
+        self._entries: dict[TaskId, ManagedTask] = {}
         self._persistence = TaskPersistence(database, self._report_stored_statuses)
         self._orphans = OrphanTaskTracker(drivers, owner, self._entries, self.retry_volume_blocked_tasks)
         self._blocked: set[TaskId] = set()
@@ -252,7 +226,7 @@ class TaskRunner:
                     found[entry.task.id] = request
         return found
 
-    def _build_overlay_join_request(self, entry: _ManagedTask) -> JoinNetworks | None:
+    def _build_overlay_join_request(self, entry: ManagedTask) -> JoinNetworks | None:
         driver = entry.spec.task.driver
         # If the driver is temporarily unloaded, determine its type from its name, so that its tasks stay on their
         # networks.
@@ -334,7 +308,7 @@ class TaskRunner:
         for entry in self._entries.values():
             await self._close_controller(entry)
 
-    async def _close_controller(self, entry: _ManagedTask) -> None:
+    async def _close_controller(self, entry: ManagedTask) -> None:
         controller, entry.controller = entry.controller, None
         if controller is not None:
             try:
@@ -369,7 +343,7 @@ class TaskRunner:
         status: TaskStatus,
         handle: Handle | None = None,
         found: tuple[Driver, Recovered] | None = None,
-    ) -> _ManagedTask:
+    ) -> ManagedTask:
         """Add a task to the table. ``found`` is the driver's record of the task, if it has one.
 
         The handle in that record is used only if the task is past STARTING. Otherwise, the start operation returns the
@@ -389,7 +363,7 @@ class TaskRunner:
             and copy.is_backup
             and copy.stop,  # Test the backup destination after any retry delay, not before.
         )
-        entry = self._entries[task.id] = _ManagedTask(task, spec, machine, status, write_targets=targets)
+        entry = self._entries[task.id] = ManagedTask(task, spec, machine, status, write_targets=targets)
         entry.was_running = found is not None and found[1].running
         return entry
 
@@ -399,7 +373,7 @@ class TaskRunner:
 
     # -- state machines --
 
-    def _dispatch_task_event(self, entry: _ManagedTask, event: Event) -> None:
+    def _dispatch_task_event(self, entry: ManagedTask, event: Event) -> None:
         now = EventTime(self._clock.monotonic(), self._clock.wall())
         for action in entry.machine.step(now, event):
             match action:
@@ -427,7 +401,7 @@ class TaskRunner:
             follower.set()
         self._reset_retry_timer(entry)
 
-    def _notify_task_state_listeners(self, entry: _ManagedTask, *, ended: bool) -> None:
+    def _notify_task_state_listeners(self, entry: ManagedTask, *, ended: bool) -> None:
         """Notify the parts of the agent that depend on task states."""
         if entry.task.volumes and ended:
             self._on_finished()
@@ -440,7 +414,7 @@ class TaskRunner:
         if entry.write_targets and ended:
             self.retry_volume_blocked_tasks()
 
-    def _reset_retry_timer(self, entry: _ManagedTask) -> None:
+    def _reset_retry_timer(self, entry: ManagedTask) -> None:
         if entry.timer is not None:
             entry.timer.cancel()
             entry.timer = None
@@ -451,7 +425,7 @@ class TaskRunner:
                 delay_s, self._dispatch_task_event, entry, RetryTimerExpired()
             )
 
-    def _stop_tracking_task(self, entry: _ManagedTask, left_behind: str) -> None:
+    def _stop_tracking_task(self, entry: ManagedTask, left_behind: str) -> None:
         if left_behind:
             self._log.error("failed to remove task", task=entry.task.id, reason=left_behind)
         del self._entries[entry.task.id]
@@ -465,7 +439,7 @@ class TaskRunner:
 
     # -- operations --
 
-    async def _run_operation_and_dispatch(self, entry: _ManagedTask, operation: DriverOperation) -> None:
+    async def _run_operation_and_dispatch(self, entry: ManagedTask, operation: DriverOperation) -> None:
         if entry.cancelled:
             await asyncio.wait(entry.cancelled)
             entry.cancelled.clear()
@@ -473,7 +447,7 @@ class TaskRunner:
         entry.operation = None
         self._dispatch_task_event(entry, event)
 
-    async def _call_driver_operation(self, entry: _ManagedTask, operation: DriverOperation) -> Event:
+    async def _call_driver_operation(self, entry: ManagedTask, operation: DriverOperation) -> Event:
         """Run an operation through the driver, and convert any exception into an event."""
         task = entry.spec.task
         try:
@@ -504,7 +478,7 @@ class TaskRunner:
             return event
 
     def _handle_missing_controller(
-        self, entry: _ManagedTask, operation: DriverOperation, error: NoSuchDriver | TemplateError
+        self, entry: ManagedTask, operation: DriverOperation, error: NoSuchDriver | TemplateError
     ) -> Event:
         if operation is DriverOperation.REMOVE:
             # Treat the task as removed. If the driver is loaded again, it finds the task, which is then discarded as
@@ -518,7 +492,7 @@ class TaskRunner:
         entry.waits_for_driver = True
         return OperationFailed(f"{error}; the task may still be running", retry_after_s=0.0)
 
-    def _check_resources_released(self, entry: _ManagedTask) -> None:
+    def _check_resources_released(self, entry: ManagedTask) -> None:
         """Verify that no other task still holds the task's resources or volumes. Raises Temporary."""
         started = (
             (other.task.id, other.task.generic)
@@ -531,7 +505,7 @@ class TaskRunner:
             self._blocked.add(entry.task.id)
             raise Temporary(reason)
 
-    def _describe_conflicting_writer(self, entry: _ManagedTask) -> str:
+    def _describe_conflicting_writer(self, entry: ManagedTask) -> str:
         """Return a message about another task that may still write to this task's data, or an empty string if it may
         start.
         """
@@ -551,7 +525,7 @@ class TaskRunner:
             else "",
         )
 
-    def _build_volume_writer_info(self, entry: _ManagedTask) -> VolumeWriterTask:
+    def _build_volume_writer_info(self, entry: ManagedTask) -> VolumeWriterTask:
         copied = entry.spec.task.copies
         return VolumeWriterTask(
             task_id=entry.task.id,
@@ -562,7 +536,7 @@ class TaskRunner:
             needs_quiescence=copied is not None and copied.stop,
         )
 
-    def _may_use_volumes(self, entry: _ManagedTask) -> bool:
+    def _may_use_volumes(self, entry: ManagedTask) -> bool:
         """Return whether a task may be using its volumes.
 
         A backup task uses its volume from the time that its start is requested until it has read all the data.
@@ -582,7 +556,7 @@ class TaskRunner:
                 if entry is not None:
                     self._dispatch_task_event(entry, RetryNow())
 
-    async def _get_or_create_controller(self, entry: _ManagedTask, *, partial: bool) -> Controller:
+    async def _get_or_create_controller(self, entry: ManagedTask, *, partial: bool) -> Controller:
         if entry.controller is None:
             driver = self._drivers.find(entry.spec.task.driver)
             driver_secrets = () if partial else self._worker.get_driver_backed_secrets(entry.spec)

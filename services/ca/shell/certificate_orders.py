@@ -149,7 +149,7 @@ class CertificateOrderWorker:
     """Advances each due order by one step at a time."""
 
     def __init__(self, clock: Clock, store: CaStore, client: Client, *, timeout_s: float, dns_drivers: Path) -> None:
-        """``dns_drivers_path`` is the directory that contains this node's DNS drivers."""
+        """``dns_drivers`` is the directory that contains this node's DNS drivers."""
         self._dns_drivers = dns_drivers
         self._clock = clock
         self._store = store

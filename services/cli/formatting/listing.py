@@ -35,7 +35,7 @@ def show_list(
 
         columns = [template.heading_to_field_name(heading) for heading in header]
         texts = [dict(zip(columns, map(_get_cell_text, row), strict=True)) for row in rows]
-        _print_with_template(context, flags.format, zip(texts, map(plain, items), strict=True))
+        _print_with_template(context, flags.format, zip(texts, map(to_json_value, items), strict=True))
     else:
         context.output.table(header, rows)
 

@@ -98,7 +98,7 @@ SETTINGS = (
         "DURATION",
         "scheduling",
         "moves_interval_s",
-        text.duration_s,
+        text.parse_duration_s,
         "time between rounds of rebalancing (default 1m)",
     ),
     ClusterSettingFlag(
@@ -131,7 +131,7 @@ SETTINGS = (
         "BOOL",
         "ingress",
         "encrypted",
-        text.boolean,
+        text.parse_bool,
         "encrypt traffic from published ports to tasks on other nodes (default true)",
     ),
     ClusterSettingFlag(
@@ -139,7 +139,7 @@ SETTINGS = (
         "BOOL",
         "ingress",
         "transparent",
-        text.boolean,
+        text.parse_bool,
         "let tasks see the client's real IP address on all published ports (default false)",
     ),
     ClusterSettingFlag(

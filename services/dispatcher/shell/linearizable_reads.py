@@ -50,7 +50,7 @@ class ReadBarrier:
             STORE_READ.observe(loop.time() - started_at)
 
     async def wait_for_initial_sync(self, remaining_s: float | None = None) -> None:
-        """Wait until the replica has its initial state. Raises Unavailable before ``seconds_until_deadline`` expires."""
+        """Wait until the replica has its initial state. Raises Unavailable before ``remaining_s`` expires."""
         if self._replica.synced:
             return
         try:

@@ -78,7 +78,7 @@ class LeaderStateProvider(Protocol):
         """Return as soon as this manager is the leader.
 
         Raises Unavailable, which names the leader, if another manager is the leader. If there is no leader, it raises
-        before ``seconds_until_deadline`` expires.
+        before ``remaining_s`` expires.
         """
 
     def safe_mode(self) -> SafeModeStatus | None:

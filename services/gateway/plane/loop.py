@@ -136,7 +136,7 @@ class EpollEventLoop:
         self._epoll.close()
 
     def turn(self, wait_s: float) -> None:
-        """Wait up to ``acquire_or_get_delay_s`` (-1 for no limit) for events, and handle them."""
+        """Wait up to ``wait_s`` (-1 for no limit) for events, and handle them."""
         found = self._epoll.poll(wait_s, _EVENTS_PER_TURN)
         self.now = self._monotonic()
         handlers = self._handlers

@@ -51,7 +51,7 @@ class AcceptedConnections:
     async def close(self, drain_s: float, error: SwarmError) -> None:
         """Close all connections gracefully.
 
-        Clients are first notified not to start new calls. Calls in progress then have up to ``get_drain_timeout_s`` to finish.
+        Clients are first notified not to start new calls. Calls in progress then have up to ``drain_s`` to finish.
         """
         for connection in list(self._live):
             connection.start_drain("the listener is closing")

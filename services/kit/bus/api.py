@@ -69,7 +69,7 @@ class Listener(Protocol):
         """Reject the peer with this public key from now on, and close its open connections immediately."""
 
     async def close(self, *, drain_s: float = 0.0) -> None:
-        """Stop accepting, give calls in progress ``get_drain_timeout_s`` to finish, send GOAWAY, and close. Idempotent."""
+        """Stop accepting, give calls in progress ``drain_s`` to finish, send GOAWAY, and close. Idempotent."""
 
 
 class PublicEndpoint(Protocol):

@@ -55,7 +55,7 @@ def run_process(
 ) -> NoReturn:
     """Run the process ``name`` and exit with its exit code.
 
-    Set ``is_auth_exempt`` for a process that listens on the network. Its open file limit is then raised, so that unknown
+    Set ``is_public`` for a process that listens on the network. Its open file limit is then raised, so that unknown
     peers can't easily exhaust it.
     """
     settings = load_settings(settings_class)

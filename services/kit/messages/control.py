@@ -75,7 +75,7 @@ class ClusterReply(Value, frozen=True, kw_only=True):
 
 
 class NodeReply(Value, frozen=True, kw_only=True):
-    """One node, with ``get_manager_status`` filled in."""
+    """One node, with ``manager_status`` filled in."""
 
     node: Node
 

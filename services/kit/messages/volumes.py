@@ -78,7 +78,7 @@ class LocalVolumeEntry(Value, frozen=True, kw_only=True):
     backup_state: str = ""
     """One of ``warning``, ``restore test failed``, ``failed``, ``unreachable``, or ``lost``. Empty if all is well.
 
-    In the last two states, no backup is usable, so ``latest_backup_time`` and ``drilled`` are empty.
+    In the last two states, no backup is usable, so ``saved_at`` and ``drilled`` are empty.
     """
 
     @property

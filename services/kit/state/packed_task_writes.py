@@ -59,7 +59,7 @@ class CreatedTasks(Value, frozen=True, kw_only=True, array_like=True):
 
 
 class StatusColumns(Value, frozen=True, kw_only=True, array_like=True):
-    """A task status without ``get_peer_applied_index`` and ``applied_at``, which ``UpdatedTasks`` stores once for all its tasks."""
+    """A task status without ``applied_by`` and ``applied_at``, which ``UpdatedTasks`` stores once for all its tasks."""
 
     state: TaskState
     timestamp: float
@@ -81,7 +81,7 @@ class UpdatedTasks(Value, frozen=True, kw_only=True, array_like=True):
     status: TaskStatus | None = None
     """The status that all of the tasks share."""
     seen: tuple[StatusColumns, ...] = ()
-    """Each task's own status, which is combined with this group's ``get_peer_applied_index`` and ``applied_at``.
+    """Each task's own status, which is combined with this group's ``applied_by`` and ``applied_at``.
 
     If both this and ``status`` are unset, the statuses don't change.
     """

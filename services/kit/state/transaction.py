@@ -20,7 +20,7 @@ class Action(StrEnum):
     UPDATE = "update"
     REMOVE = "remove"
     TASKS = "tasks"
-    """Packed creates and updates of many tasks (see ``packed.py``). ``id`` is the first task's ID."""
+    """Packed creates and updates of many tasks (see ``packed_task_writes.py``). ``id`` is the first task's ID."""
 
 
 class Op(Value, frozen=True, kw_only=True):

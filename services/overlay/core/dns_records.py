@@ -92,7 +92,7 @@ class ClusterDnsRecords:
         *,
         is_complete: bool = True,
     ) -> None:
-        """``own_service_names`` has additional names of local tasks, which only this node knows."""
+        """``own_names`` has additional names of local tasks, which only this node knows."""
         self.is_complete = is_complete
         """False until a leader has sent the records of other nodes."""
         self._subnets = {each.id: tuple(ip_network(one.subnet) for one in each.subnets) for each in networks.values()}

@@ -178,7 +178,7 @@ def has_overlapping_subnets(one: OverlayNetwork, other: OverlayNetwork) -> bool:
 def forwarded_port_rules(namespace_address: str, forwarded_ports: Mapping[int, ForwardedPort]) -> str:
     """Return the rules that forward connections from other nodes' gateways to the published ports of local tasks.
 
-    If ``overlay_namespace_address`` is empty, no gateway is admitted.
+    If ``namespace_address`` is empty, no gateway is admitted.
     """
     ports = [f"{number} : {each.address} . {each.port}" for number, each in sorted(forwarded_ports.items())]
     routers = {each.address: each.router for each in forwarded_ports.values()}

@@ -118,5 +118,5 @@ def call_in_namespace(path: str, function: Callable[[], ResultT]) -> ResultT:
 
 
 async def call_in_namespace_async(path: str, function: Callable[[], ResultT]) -> ResultT:
-    """Run ``call_in_namespace`` outside the event loop. The call completes even if the caller is canceled."""
+    """Run ``inside`` outside the event loop. The call completes even if the caller is canceled."""
     return await await_completion(asyncio.get_running_loop().run_in_executor(None, call_in_namespace, path, function))

@@ -46,7 +46,7 @@ class MembershipController:
 
         - The node was removed and should be a member again. Members that were offline still list its old incarnation as
           removed, and wouldn't follow it as a leader.
-        - The node has stale state (``is_stale``). It is removed here, whatever its recorded incarnation, so that no
+        - The node has stale state (``is_older``). It is removed here, whatever its recorded incarnation, so that no
           member relies on its earlier messages, such as a vote that a candidate still holds. The node acknowledges
           nothing until it has a new incarnation.
         """

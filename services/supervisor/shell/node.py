@@ -1,6 +1,6 @@
 """Runs one node by managing its child processes, as SwarmKit's Node object does with goroutines.
 
-Call ``start`` once and ``stop`` any number of times, and wait with ``ready`` and ``wait_until_closed``. The manager processes (raft,
+Call ``start`` once and ``stop`` any number of times, and wait with ``ready`` and ``err``. The manager processes (raft,
 ca, dispatcher) run while the certificate has the manager role, and the agent processes (gateway, agent) always run. A
 child's unrecoverable failure stops the whole node.
 

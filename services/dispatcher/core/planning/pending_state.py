@@ -62,7 +62,7 @@ class TransactionProposal(Struct, frozen=True, kw_only=True):
     number: int
     ops: tuple[Op, ...]
     tags: Sequence[object] = ()
-    """The loop and key that produced each of its writes (see ``Tag`` in ``passes.py``)."""
+    """The loop and key that produced each of its writes (see ``Tag`` in ``loop_runner.py``)."""
 
 
 class _InFlightTransaction(Struct):
