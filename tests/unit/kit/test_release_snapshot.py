@@ -73,8 +73,8 @@ sys.path.insert(0, {str(site)!r})
 import swarmbus
 space = dict(__file__="/a/b/c/d/e")
 exec({source!r}, space)
-space["load_from"]("/nowhere")
-space["load_from"]({str(snapshot_dir)!r})
+space["redirect_imports_to"]("/nowhere")
+space["redirect_imports_to"]({str(snapshot_dir)!r})
 import swarmbus.late
 print(swarmbus.late.said)
 """
