@@ -292,6 +292,8 @@ class HttpProxyStateMachine:
             self._finish_connection()
             return
         request = self.request
+        if self.state in {DIALING, AWAITING_RESPONSE}:  # In other states, the request hasn't been routed to the pool.
+            self._pool.count_response(response.status >= 500)
         self._queue_access_log_entry(response.status)
         self._release_task_connection()
         self.request = None
@@ -406,6 +408,7 @@ class HttpProxyStateMachine:
         target = self.target
         assert target is not None, "a task has responded"
         target.response_latency.record(now - self._requested_at)
+        self._pool.count_response(raw_response.startswith(b"5", 9))
         self._count_transferred_bytes(0, len(raw_response))
         self.client.send(raw_response)
         if self._settings.logged_as:
@@ -427,6 +430,7 @@ class HttpProxyStateMachine:
         self._body_bytes = 0
         self.state = FORWARDING_RESPONSE
         target.response_latency.record(now - self._requested_at)
+        self._pool.count_response(response.status >= 500)
         self._is_last = self._is_stopping or request.is_last or not client.reader.is_complete
         client.send(serialize_response_headers(response, chunked=request.version != b"1.0", closes=self._is_last))
 

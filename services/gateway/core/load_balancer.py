@@ -187,6 +187,8 @@ class BackendPool:
         "_shares",
         "_usable",
         "changed_at",
+        "responses",
+        "server_errors",
         "targets",
     )
 
@@ -206,6 +208,14 @@ class BackendPool:
         self.targets: dict[str, BackendTarget] = {}
         self.changed_at = now
         """The time when the set of tasks that accept new connections last changed."""
+        self.responses = 0
+        """The number of HTTP responses since the worker's last health report, including the gateway's 502 to 504."""
+        self.server_errors = 0
+        """How many of ``responses`` had a 5xx status."""
+
+    def count_response(self, is_server_error: bool) -> None:
+        self.responses += 1
+        self.server_errors += is_server_error
 
     def replace(
         self, wanted: list[BackendTarget], now: float = 0.0, rules: LoadBalancingPolicy | None = None

@@ -12,7 +12,7 @@ import os.path
 from binascii import crc32
 from typing import NamedTuple
 
-VERSION = 17
+VERSION = 18
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 
@@ -236,6 +236,8 @@ class WorkerHealthReport(NamedTuple):
     """The number of exceptions raised by handlers so far. The worker's log has the details."""
     unserved: dict[str, str]
     """The reason that clients of a route weren't served, by route key."""
+    responses: dict[str, list[int]] = {}
+    """The number of HTTP responses and of 5xx responses since the previous report, by route key."""
 
 
 Message = (

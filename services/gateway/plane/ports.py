@@ -132,6 +132,15 @@ class PublishedPortTable:
         now = self._loop.now
         return {key: port.unserved for key, port in self._ports.items() if port.unserved and port.unserved_until > now}
 
+    def take_response_counts(self) -> dict[str, list[int]]:
+        """Return and reset the number of HTTP responses and of 5xx responses of each route that had any."""
+        counts = {}
+        for key, port in self._ports.items():
+            if port.pool.responses:
+                counts[key] = [port.pool.responses, port.pool.server_errors]
+                port.pool.responses = port.pool.server_errors = 0
+        return counts
+
     def list_backends(self) -> list[BackendTarget]:
         """Return every task that is in a route or still has connections."""
         return [

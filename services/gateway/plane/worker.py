@@ -160,7 +160,8 @@ class DataPlaneWorker:
             case WorkerCountersRequest():
                 self._send_to_gateway(self._collect_counters())
             case HealthRequest():
-                self._send_to_gateway(WorkerHealthReport(self._loop.faults, self._ports.get_failure_reasons_by_route()))
+                unserved, responses = self._ports.get_failure_reasons_by_route(), self._ports.take_response_counts()
+                self._send_to_gateway(WorkerHealthReport(self._loop.faults, unserved, responses))
             case KeepRunningCommand() | DrainCommand() | RetireWorkerCommand():
                 self._handle_shutdown(message)
             case _:

@@ -447,3 +447,32 @@ def test_random_traffic_finishes_each_request_once_and_releases_each_backend() -
         # a rejected head isn't counted as a request, but is logged
         assert harness.requests <= logs <= harness.requests + 1, context
     assert final_states == set(TERMINAL_STATES), f"seed {SEED}"
+
+
+@pytest.mark.parametrize(
+    ("response", "server_errors"),
+    [
+        (OK, 0),
+        (OK.replace(b"200 OK", b"404 Not Found"), 0),
+        (OK.replace(b"200 OK", b"500 Internal Server Error"), 1),
+        (b"HTTP/1.1 503 Busy\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 1),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" + OK, 0),
+        (b"", 1),
+    ],
+)
+def test_response_is_counted_once_for_its_route(harness: Harness, response: bytes, server_errors: int) -> None:
+    harness.client_sends(POST + b"body")
+    harness.task_sends(response)
+    assert (harness.pool.responses, harness.pool.server_errors) == (1, server_errors)
+
+
+def test_request_without_reachable_task_is_counted_as_server_error(harness: Harness) -> None:
+    harness.is_served = False
+    harness.client_sends(GET)
+    assert (harness.pool.responses, harness.pool.server_errors) == (1, 1)
+
+
+def test_malformed_request_is_not_counted_for_route_of_previous_request(harness: Harness) -> None:
+    harness.client_sends(b"nonsense\r\n\r\n")
+    assert harness.client_receives().startswith(b"HTTP/1.1 400 ")
+    assert harness.pool.responses == 0
