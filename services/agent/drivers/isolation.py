@@ -24,6 +24,7 @@ from swarmbus.agent.drivers.argument_paths import TEMPORARY, existing_referenced
 from swarmbus.agent.drivers.process_volumes import owner_of_data
 from swarmbus.agent.taskd.launch import find_setpriv
 from swarmbus.agent.taskd.records import User
+from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
@@ -46,14 +47,18 @@ class IsolationSettings(Value, frozen=True, kw_only=True):
         return User(self.uid, self.uid) if self.uid else None
 
 
+def wants_default_isolation(container: ContainerSpec) -> bool:
+    """Return whether a task leaves the choice of its user and sandbox to the driver."""
+    return container.isolation == PROCESS_ISOLATION and not container.user and not container.groups
+
+
 def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> IsolationSettings | None:
     """Choose a task's user and sandbox, or return None to run the task exactly as its spec specifies.
 
     ``no_sandbox`` is nonempty if this node can't create sandboxes. ``path`` is the executable search path.
     """
     container = bundle.container
-    has_explicit_identity = container.isolation != PROCESS_ISOLATION or bool(container.user or container.groups)
-    if has_explicit_identity or (can_switch_users() and find_setpriv() is None):
+    if not wants_default_isolation(container) or (can_switch_users() and find_setpriv() is None):
         # In this case, sandbox the task only if it has mounts, because a sandbox could hide paths that the task's own
         # files reference. If no sandbox is available, mounts that require a sandbox have already been rejected.
         needs_sandbox = bool(container.mounts) and container.isolation not in {NONE, SANDBOX} and not no_sandbox

@@ -98,7 +98,9 @@ class ProcessDriver:
             log=context.log,
             no_sandbox=await sandbox.unavailable_reason(),
         )
-
+        if reason := self._loaded.no_sandbox:
+            hint = "run `supervisor doctor` on this host"
+            context.log.warning("native processes run without a sandbox", reason=reason, hint=hint)
         await asyncio.to_thread(self._loaded.programs.clean_up)
 
     async def unload(self) -> None:

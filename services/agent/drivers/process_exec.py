@@ -21,6 +21,7 @@ import msgspec
 from msgspec import Struct
 
 from swarmbus.agent.drivers.api import Command, ExecSession, Failed, TaskGone
+from swarmbus.agent.drivers.program_options import supports_option
 from swarmbus.agent.drivers.sandbox import OWNER, build_enter_sandbox_command, open_owning_user_namespace
 from swarmbus.agent.taskd.launch import (
     DEFAULT_SIGNALS,
@@ -225,9 +226,11 @@ def _spawn(
 
 def _build_privilege_drop_args(spec: TaskSpec | None = None) -> tuple[str, ...]:
     """Return the arguments that drop a task's privileges and kill the command when its parent exits."""
-    if find_setpriv() is None:
+    if (setpriv := find_setpriv()) is None:
         return ()
-    return build_privilege_drop_args(spec or TaskSpec("", ()), "--pdeathsig", "KILL")
+    # setpriv has --pdeathsig since util-linux 2.33. Without it, the command still stops with its task.
+    options = ("--pdeathsig", "KILL") if supports_option(setpriv, "--pdeathsig") else ()
+    return build_privilege_drop_args(spec or TaskSpec("", ()), *options)
 
 
 class _ProcessExecSession:

@@ -41,7 +41,7 @@ from swarmbus.agent.drivers.api import (
     Temporary,
 )
 from swarmbus.agent.drivers.app_cache import AppCache, CachedAppDirectories
-from swarmbus.agent.drivers.isolation import IsolationSettings, choose_isolation
+from swarmbus.agent.drivers.isolation import IsolationSettings, choose_isolation, wants_default_isolation
 from swarmbus.agent.drivers.linux_capabilities import effective_capabilities
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
 from swarmbus.agent.drivers.process_exec import exec_before_task_start, exec_in_running_task
@@ -368,6 +368,8 @@ class ProcessController:
                 hint="set --user or --isolation process on the service and install bubblewrap on the node, or keep "
                 "the service off managers",
             )
+        elif isolation is None and wants_default_isolation(bundle.container):
+            self._state.log.warning("task runs without isolation", task=bundle.name, reason=self._state.no_sandbox)
         return isolation
 
     # -- internals

@@ -11,23 +11,31 @@ import asyncio
 import fcntl
 import os
 import shutil
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmbus.agent.core.task_bundle import TaskBundle
+from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.docker_devices import GPUS, is_cdi_device, parse_device
+from swarmbus.agent.drivers.dynamic_users import derive_user_id
 from swarmbus.agent.drivers.isolation import build_bubblewrap_device_args, expose_paths_args, parent_directory_args
 from swarmbus.agent.drivers.linux_capabilities import MASKED, READ_ONLY, effective_capabilities
 from swarmbus.agent.drivers.local_volumes import should_create_bind_source
-from swarmbus.agent.taskd.launch import SHELL
+from swarmbus.agent.drivers.program_options import supports_option
+from swarmbus.agent.taskd.launch import SHELL, build_privilege_drop_args, find_setpriv
+from swarmbus.agent.taskd.processes import filter_descendants, sandbox_main_pid
+from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
+from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId
 from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
-from swarmbus.kit.model.specs import ContainerSpec, Mount
+from swarmbus.kit.model.objects import SpecVersion, Task
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Platform, TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.volume_backups import INTERNAL_COMMANDS
 from swarmbus.kit.model.workloads.driver_fields import SANDBOX
+from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 PROBE_TIMEOUT_S: Final = 5.0
@@ -44,28 +52,87 @@ _SWITCH_USER: Final = ("CAP_DAC_OVERRIDE", "CAP_NET_BIND_SERVICE", "CAP_SETGID",
 _NAMESPACES: Final = {"mount": "mnt", "uts": "uts", "ipc": "ipc", "pid": "pid"}
 """The namespaces that a sandbox may have, as a map from nsenter's option names to the kernel's names."""
 _NS_GET_USERNS: Final = 0xB701
+_PROBE: Final = "probe"
 
 
 async def unavailable_reason() -> str:
-    """Return the reason that this node can't create sandboxes, or an empty string if it can."""
-    program = _find_executable("bwrap")
-    if program is None or _find_executable("nsenter") is None:
+    """Return the reason that this node can't create sandboxes, or an empty string if it can.
+
+    The probe uses a task's real command line, including the switch to another user, because a host may allow namespaces
+    but reject one of the options or the switch. A probe that times out counts as a success: a node that was busy when
+    it started must not run its tasks without a sandbox from then on.
+    """
+    if _find_executable("bwrap") is None or _find_executable("nsenter") is None:
         return "bubblewrap or nsenter is not installed"
+    try:
+        return await _run_probe((*_build_probe_sandbox_args(), SHELL, "-c", ":"))
+    except TimeoutError:
+        return ""
+
+
+async def find_exec_problem() -> str:
+    """Return the reason that ``exec`` and health check commands can't enter a sandbox, or an empty string if they can.
+
+    Call this only if the node can create sandboxes. Raises TimeoutError.
+    """
+    user = _get_probe_user()
+    sandbox = await asyncio.create_subprocess_exec(
+        *(*_build_probe_sandbox_args(), SHELL, "-c", "echo; read -r line"), stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+    )
+    assert sandbox.stdout is not None, "stdout is a pipe"
+    owner = None
+    try:
+        await asyncio.wait_for(sandbox.stdout.readline(), PROBE_TIMEOUT_S)
+        pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+        if not (inside := sandbox_main_pid(filter_descendants(sandbox.pid, pids))):
+            return "cannot find the sandbox's process"
+        owner = open_owning_user_namespace(inside)
+        enter = build_enter_sandbox_command(inside, "/", (), user)
+        command = (*enter, *build_privilege_drop_args(TaskdSpec("", (), user=user)), SHELL, "-c", ":")
+        return await _run_probe((SHELL, "-c", f'exec "$@" {OWNER}<&0', "sh", *command), stdin=owner)
+    finally:
+        if owner is not None:
+            os.close(owner)
+        await sandbox.communicate(b"\n")
+
+
+def _get_probe_user() -> User | None:
+    uid = derive_user_id(_PROBE)
+    return User(uid, uid) if can_switch_users() and find_setpriv() is not None else None
+
+
+def _build_probe_sandbox_args() -> tuple[str, ...]:
+    """Return the arguments that taskd puts before the command of a sandboxed task that has its own user."""
+    container, service, user = ContainerSpec(read_only=True), ServiceId(_PROBE), _get_probe_user()
+    version = SpecVersion(
+        id=SpecVersionId(_PROBE), service_id=service, version=1, annotations=Annotations(name=_PROBE), task=TaskSpec()
+    )
+    bundle = TaskBundle(
+        task=Task(id=TaskId(_PROBE), service_id=service, spec_version=1),
+        spec=version,
+        container=container,
+        name=_PROBE,
+        node=NodeFacts(id=NodeId(_PROBE), hostname=_PROBE, platform=Platform()),
+    )
+    # Any existing directory serves as the working directory, because the probe's sandbox is read-only.
+    work_dir = Path(SHELL).resolve().parent
+    sandbox = build_sandbox_command(bundle, container, user=user, work_dir=work_dir, hidden=(), visible=(), volumes={})
+    return (*sandbox, *build_privilege_drop_args(TaskdSpec("", (), user=user, no_new_privileges=user is not None)))
+
+
+async def _run_probe(command: tuple[str, ...], stdin: int | None = None) -> str:
+    """Run a command, and return its first error line or an empty string. Raises TimeoutError."""
     probe = await asyncio.create_subprocess_exec(
-        *(program, "--ro-bind", "/", "/", "--unshare-pid", "--unshare-ipc", "--unshare-uts", "--proc", "/proc"),
-        "true",
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
+        *command, stdin=DEVNULL if stdin is None else stdin, stdout=DEVNULL, stderr=PIPE
     )
     try:
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
-            _, stderr = await probe.communicate()
+        _, stderr = await asyncio.wait_for(probe.communicate(), PROBE_TIMEOUT_S)
     except TimeoutError:
         probe.kill()
         await probe.wait()
-        return f"bubblewrap did not respond within {PROBE_TIMEOUT_S:g} s"
-    return "" if probe.returncode == 0 else stderr.decode(errors="replace").strip() or f"exit code {probe.returncode}"
+        raise
+    first_line = stderr.decode(errors="replace").strip().partition("\n")[0]
+    return "" if probe.returncode == 0 else first_line or f"exit code {probe.returncode}"
 
 
 def is_sandboxed(container: ContainerSpec) -> bool:
@@ -107,6 +174,8 @@ def check_sandbox(container: ContainerSpec) -> None:
         )
         if mount.type is MountType.BIND and not source_exists:
             raise Rejected(f"{path}.source: there is no {mount.source or 'source'} on this node")
+        if mount.tmpfs_size_bytes and not supports_option(_find_executable("bwrap") or "bwrap", "--size"):
+            raise Rejected(f"{path}: a tmpfs size requires bubblewrap 0.7.0 or newer on this node")
     _directories_to_expand(container.mounts)
 
 
@@ -198,11 +267,12 @@ def build_enter_sandbox_command(
             "--user=/proc/1/ns/user",
             "--preserve-credentials",
         ]
-    args += [f"--wdns={directory}", "--", setpriv, "--no-new-privs"]
+    args += ["--", setpriv, "--no-new-privs"]
     if os.geteuid() == 0 and (user is None or user.uid == 0):
         held = ",".join(f"+{name.removeprefix('CAP_').lower()}" for name in capabilities)
         args += ["--inh-caps=-all", f"--bounding-set=-all{held and ','}{held}"]
-    return (*args, "--")
+    # Change the directory with a shell, because nsenter has --wdns only since util-linux 2.38.
+    return (*args, "--", SHELL, "-c", 'cd "$1" && shift && unset OLDPWD && exec "$@"', "exec", directory)
 
 
 def open_owning_user_namespace(pid: int) -> int | None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from swarmbus.cli.doctor import host, network, volumes
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
 from swarmbus.cli.doctor.overlay import run_overlay_checks
+from swarmbus.cli.doctor.sandbox import check_sandbox_support
 from swarmbus.client.quorum import STALE_STATE_MESSAGE
 from swarmbus.kit.bus.api import Bus, LocalAddress
 from swarmbus.kit.bus.identity import CERTIFICATE_FILE, Identity, load_identity, look_at_identity
@@ -67,6 +68,7 @@ async def run_checks(settings: NodeSettings, bus: Bus, clock: Clock) -> tuple[Di
     overlay_results = run_overlay_checks(bus, str(settings.run_dir / "overlay.sock"), node, clock.wall())
     findings += [finding async for finding in overlay_results]
     findings += host.check_host_limits()
+    findings.append(await check_sandbox_support())
     if status is not None and status.role is Role.MANAGER:
         findings += [finding async for finding in volumes.check_local_volumes(bus, status.control_socket)]
     return tuple(findings)

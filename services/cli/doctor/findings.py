@@ -18,7 +18,7 @@ class FindingSeverity(StrEnum):
 class DiagnosticFinding(Value, frozen=True, kw_only=True):
     about: str
     """The category: state, disk, ports, addresses, managers, store, clock, certificate, engine, overlay, machine,
-    processes, or data.
+    sandbox, processes, or data.
     """
     level: FindingSeverity
     what: str
