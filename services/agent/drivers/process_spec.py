@@ -315,6 +315,8 @@ def _build_environment(
 ) -> tuple[str, ...]:
     variables = {"PATH": DEFAULT_PATH} | {name: os.environ[name] for name in INHERITED_ENV if name in os.environ}
     variables["PATH"] += f":{SWARMBUS_BIN_DIR}"
+    # Python buffers output that goes to a pipe, so the logs would be late, and lost if the task is killed.
+    variables["PYTHONUNBUFFERED"] = "1"
     name = container.user.partition(":")[0]
     if name:
         entry = _find_passwd(name)

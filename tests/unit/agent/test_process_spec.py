@@ -121,6 +121,7 @@ def test_uploaded_application_gets_version_and_ca_bundle_variables() -> None:
 
     variables = environment_of()
     assert variables["SWARMBUS_VERSION"] == "3f2a91c"
+    assert variables["PYTHONUNBUFFERED"] == "1"
     assert variables["PATH"].startswith("/trees/python/bin:")
     assert variables.get("SSL_CERT_FILE") == next((each for each in CERTIFICATES if Path(each).exists()), None)
     assert environment_of("SSL_CERT_FILE=/own")["SSL_CERT_FILE"] == "/own"
