@@ -45,7 +45,7 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     lost = deploy(first, directory)
     assert lost.returncode == 2
     assert "no Procfile or stack file found" in lost.stderr
-    assert "web: python3 app.py" in lost.stderr
+    assert "web: COMMAND" in lost.stderr
     (directory / "Procfile").write_text("release: test -e index.html\nweb: python3 -m http.server $PORT\n")
     (directory / "index.html").write_text("hello")
     done = deploy(first, directory)

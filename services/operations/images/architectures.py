@@ -17,6 +17,7 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, Placement, Platform, ServiceSpec
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.spec.stack.procfile import extract_shell_line
 
 PLATFORMS: Final = {
     "aarch64": "aarch64-manylinux_2_28",
@@ -115,10 +116,10 @@ def _find_incompatible_platform(program: Path, architectures: Container[str]) ->
 def _find_command_executable(container: ContainerSpec) -> str:
     """Return the executable of a command, looking inside ``sh -c``, or an empty string if it can't be determined."""
     argv = [*container.command, *container.args]
-    if argv[:2] == ["sh", "-c"]:
+    if (line := extract_shell_line(argv)) is not None:
         try:
-            argv = shlex.split(argv[2])
-        except (IndexError, ValueError):  # Leave it to the shell to report an unterminated quote.
+            argv = shlex.split(line)
+        except ValueError:  # Leave it to the shell to report an unterminated quote.
             return ""
     return next((arg for arg in argv if arg not in _COMMAND_PREFIXES and "=" not in arg), "")
 

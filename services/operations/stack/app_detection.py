@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.runtime.text_files import read_text
 from swarmbus.operations.images.requirements import find_lock
-from swarmbus.spec.stack.procfile import PROCFILE, read_procfile
+from swarmbus.spec.apps.detection import list_start_commands
+from swarmbus.spec.apps.source_tree import StartCommand
+from swarmbus.spec.stack.procfile import PROCFILE, WEB, read_procfile
 from swarmbus.spec.text_files import read_user_file
 
 STACK_FILES: Final = ("stack.yaml", "stack.yml")
@@ -20,11 +22,9 @@ COMPOSE_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "d
 """Compose file names. A Compose file is used only if it runs a native process from the directory, because most Compose
 files are meant for local development with containers.
 """
-START_COMMANDS: Final = {
-    "manage.py": "python3 manage.py runserver --noreload 0.0.0.0:$PORT",
-    "app.py": "python3 app.py",
-    "main.py": "python3 main.py",
-}
+DETECTED: Final = "the detected settings"
+"""Takes the place of the file name for an application that has neither a Procfile nor a stack file."""
+_MISSPELLED_PROCFILES: Final = frozenset({"procfile", "procfile.txt"})
 PORT_HINT: Final = "the application must listen on the port in the PORT environment variable"
 _INVALID_CHARACTERS: Final = re.compile(r"[^a-z0-9]+")
 _PROCESS_DRIVER: Final = re.compile(r"(?m)^\s+(?:x-)?driver\s*:\s*[\"']?process\b")
@@ -37,12 +37,14 @@ class AppDefinition(NamedTuple):
     text: str
     programs: Mapping[str, str]
     """The commands of a Procfile by process name. Empty for a stack file."""
+    notes: tuple[str, ...] = ()
+    """Lines that report what was detected."""
 
 
 def read_app_definition(directory: Path) -> AppDefinition:
-    """Return the directory's stack file or Procfile.
+    """Return the directory's stack file or Procfile, or else the detected command.
 
-    Raises InvalidArgument, with a suggested Procfile, if it has none.
+    Raises InvalidArgument, with the Procfile line to add, if no single command is certain.
     """
     for name in (*STACK_FILES, *COMPOSE_FILES):
         text = read_user_file(directory / name, "deploy") if (directory / name).exists() else ""
@@ -52,24 +54,30 @@ def read_app_definition(directory: Path) -> AppDefinition:
     if (directory / PROCFILE).exists():
         text = read_user_file(directory / PROCFILE, "deploy")
         return AppDefinition(PROCFILE, text, read_procfile(text))
-    hint = f"create a {PROCFILE} with one line for each process, for example\n      web: {_suggest_command(directory)}\n    {PORT_HINT}"
-    raise InvalidArgument.of(
-        (Problem(path=str(directory.absolute()), reason="no Procfile or stack file found", hint=hint),)
+    for each in directory.iterdir():
+        if each.name.lower() in _MISSPELLED_PROCFILES:
+            raise InvalidArgument.at(each.name, f"must be named {PROCFILE}", hint=f"run `mv {each.name} {PROCFILE}`")
+    found = list_start_commands(directory)
+    if len(found) != 1 or not found[0].is_certain:
+        raise _build_missing_procfile_error(directory, found)
+    kind, line, warnings, _ = found[0]
+    notes = (f"detected {kind}, and no {PROCFILE}; using this line:", f"  {WEB}: {line}")
+    return AppDefinition(DETECTED, "", {WEB: line}, (*notes, *(f"warning: {each}" for each in warnings)))
+
+
+def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCommand]) -> InvalidArgument:
+    if len(candidates) > 1:
+        reason, hint = "there are several ways to start the application", "one of these lines"
+    elif candidates:
+        reason, hint = f"the start command of this {candidates[0].kind} application is uncertain", "a line like this"
+    else:
+        reason, hint = "no supported application was detected", "the command that starts your server"
+    lines = "".join(f"\n      {WEB}: {line}" for line in [each.line for each in candidates] or ["COMMAND"])
+    return InvalidArgument.at(
+        str(directory.absolute()),
+        f"no {PROCFILE} or stack file found, and {reason}",
+        hint=f"create a file named {PROCFILE} with {hint}:{lines}\n    {PORT_HINT}",
     )
-
-
-def _suggest_command(directory: Path) -> str:
-    """Guess the command that starts the application. The command is only suggested to the user, never run."""
-    for name, line in START_COMMANDS.items():
-        if (directory / name).exists():
-            return line
-    scripts = _read_project_table(directory).get("scripts")
-    entry = next(iter(scripts.values()), "") if isinstance(scripts, dict) else ""
-    module, _, function = str(entry).partition(":")
-    if not function:
-        return START_COMMANDS["app.py"]
-    source = "PYTHONPATH=src " if (directory / "src").is_dir() else ""
-    return f'{source}python3 -c "from {module} import {function}; {function}()"'
 
 
 def _read_project_table(directory: Path) -> dict[str, Any]:

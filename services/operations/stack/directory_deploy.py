@@ -74,6 +74,8 @@ async def load_app_directory(
 ) -> tuple[StackFile, SourceDeploySettings]:
     """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name."""
     found = await find_stack_file(context, directory, options.name)
+    for note in found.notes:
+        context.output.print_to_stderr(note)
     file = await load_stack(
         context, [(str(directory / found.file), found.text)], options, default_stack_name(directory)
     )

@@ -1,29 +1,33 @@
-"""Converts a Procfile, as used by honcho and foreman, to a stack file with one service per process type."""
+"""Converts a Procfile, as used by Heroku, to a stack file with one service per process type."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from shutil import which
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.spec.apps.detection import detect_start_command
 from swarmbus.spec.text_files import read_user_file
 
 PROCFILE: Final = "Procfile"
 WEB: Final = "web"
 RELEASE: Final = "release"
 _HEADER: Final = """\
-# The commands are in the Procfile. For a website with HTTPS:
+# The commands are in the Procfile, or are detected if there is none. For a website with HTTPS:
 #     ports: [{target: 80, published: 443, x-ingress: {host: www.example.org, tls: auto}}]
 # For persistent data, remove start-first below and add:
 #     volumes: ["data:/data"]
 # and at the end of this file:
 #     volumes: {data: {}}"""
 _LINE: Final = re.compile(r"([A-Za-z0-9_-]+)\s*:\s*(\S.*)")
-_COMPOUND_COMMAND: Final = re.compile(r"&&|\|\||[;|]")
+_SHELL: Final = ("sh", "-c", 'exec "$(command -v bash || echo sh)" -c "$1"', "sh")
+"""Runs the next argument with bash, as Heroku does, or with sh on a node that has no bash."""
+_LOAD_PROFILE: Final = 'for script in .profile.d/*.sh .profile; do [ ! -f "$script" ] || . "./$script"; done'
+_WORD: Final = re.compile(r"[^\s;&|]+")
 
 
 def read_procfile(text: str) -> dict[str, str]:
@@ -57,30 +61,48 @@ def read_procfile(text: str) -> dict[str, str]:
     return processes
 
 
-def parse_procfile_command(line: str) -> tuple[str, ...]:
-    """Return the command for a Procfile line.
+def parse_procfile_command(line: str, directory: Path | None = None) -> tuple[str, ...]:
+    """Return the command that runs a Procfile line, after the profile scripts of the application in ``directory``.
 
-    A simple command is run with ``exec``, so that it receives the stop signal.
+    The line is passed to the shell unchanged. The stop signal reaches its programs even if the shell doesn't replace
+    itself with them, because the process driver signals the remaining processes when the shell exits.
     """
-    return "sh", "-c", line if _COMPOUND_COMMAND.search(line) else f"exec env {line}"
+    setup = []
+    if directory is not None and any((directory / name).exists() for name in (".profile", ".profile.d")):
+        setup.append(_LOAD_PROFILE)
+    return *_SHELL, "\n".join((*setup, line))
+
+
+def extract_shell_line(argv: Sequence[str]) -> str | None:
+    """Return the line of a Procfile command or of a plain ``sh -c`` command, or None for any other command."""
+    if tuple(argv[:-1]) == _SHELL:
+        return argv[-1].rpartition("\n")[2]
+    return argv[2] if len(argv) > 2 and argv[0] in {"sh", "bash"} and argv[1] == "-c" else None
 
 
 def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]:
-    """Return a process type's command from the directory's Procfile, or () if there is none. Raises InvalidArgument."""
-    file = directory / PROCFILE
-    line = read_procfile(read_user_file(file, "build")).get(process_type) if file.exists() else None
-    return () if line is None else parse_procfile_command(line)
+    """Return a process type's command, or () if there is none. Raises InvalidArgument.
+
+    If the directory has no Procfile, the command of the web process is detected.
+    """
+    if (file := directory / PROCFILE).exists():
+        line = read_procfile(read_user_file(file, "build")).get(process_type)
+    else:
+        detected = detect_start_command(directory) if process_type == WEB else None
+        line = detected.line if detected is not None else None
+    return () if line is None else parse_procfile_command(line, directory)
 
 
 def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> list[str]:
-    """Return warnings about commands that wouldn't receive the stop signal, and about local executables without ``./``."""
+    """Return warnings about misspelled special process types, and about local executables without ``./``."""
+    effects = {WEB: "gets a port", RELEASE: "runs once before each version"}
     found = [
-        f"{name}: add exec before the last command, so that it receives the stop signal"
-        for name, line in processes.items()
-        if _COMPOUND_COMMAND.search(line) and "exec " not in line
+        f"{name}: only a process named {name.lower()}, in lowercase, {effects[name.lower()]}"
+        for name in processes
+        if name.lower() in effects and name not in effects
     ]
     for name, line in processes.items():
-        first = next((token for token in line.split() if "=" not in token), "")
+        first = next((token for token in _WORD.findall(line) if "=" not in token and token != "exec"), "")
         if first and "/" not in first and (directory / first).is_file() and which(first) is None:
             found.append(f"{name}: {first} is in this directory but not on PATH; use ./{first}")
     return found

@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
-from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec, TaskSpec
@@ -107,28 +106,6 @@ def test_deploy_heading_summarizes_detected_services_and_packages(tmp_path: Path
         == "shop: 2 native services and 1 other service from stack.yaml"
     )
     assert format_app_summary("shop", "stack.yaml", 0, 2, []) == "shop: 2 services from stack.yaml"
-
-
-@pytest.mark.parametrize(
-    ("files", "line"),
-    [
-        ({}, "web: python3 app.py"),
-        ({"manage.py": "", "app.py": ""}, "web: python3 manage.py runserver --noreload 0.0.0.0:$PORT"),
-        ({"main.py": ""}, "web: python3 main.py"),
-        (
-            {
-                "pyproject.toml": '[project]\nname = "a"\nscripts = {a = "shop.web:run"}',
-                "src/shop/web.py": "",
-            },
-            'web: PYTHONPATH=src python3 -c "from shop.web import run; run()"',
-        ),
-        ({"pyproject.toml": "broken", "compose.yaml": "services: {db: {image: postgres}}"}, "python3 app.py"),
-    ],
-)
-def test_directory_without_procfile_gets_suggestion(tmp_path: Path, files: dict[str, str], line: str) -> None:
-    with pytest.raises(InvalidArgument, match="no Procfile or stack file found") as caught:
-        read_app_definition(write(tmp_path, files))
-    assert line in caught.value.problems[0].hint
 
 
 def test_stack_file_overrides_procfile_unless_it_uses_containers(tmp_path: Path) -> None:

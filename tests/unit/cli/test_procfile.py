@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,7 +11,13 @@ import pytest
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.spec.stack.file import parse_stack_files
-from swarmbus.spec.stack.procfile import collect_command_warnings, read_procfile, render_stack_file
+from swarmbus.spec.stack.procfile import (
+    collect_command_warnings,
+    extract_shell_line,
+    parse_procfile_command,
+    read_procfile,
+    render_stack_file,
+)
 
 TEXT = """# what runs
 release: python manage.py migrate
@@ -31,15 +39,45 @@ def test_each_procfile_line_becomes_service(monkeypatch: pytest.MonkeyPatch, tmp
     monkeypatch.chdir(tmp_path)
     found = services(TEXT, worker=3)
     web, worker, release = (found[f"shop_{name}"] for name in ("web", "worker", "release"))
-    shell, flag, line = web.task.container.command
-    assert (shell, flag, line) == ("sh", "-c", 'exec env gunicorn "shop.app:app" --bind 0.0.0.0:$PORT')
+    assert extract_shell_line(web.task.container.command) == 'gunicorn "shop.app:app" --bind 0.0.0.0:$PORT'
     assert web.endpoint.ports[0].target_port == 80
     assert (web.mode, worker.mode) == (Replicated(replicas=1), Replicated(replicas=3))
     assert worker.endpoint.ports == ()
-    assert worker.task.container.command[2] == "HOME=/tmp celery -A shop worker && echo 'ü'"
+    assert extract_shell_line(worker.task.container.command) == "HOME=/tmp celery -A shop worker && echo 'ü'"
     assert isinstance(release.mode, ReplicatedJob)
-    assert collect_command_warnings(read_procfile(TEXT), tmp_path) == [
-        "worker: add exec before the last command, so that it receives the stop signal"
+    assert collect_command_warnings(read_procfile(TEXT), tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("line", "output"),
+    [
+        ("exec echo $PORT", "8000"),
+        ("source settings && exec echo $GREETING", "hello"),
+        ("cd / && A='x;y' printenv A  # a; comment", "x;y"),
+        ("export A=1; [[ $A == 1 ]] && echo ${MISSING:-{a,b}} | tr -d '{}'", "a,b"),
+        ("echo $FIRST $SECOND", "1 12"),
+        ('echo $# "it\'s"', "0 it's"),
+    ],
+)
+def test_procfile_line_runs_in_bash_after_profile_scripts(tmp_path: Path, line: str, output: str) -> None:
+    (tmp_path / ".profile.d").mkdir()
+    files = {"settings": "GREETING=hello", ".profile.d/a.sh": "FIRST=1", ".profile": "SECOND=${FIRST}2"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    environment = {"PATH": os.defpath, "PORT": "8000"}
+    command = parse_procfile_command(line, tmp_path)
+    assert subprocess.check_output(command, cwd=tmp_path, env=environment, text=True) == f"{output}\n"
+    assert extract_shell_line(command) == line
+
+
+def test_procfile_line_runs_in_sh_when_bash_is_missing(tmp_path: Path) -> None:
+    (tmp_path / "sh").symlink_to("/bin/sh")
+    assert subprocess.check_output(parse_procfile_command("echo ok"), env={"PATH": str(tmp_path)}) == b"ok\n"
+
+
+def test_capitalized_web_process_causes_warning(tmp_path: Path) -> None:
+    assert collect_command_warnings({"Web": "true", "Worker": "true"}, tmp_path) == [
+        "Web: only a process named web, in lowercase, gets a port"
     ]
 
 

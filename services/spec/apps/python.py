@@ -1,0 +1,300 @@
+"""Finds the WSGI or ASGI application in a Python project, and the command that serves it.
+
+The project's code is parsed, never imported.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+import tomllib
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from swarmbus.spec.apps.source_tree import StartCommand, find_source_files, read_optional_text
+
+DEPENDENCY_FILES: Final = (
+    "requirements.txt",
+    "pyproject.toml",
+    "uv.lock",
+    "pylock.toml",
+    "Pipfile",
+    "Pipfile.lock",
+    "poetry.lock",
+)
+SUPPLIED_SERVERS: Final = ("gunicorn", "uvicorn")
+"""The servers that are installed with an application that runs them but doesn't list them as dependencies."""
+_WSGI_FRAMEWORKS: Final = ("Flask", "Bottle")
+_ASGI_FRAMEWORKS: Final = ("FastAPI", "Starlette", "Quart", "Litestar")
+_FRAMEWORKS: Final = (*_WSGI_FRAMEWORKS, *_ASGI_FRAMEWORKS)
+_ENTRY_MODULES: Final = ("wsgi", "asgi", "main", "run", "startup", "server", "app", "application", "index", "api")
+"""Conventional names of the module that exposes the complete application, in order of preference."""
+_APP_NAMES: Final = ("app", "application")
+_MENTIONS_APP: Final = re.compile("|".join(("app", *_FRAMEWORKS)))
+_SETTINGS_MODULE: Final = re.compile(r"""DJANGO_SETTINGS_MODULE["']\s*[,\]]\s*=?\s*["']([\w.]+)["']""")
+_FLASK_APP: Final = re.compile(
+    r"""(?m)^(?:export\s+)?FLASK_APP\s*=\s*["']?([\w./]+?)(?:\.py)?(?::(\w+)\S*?)?["']?\s*$"""
+)
+_EXTERNAL_DATABASE: Final = re.compile(r"(?i)postgres|mysql|oracle|mssql|database_url|env\.db|environ|getenv|config\(")
+_DATABASES: Final = re.compile(r"(?ms)^[ \t]*DATABASES\b.*?(?=^[A-Z]|\Z)")
+
+
+class _AppObject(NamedTuple):
+    """An application object, or a function that creates one, at the top level of a module."""
+
+    file: Path
+    name: str
+    framework: str
+    is_factory: bool = False
+    is_imported: bool = False
+
+    @property
+    def module_path(self) -> Path:
+        return self.file.parent if self.file.stem == "__init__" and self.file.parent.name else self.file.with_suffix("")
+
+
+def detect_python_commands(directory: Path) -> list[StartCommand]:
+    """Return the commands that could start a Python web application. More than one means that the choice is ambiguous."""
+    files = find_source_files(directory, ".py")
+    return _detect_django(directory, files) or _detect_app_objects(directory, files) or _detect_script(directory)
+
+
+def find_supplied_servers(lines: Iterable[str]) -> tuple[str, ...]:
+    """Return the members of ``SUPPLIED_SERVERS`` that these shell commands run."""
+    tokens = {token for line in lines for token in re.split(r"[\s;&|()]+", line)}
+    return tuple(server for server in SUPPLIED_SERVERS if server in tokens)
+
+
+def _detect_django(directory: Path, files: list[Path]) -> list[StartCommand]:
+    scripts = [each for each in files if each.name == "manage.py" and "django" in _read_lowercase(directory / each)]
+    found = []
+    for script in (each for each in scripts if len(each.parts) == len(scripts[0].parts)):
+        root = script.parent
+        inside = [each.relative_to(root) for each in files if root in each.parents]
+        named = _SETTINGS_MODULE.search(read_optional_text(directory / script))
+        package = named[1].partition(".")[0] if named else ""
+        modules = [each for each in inside if each.name == "wsgi.py"] or [e for e in inside if e.name == "asgi.py"]
+        settings = "\n".join(
+            read_optional_text(directory / root / each) for each in inside if "settings" in each.as_posix()
+        )
+        modules = [each for each in modules if each.parts[0] == package] or modules
+        found += [_build_django_command(directory, root, module, settings) for module in modules]
+    if scripts and not found:
+        return [StartCommand("Django", "gunicorn PROJECT.wsgi --bind 0.0.0.0:$PORT", is_certain=False)]
+    return found
+
+
+def _build_django_command(directory: Path, root: Path, module: Path, settings: str) -> StartCommand:
+    dependencies = _read_dependency_names(directory)
+    asgi = module.with_name("asgi.py")
+    has_asgi_server = not dependencies.isdisjoint({"uvicorn", "daphne", "hypercorn"})
+    is_asgi = module == asgi or (
+        (directory / root / asgi).exists()
+        and has_asgi_server
+        and ("gunicorn" not in dependencies or "ASGI_APPLICATION" in settings)
+    )
+    target = ".".join((asgi if is_asgi else module).with_suffix("").parts)
+    steps = [f"cd {shlex.quote(str(root))}"] if root.name else []
+    notes = []
+    databases = "".join(_DATABASES.findall(re.sub(r"(?m)^\s*#.*", "", settings)))
+    # Only a SQLite database is migrated automatically. It belongs to one task, so no shared data is at risk.
+    if "sqlite3" in databases and not _EXTERNAL_DATABASE.search(databases):
+        steps.append("python manage.py migrate --noinput")
+        notes.append("the SQLite database is lost whenever the task restarts; store it on a volume, or use PostgreSQL")
+    elif databases:
+        release = " && ".join((*steps, "python manage.py migrate"))
+        notes.append(
+            f"migrations are not run; to run them, create a Procfile with the web line and `release: {release}`"
+        )
+    if "django.contrib.staticfiles" in settings and "whitenoise" not in settings.lower():
+        notes.append("Django doesn't serve static files in production; add WhiteNoise to serve them")
+    steps.append(_format_server_command(f"{target}:application", dependencies, is_asgi=is_asgi))
+    return StartCommand("Django", " && ".join(steps), tuple(notes))
+
+
+def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand]:
+    texts = {
+        each: read_optional_text(directory / each) for each in files if not each.name.startswith(("test", "conft"))
+    }
+    trees = {file: _parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
+    factories = {
+        node.name: framework
+        for tree in trees.values()
+        for node in tree.body
+        if isinstance(node, ast.FunctionDef) and (framework := _find_created_framework(node, {}))
+    }
+    objects = [each for file, tree in trees.items() for each in _list_app_objects(file, tree, factories)]
+    objects += [each for file, tree in trees.items() for each in _list_imported_objects(file, tree, objects)]
+    dependencies = _read_dependency_names(directory)
+    return [
+        StartCommand(each.framework, _format_app_command(directory, each, trees[each.file], dependencies))
+        for each in _choose_app_objects(directory, objects)
+    ]
+
+
+def _parse_module(text: str) -> ast.Module:
+    """Parse a module. If it uses syntax of a newer Python, parse the top-level statements that this Python accepts."""
+    if (tree := _parse_statements(text)) is not None:
+        return tree
+    parts = map(_parse_statements, re.split(r"\n(?=[A-Za-z_])", text))
+    return ast.Module([node for part in parts if part is not None for node in part.body], [])
+
+
+def _parse_statements(text: str) -> ast.Module | None:
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            return ast.parse(text)
+    except (SyntaxError, ValueError, RecursionError):
+        return None
+
+
+def _find_created_framework(node: ast.AST, factories: Mapping[str, str]) -> str:
+    """Return the framework whose application class or factory is called in a statement, or an empty string."""
+    for call in (each for each in ast.walk(node) if isinstance(each, ast.Call)):
+        name = getattr(call.func, "id", "") or getattr(call.func, "attr", "")
+        if name in _FRAMEWORKS or name in factories:
+            return factories.get(name, name)
+    return ""
+
+
+def _list_app_objects(file: Path, tree: ast.Module, factories: Mapping[str, str]) -> list[_AppObject]:
+    found = []
+    for node in tree.body:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and (framework := _find_created_framework(node, factories)):
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            found += [_AppObject(file, each.id, framework) for each in targets[:1] if isinstance(each, ast.Name)]
+    if found:
+        return [each for each in found if each.name in _APP_NAMES][-1:] or found
+    return [
+        _AppObject(file, node.name, factories[node.name], is_factory=True)
+        for node in tree.body
+        if isinstance(node, ast.FunctionDef)
+        and node.name in factories
+        and len(node.args.args) == len(node.args.defaults)
+    ]
+
+
+def _list_imported_objects(file: Path, tree: ast.Module, defined: list[_AppObject]) -> Iterator[_AppObject]:
+    """Yield the application that an entry module imports. Such a module usually also imports the views."""
+    frameworks = {each.name: each.framework for each in defined if not each.is_factory}
+    if file.stem not in _ENTRY_MODULES[:-1] or any(each.file == file for each in defined):
+        return
+    for node in tree.body:
+        for alias in node.names if isinstance(node, ast.ImportFrom) else ():
+            if alias.name in frameworks:
+                yield _AppObject(file, alias.asname or alias.name, frameworks[alias.name], is_imported=True)
+
+
+def _choose_app_objects(directory: Path, objects: list[_AppObject]) -> list[_AppObject]:
+    """Return the configured application, or else the most conventional ones among those nearest to the root."""
+    module, name = _read_configured_entry(directory)
+    configured = [each for each in objects if module and f".{'.'.join(each.module_path.parts)}".endswith(f".{module}")]
+    if configured:
+        return [configured[0]._replace(name=name or configured[0].name)]
+    objects = [each for each in objects if not each.is_factory] or objects
+    depth = min((len(each.module_path.parts) for each in objects), default=0)
+    nearest = [each for each in objects if len(each.module_path.parts) == depth]
+    entries = sorted(
+        (each for each in nearest if each.module_path.name in _ENTRY_MODULES),
+        key=lambda each: (not each.is_imported, _ENTRY_MODULES.index(each.module_path.name)),
+    )
+    deployed = [each for each in entries if each.module_path.name in _ENTRY_MODULES[:2]]
+    if len({each.file.parent for each in entries if each in deployed or each.is_imported}) == 1:
+        return (deployed or entries)[:1]
+    return entries or nearest
+
+
+def _read_configured_entry(directory: Path) -> tuple[str, str]:
+    """Return the module and object that the Flask or FastAPI command is configured to run. Either can be empty."""
+    if found := _FLASK_APP.search(read_optional_text(directory / ".flaskenv")):
+        return found[1].replace("/", ".").lstrip("."), found[2] or ""
+    module, _, name = str(_read_pyproject_table(directory, "tool", "fastapi").get("entrypoint", "")).partition(":")
+    return module, name
+
+
+def _format_app_command(directory: Path, app: _AppObject, tree: ast.Module, dependencies: frozenset[str]) -> str:
+    root = _find_import_root(directory, app.file, tree)
+    module = ".".join(app.module_path.relative_to(root).parts) or app.file.stem
+    command = _format_server_command(
+        f"{module}:{app.name}", dependencies, is_asgi=app.framework in _ASGI_FRAMEWORKS, is_factory=app.is_factory
+    )
+    if root.name == "src":
+        return f"PYTHONPATH={shlex.quote(str(root))} {command}"
+    return f"cd {shlex.quote(str(root))} && {command}" if root.name else command
+
+
+def _find_import_root(directory: Path, file: Path, tree: ast.Module) -> Path:
+    """Return the directory that must be on the module search path for a file's imports to work."""
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
+    packages = {
+        name.partition(".")[0]
+        for node in imports
+        for name in ([each.name for each in node.names] if isinstance(node, ast.Import) else [node.module or ""])
+        if not getattr(node, "level", 0)
+    }
+    is_relative = any(getattr(node, "level", 0) for node in imports)
+    is_in_package = is_relative or file.stem == "__init__"
+    for parent in file.parents[int(is_in_package) :]:
+        if any((directory / parent / f"{name}{end}").exists() for name in packages for end in ("", ".py")):
+            return parent
+    root = file.parent.parent if is_relative else file.parent
+    while root.name and (directory / root / "__init__.py").exists():
+        root = root.parent
+    return root
+
+
+def _format_server_command(
+    target: str, dependencies: frozenset[str], *, is_asgi: bool, is_factory: bool = False
+) -> str:
+    """Return the command for the server that the project depends on, or for a supplied server if it has none."""
+    called = shlex.quote(f"{target}()" if is_factory else target)
+    if not is_asgi:
+        if "waitress" in dependencies and "gunicorn" not in dependencies:
+            return f"waitress-serve --port $PORT {'--call ' if is_factory else ''}{shlex.quote(target)}"
+        return f"gunicorn {called} --bind 0.0.0.0:$PORT --threads 4"
+    if "uvicorn" not in dependencies:
+        if "hypercorn" in dependencies:
+            return f"hypercorn {called} --bind 0.0.0.0:$PORT"
+        if "daphne" in dependencies and not is_factory:
+            return f"daphne --bind 0.0.0.0 --port $PORT {called}"
+    return f"uvicorn {'--factory ' if is_factory else ''}{shlex.quote(target)} --host 0.0.0.0 --port $PORT"
+
+
+def _detect_script(directory: Path) -> list[StartCommand]:
+    """Return the commands for a project without a known framework. A script is run only if it reads ``PORT``."""
+    scripts = [
+        StartCommand("Python", f"python3 {name}", is_certain=bool(re.search(r"""["']PORT["']""", text)))
+        for name in ("app.py", "main.py", "server.py")
+        if (directory / name).is_file()
+        for text in [read_optional_text(directory / name)]
+    ]
+    if scripts:
+        return [each for each in scripts if each.is_certain] or scripts
+    entry = next(iter(_read_pyproject_table(directory, "project", "scripts").values()), "")
+    module, _, function = str(entry).partition(":")
+    source = "PYTHONPATH=src " if (directory / "src").is_dir() else ""
+    line = f'{source}python3 -c "from {module} import {function}; {function}()"'
+    return [StartCommand("Python", line, is_certain=False)] if function else []
+
+
+def _read_dependency_names(directory: Path) -> frozenset[str]:
+    """Return the identifiers in the dependency files, which include the names of all listed packages."""
+    text = "\n".join(_read_lowercase(directory / name) for name in DEPENDENCY_FILES if "lock" not in name)
+    return frozenset(re.findall(r"[a-z][\w-]*", re.sub(r"#.*", "", text)))
+
+
+def _read_lowercase(path: Path) -> str:
+    return read_optional_text(path).lower()
+
+
+def _read_pyproject_table(directory: Path, *keys: str) -> dict[str, Any]:
+    try:
+        table = tomllib.loads(read_optional_text(directory / "pyproject.toml"))
+    except ValueError:  # The code that installs the dependencies reports an invalid file.
+        return {}
+    for key in keys:
+        table = inner if isinstance(inner := table.get(key), dict) else {}
+    return table

@@ -1,0 +1,64 @@
+"""Finds and reads source files for application detection, and defines the result of a detection."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from swarmbus.kit.runtime.text_files import read_text
+
+DEPTH_MAX: Final = 3
+"""How many directory levels below the application's root are searched."""
+FILES_MAX: Final = 2000
+"""The maximum number of source files that one search returns. Files nearer to the root come first."""
+_SKIPPED: Final = frozenset(
+    {"node_modules", "vendor", "venv", "site-packages", "migrations", "test", "tests", "testdata", "docs", "examples"}
+)
+
+
+class StartCommand(NamedTuple):
+    """A command that can start the web process of an application."""
+
+    kind: str
+    """The framework or language, as shown to the user."""
+    line: str
+    """The command, as it would appear in a Procfile."""
+    warnings: tuple[str, ...] = ()
+    is_certain: bool = True
+    """False for a guess, which is suggested to the user but never run."""
+
+
+def find_source_files(directory: Path, suffix: str) -> list[Path]:
+    """Return the relative paths of the files with a suffix, without tests, dependencies, and hidden directories."""
+    found: list[Path] = []
+    level = [directory]
+    for _ in range(DEPTH_MAX + 1):
+        entries = [entry for parent in level[:FILES_MAX] for entry in _list_visible_entries(parent)]
+        found += [
+            Path(each).relative_to(directory) for each in entries if each.name.endswith(suffix) and each.is_file()
+        ]
+        level = [
+            Path(each)
+            for each in entries
+            if each.is_dir(follow_symlinks=False)
+            and each.name not in _SKIPPED
+            and not each.name.startswith("_")
+            and not Path(each, "pyvenv.cfg").exists()
+        ]
+    return found[:FILES_MAX]
+
+
+def _list_visible_entries(directory: Path) -> list[os.DirEntry[str]]:
+    if not os.access(directory, os.R_OK | os.X_OK):
+        return []
+    with os.scandir(directory) as entries:
+        return sorted((each for each in entries if not each.name.startswith(".")), key=lambda each: each.name)
+
+
+def read_optional_text(path: Path) -> str:
+    """Return a file's text, or an empty string if the file is missing or unreadable."""
+    try:
+        return read_text(path) if path.is_file() else ""
+    except (OSError, UnicodeDecodeError):
+        return ""
