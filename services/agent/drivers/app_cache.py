@@ -40,6 +40,8 @@ from pathlib import Path, PurePosixPath
 from tempfile import TemporaryFile
 from typing import IO, Any, Final, NamedTuple
 
+import msgspec
+
 from swarmbus.agent.drivers.api import NoSpace, Rejected, Temporary
 from swarmbus.agent.drivers.app_unpack_checks import (
     APP_LIMITS,
@@ -71,7 +73,15 @@ _READ_BYTES: Final = 1 << 20
 _PARTIAL_PREFIX: Final = ".half-"
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+_INTERPRETERS: Final = ("python", "node")
 ProgressCallback = Callable[[str], None]
+
+
+class _TaskDefaults(msgspec.Struct, frozen=True):
+    """The ``task`` section of an image's config."""
+
+    env: dict[str, str] = {}
+    path: tuple[str, ...] = ()
 
 
 class CachedAppDirectories(NamedTuple):
@@ -79,7 +89,14 @@ class CachedAppDirectories(NamedTuple):
 
     app: str
     python: str = ""
-    """The tree with the Python interpreter and its packages, or empty if the application uses the node's Python."""
+    """The tree with the Python interpreter and its packages, or empty if the application uses the node's Python.
+
+    The tree also has the runtimes of the application's other languages.
+    """
+    env: tuple[tuple[str, str], ...] = ()
+    """The image's default variables for tasks."""
+    path: tuple[str, ...] = ()
+    """Directories of the application, as relative paths, to put on the PATH of tasks."""
 
 
 class AppCache:
@@ -130,15 +147,15 @@ class AppCache:
             return known
         host, _, repository = name.partition("/")
         source = _RegistryRepository(host, repository, image)
-        parts = source.fetch_layer_digests(digest, self._architecture)
-        trees = CachedAppDirectories(
-            *(
-                self._ensure_layers_extracted(layers, source, on_progress, limits)
-                for layers, limits in zip(parts, self._limits, strict=False)
-            )
+        parts, defaults = source.fetch_description(digest, self._architecture)
+        app, *runtime = (
+            self._ensure_layers_extracted(layers, source, on_progress, limits)
+            for layers, limits in zip(parts, self._limits, strict=False)
         )
-        if trees.python:
-            self._check_executable(self._trees / trees.python / "bin" / "python", source)
+        trees = CachedAppDirectories(app, "".join(runtime), tuple(defaults.env.items()), defaults.path)
+        for interpreter in _INTERPRETERS if trees.python else ():
+            if (executable := self._trees / trees.python / "bin" / interpreter).is_file():
+                self._check_executable(executable, source)
         self._known[digest] = trees
         return trees
 
@@ -160,7 +177,7 @@ class AppCache:
     def _touch_if_all_cached(self, trees: CachedAppDirectories) -> bool:
         """Return whether all of these trees are cached, and if so, mark them as recently used."""
         with self._guard:  # Hold the lock so that a concurrent cleanup can't remove the trees during the check.
-            paths = [self._trees / tree for tree in filter(None, trees)]
+            paths = [self._trees / tree for tree in filter(None, (trees.app, trees.python))]
             if not all(path.exists() for path in paths):
                 return False
             for path in paths:
@@ -339,11 +356,11 @@ class _RegistryRepository:
         """Return the error for a node with a different architecture."""
         return Rejected(f"{self.display_name} is built for {architectures}, and this node has {own}: deploy it again")
 
-    def fetch_layer_digests(self, digest: str, architecture: str) -> list[list[str]]:
-        """Return an application's layer digests for an architecture.
+    def fetch_description(self, digest: str, architecture: str) -> tuple[list[list[str]], _TaskDefaults]:
+        """Return an application's layer digests for an architecture, and its defaults for tasks.
 
-        The first list has the layers of the application's own files. If the application bundles Python, a second list
-        has Python's layers.
+        The first list has the layers of the application's own files. If the application bundles a runtime, a second
+        list has the runtime's layers.
         """
         manifest = self._fetch_json("manifests", digest)
         try:
@@ -355,14 +372,15 @@ class _RegistryRepository:
                 if architecture not in several:
                     raise self.architecture_error(" and ".join(several), architecture)
                 program = several[architecture]
-            found = [[str(each) for each in program[name]] for name in ("app", "python") if name in program]
+            found = [[str(each) for each in program[name]] for name in ("app", "python", "runtime") if name in program]
+            defaults = msgspec.convert(config.get("task", {}), _TaskDefaults)
             found[0][0]
-        except (IndexError, KeyError, TypeError, ValueError):
+        except (IndexError, KeyError, TypeError, ValueError, msgspec.ValidationError):
             hint = "deploy an application with `build` in a stack file, or use the docker driver"
             raise Rejected(f"{self.display_name} is a container image, not an application: {hint}") from None
         if not all(each in self.sizes and _DIGEST.fullmatch(each) for part in found for each in part):
             raise Rejected(f"{self.display_name} references layers that are not in its manifest")
-        return found
+        return found, defaults
 
     def download_and_verify(self, kind: str, digest: str, target: IO[bytes], max_bytes: int | None = None) -> None:
         """Download a manifest or blob in full, and verify its digest."""

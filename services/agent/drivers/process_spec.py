@@ -117,6 +117,10 @@ class PreparedTaskResources(Struct, frozen=True, kw_only=True):
     """The task's network namespace if it is attached to overlay networks, and otherwise None."""
     python: Path | None = None
     """The Python interpreter that was deployed with the application."""
+    app_env: tuple[tuple[str, str], ...] = ()
+    """The default variables from the application's image."""
+    app_path: tuple[str, ...] = ()
+    """Directories of the application, as relative paths, to put on the task's PATH."""
     environment: str = ""
     """Path of the file with the variables that reference secrets or configs."""
 
@@ -313,7 +317,8 @@ def _find_group(name: str, path: str) -> int:
 def _build_environment(
     bundle: TaskBundle, container: ContainerSpec, ports: tuple[ChosenPort, ...], context: PreparedTaskResources
 ) -> tuple[str, ...]:
-    variables = {"PATH": DEFAULT_PATH} | {name: os.environ[name] for name in INHERITED_ENV if name in os.environ}
+    variables = dict(context.app_env) | {"PATH": DEFAULT_PATH}
+    variables |= {name: os.environ[name] for name in INHERITED_ENV if name in os.environ}
     variables["PATH"] += f":{SWARMBUS_BIN_DIR}"
     # Python buffers output that goes to a pipe, so the logs would be late, and lost if the task is killed.
     variables["PYTHONUNBUFFERED"] = "1"
@@ -333,10 +338,12 @@ def _build_environment(
     variables |= context.files
     if container.image:
         variables["SWARMBUS_VERSION"] = split_image(container.image)[1]
+        variables["SWARMBUS_APP_DIR"] = str(context.work_dir)
     if context.python is not None:
         variables["PATH"] = f"{context.python}/bin:{variables['PATH']}"
         if certificates := next(filter(os.path.exists, CERTIFICATES), ""):
             variables["SSL_CERT_FILE"] = certificates
+    variables["PATH"] = ":".join((*(f"{context.work_dir}/{each}" for each in context.app_path), variables["PATH"]))
     variables |= build_resource_env_vars(bundle.task.generic)
     # Apply the variables from the task's spec last, so that they override the ones above.
     variables |= dict(entry.partition("=")[::2] for entry in container.env)

@@ -110,6 +110,10 @@ class PreparedTaskRecord(Value, frozen=True, kw_only=True):
     """The name of the directory in the application cache that contains the application's files."""
     python: str = ""
     """The name of the directory in the application cache that contains the application's bundled Python."""
+    app_env: tuple[tuple[str, str], ...] = ()
+    """The default variables from the application's image."""
+    app_path: tuple[str, ...] = ()
+    """Directories of the application, as relative paths, to put on the task's PATH."""
 
 
 class SharedDriverState(Struct, frozen=True, kw_only=True):
@@ -352,6 +356,8 @@ class ProcessController:
             isolation=prepared.isolation,
             network=prepared.network,
             python=self._state.programs.cached_directory_path(prepared.python) if prepared.python else None,
+            app_env=prepared.app_env,
+            app_path=prepared.app_path,
             environment="".join(self._get_secret_env_files()),
         )
         return build_taskd_spec(bundle, prepared.ports, context)
@@ -429,6 +435,8 @@ class ProcessController:
             network=get_task_network_namespace(bundle),
             program=program.app,
             python=program.python,
+            app_env=program.env,
+            app_path=program.path,
         )
         write_atomic(self._directory / "prepared.json", msgspec.json.encode(prepared))
 

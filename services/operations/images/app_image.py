@@ -25,8 +25,8 @@ from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.images.source_files import list_application_files, walk_files
 
 CHUNK_BYTES_MIN: Final = 1 << 18
-PYTHON_CHUNK_BYTES_MIN: Final = 4 << 20
-"""Minimum chunk size for Python packages, which change less often than the application."""
+RUNTIME_CHUNK_BYTES_MIN: Final = 4 << 20
+"""Minimum chunk size for runtimes and their packages, which change less often than the application."""
 CHUNK_BYTES_MAX: Final = 16 << 20
 """The maximum chunk size.
 
@@ -68,11 +68,26 @@ class PackedApplication:
 def pack_application(
     directory: Path, include: Sequence[str] = (), pythons: Mapping[str, Path] | None = None
 ) -> PackedApplication:
-    """Pack a directory and its Python runtimes, keyed by architecture.
+    """Pack a directory as it is, with its Python runtimes, keyed by architecture.
 
     Raises InvalidArgument for files that can't be uploaded.
     """
-    names = list_application_files(directory, include)
+    runtimes = {architecture: [python] for architecture, python in (pythons or {}).items()}
+    return pack_files(directory, list_application_files(directory, include), runtimes)
+
+
+def pack_files(
+    directory: Path,
+    names: Sequence[str],
+    runtimes: Mapping[str, Sequence[Path]],
+    *,
+    env: Mapping[str, str] | None = None,
+    path: Sequence[str] = (),
+) -> PackedApplication:
+    """Pack an application's files and its runtime directories, keyed by architecture.
+
+    ``env`` has default variables for tasks, and ``path`` has directories of the application to put on their PATH.
+    """
     out = TemporaryFile()  # noqa: SIM115 - the returned object owns the file
     with tarfile.open(fileobj=out, mode="w") as archive:
         blobs = _BlobWriter(archive)
@@ -80,18 +95,24 @@ def pack_application(
             blobs.add(_pack_chunk(directory, chunk)) for chunk in _split_into_chunks(directory, names, CHUNK_BYTES_MIN)
         ]
         parts: dict[str, Mapping[str, list[str]]] = {}
-        for architecture, python in (pythons or {}).items():
-            files = sorted(walk_files(python), key=os.fsencode)
-            python_chunks = [
-                blobs.add(_pack_chunk(python, chunk))
-                for chunk in _split_into_chunks(python, files, PYTHON_CHUNK_BYTES_MIN)
+        for architecture, trees in runtimes.items():
+            chunks = [
+                blobs.add(_pack_chunk(tree, chunk))
+                for tree in trees
+                for chunk in _split_into_chunks(
+                    tree, sorted(walk_files(tree), key=os.fsencode), RUNTIME_CHUNK_BYTES_MIN
+                )
             ]
-            parts[architecture] = {"app": app, "python": python_chunks}
+            # Older nodes require bin/python in the layers under "python", and ignore the layers under "runtime".
+            has_python = any(os.path.lexists(tree / "bin" / "python") for tree in trees)
+            parts[architecture] = {"app": app} | ({"python" if has_python else "runtime": chunks} if chunks else {})
         # Use a list only for several architectures, because older nodes that support just one don't recognize a config
         # with a list as an application.
         per_architecture = [{"architecture": architecture, **part} for architecture, part in parts.items()]
         program = per_architecture if len(parts) > 1 else next(iter(parts.values()), {"app": app})
-        description = {"program": program, "rootfs": {"type": "layers", "diff_ids": blobs.digests}}
+        description: dict[str, object] = {"program": program, "rootfs": {"type": "layers", "diff_ids": blobs.digests}}
+        if env or path:
+            description["task"] = {"env": dict(env or {}), "path": list(path)}
         layers = [_get_blob_path(each) for each in blobs.digests]
         config = blobs.add(io.BytesIO(json.dumps(description, sort_keys=True).encode()))
         contents = [{"Config": _get_blob_path(config), "Layers": layers}]

@@ -73,25 +73,30 @@ def choose_architectures(
 
 
 def check_command_executables(
-    directory: Path, files: Container[str], nodes: Sequence[Node], specs: Iterable[ServiceSpec]
+    directory: Path,
+    files: Container[str],
+    nodes: Sequence[Node],
+    specs: Iterable[ServiceSpec],
+    built: Path | None = None,
 ) -> None:
     """Reject commands whose executable is in the source directory but would be missing or unusable on the nodes.
 
     Raises InvalidArgument if the executable isn't among the uploaded ``files``, or if it is compiled for another
-    platform, such as the laptop that deploys it.
+    platform, such as the laptop that deploys it. ``built`` is the directory with the output of the build, if there is one.
     """
     problems = []
     for spec in specs:
         executable = _find_command_executable(spec.task.container)
         name = os.path.normpath(executable)
-        if "/" not in executable or name.startswith(("/", "..")) or not os.path.isfile(directory / name):
+        path = (built if built is not None and name in files else directory) / name
+        if "/" not in executable or name.startswith(("/", "..")) or not os.path.isfile(path):
             continue
         node_architectures = {node.description.platform.architecture for node in _eligible_nodes(nodes, (spec,))}
         if name not in files:
             reason, hint = "is not included in the upload", _INCLUDE_HINT.format(name)
             if name.startswith(_ENVIRONMENTS):
                 hint = f"use {os.path.basename(name)} without a path to run the uploaded executable"
-        elif compiled_for := _find_incompatible_platform(directory / name, node_architectures):
+        elif compiled_for := _find_incompatible_platform(path, node_architectures):
             reason = (
                 f"is compiled for {compiled_for}, but the nodes run Linux on {' and '.join(sorted(node_architectures))}"
             )

@@ -9,6 +9,7 @@ it.
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 import subprocess
 from collections import Counter
@@ -46,6 +47,12 @@ def list_application_files(directory: Path, include: Sequence[str] = ()) -> list
     ``include`` lists files and directories to upload even though git ignores them, such as build output.
     """
     found = _select_files(directory, include)[0]
+    check_files(directory, found)
+    return found
+
+
+def check_files(directory: Path, found: Sequence[str]) -> None:
+    """Raise InvalidArgument if some of these files can't be uploaded, or if they exceed the limits."""
     problems = [problem for name in found if (problem := _find_file_problem(directory, name)) is not None][
         :REPORTED_MAX
     ]
@@ -54,7 +61,15 @@ def list_application_files(directory: Path, include: Sequence[str] = ()) -> list
     problems += _check_upload_limits(directory, found)
     if problems:
         raise InvalidArgument.of(tuple(problems))
-    return found
+
+
+def copy_files(directory: Path, names: Iterable[str], target: Path) -> None:
+    """Copy files and symlinks to another directory, with the modes that they have on a node."""
+    for name in names:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(directory / name, target / name, follow_symlinks=False)
+        if not (target / name).is_symlink():
+            (target / name).chmod(0o755 if (directory / name).stat().st_mode & stat.S_IXUSR else 0o644)
 
 
 def list_excluded_secret_files(directory: Path, include: Sequence[str] = ()) -> list[str]:

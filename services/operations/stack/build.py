@@ -7,11 +7,11 @@ runs that image, which must be built and pushed separately.
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import AsyncIterator, Collection, Container, Mapping, Sequence
+import shlex
+from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Final, NamedTuple, TextIO
+from typing import NamedTuple, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
@@ -20,10 +20,18 @@ from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.runtime import lazy_event_loop
+from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context, run_blocking
-from swarmbus.operations.images.app_image import PackedApplication, detect_binary_platforms, pack_application
+from swarmbus.operations.images.app_image import PackedApplication, detect_binary_platforms
 from swarmbus.operations.images.architectures import check_command_executables, choose_architectures
+from swarmbus.operations.images.build_cache import get_cache_directory
 from swarmbus.operations.images.docker_command import run_docker
+from swarmbus.operations.images.packaging import (
+    build_app_files,
+    pack_app_files,
+    prepare_toolchains,
+    select_build_variables,
+)
 from swarmbus.operations.images.push import (
     ENGINES,
     ImageUploadSource,
@@ -31,21 +39,19 @@ from swarmbus.operations.images.push import (
     push_image,
     upload_image,
 )
-from swarmbus.operations.images.python_runtime import build_python_runtimes
-from swarmbus.operations.images.requirements import has_requirements
 from swarmbus.operations.images.source_files import (
     REPORTED_MAX,
     find_sqlite_databases,
     list_application_files,
     list_excluded_secret_files,
 )
+from swarmbus.operations.images.toolchain import BuildRequest, Toolchain
 from swarmbus.operations.stack.app_source import compute_version_name
 from swarmbus.operations.stack.deploy_output import describe_upload
 from swarmbus.operations.stack.versions import choose_image_tag
 from swarmbus.spec.stack.build import ImageBuildOptions
-
-PROGRESS_DELAY_S: Final = 2.0
-"""If installing Python and the packages takes longer than this, a progress message is printed."""
+from swarmbus.spec.stack.procfile import PROCFILE, extract_shell_line, read_procfile
+from swarmbus.spec.text_files import read_user_file
 
 
 class PackagedApp(NamedTuple):
@@ -57,14 +63,14 @@ class PackagedApp(NamedTuple):
 
     If the files are unchanged, the tag stays the same, so that no tasks are replaced.
     """
-    pythons: Mapping[str, Path]
-    """The bundled interpreters and packages, by architecture."""
+    toolchains: Sequence[Toolchain]
+    """What each of the application's languages added to the image."""
     is_deployed: bool
     """Whether any service already runs this version."""
 
 
-Programs = Mapping[tuple[Path, tuple[str, ...]], PackagedApp]
-"""Packaged applications by directory and ``x-include`` paths."""
+Programs = Mapping[ImageBuildOptions, PackagedApp]
+"""Packaged applications by their ``build`` options."""
 
 
 async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
@@ -97,18 +103,14 @@ async def package_apps(
     existing: Collection[ServiceSpec],
 ) -> AsyncIterator[Programs]:
     """Package each source directory once, for the nodes that can run it. ``existing`` has the current service specs."""
-    found: dict[tuple[Path, tuple[str, ...]], PackagedApp] = {}
+    found: dict[ImageBuildOptions, PackagedApp] = {}
     with ExitStack() as stack:
         for build in builds.values():
-            if build.folder is not None and (build.folder, build.include) not in found:
-                owners = [spec for spec in specs if _has_same_source(builds.get(spec.annotations.name), build)]
-                one = await _package_directory(context, build.folder, build.include, owners, existing)
-                found[build.folder, build.include] = one._replace(program=stack.enter_context(one.program))
+            if build.folder is not None and build not in found:
+                owners = [spec for spec in specs if builds.get(spec.annotations.name) == build]
+                one = await _package_directory(context, build, owners, existing)
+                found[build] = one._replace(program=stack.enter_context(one.program))
         yield found
-
-
-def _has_same_source(other: ImageBuildOptions | None, build: ImageBuildOptions) -> bool:
-    return other is not None and (other.folder, other.include) == (build.folder, build.include)
 
 
 async def build_and_push(
@@ -123,12 +125,12 @@ async def build_and_push(
     ``builds`` is keyed by service name, and ``log`` receives Docker's output. Raises a SwarmError.
     """
     users: dict[tuple[str, ...], list[str]] = {}
-    folders: dict[tuple[Path, tuple[str, ...]], list[str]] = {}
+    folders: dict[ImageBuildOptions, list[str]] = {}
     for service, build in builds.items():
         if build.folder is None:
             users.setdefault(build.options, []).append(service)
         else:
-            folders.setdefault((build.folder, build.include), []).append(service)
+            folders.setdefault(build, []).append(service)
     images: dict[str, tuple[str, RegistryImage]] = {}
     for key, services in folders.items():
         images |= dict.fromkeys(services, await _upload_app(context, programs[key], builds[services[0]].image))
@@ -185,7 +187,7 @@ def specs_for_plan(
         as_before = with_current_image(spec, existing)
         if build.folder is None:
             return as_before
-        packed = programs[build.folder, build.include]
+        packed = programs[build]
         return as_before if _runs_packaged_version(as_before, packed) else _with_app_image(spec, build.image, packed)
 
     return tuple(map(with_planned_image, specs))
@@ -202,53 +204,55 @@ def _with_app_image(spec: ServiceSpec, image: str, packed: PackagedApp) -> Servi
 
 
 async def _package_directory(
-    context: Context,
-    folder: Path,
-    include: tuple[str, ...],
-    owners: Sequence[ServiceSpec],
-    existing: Collection[ServiceSpec],
+    context: Context, build: ImageBuildOptions, owners: Sequence[ServiceSpec], existing: Collection[ServiceSpec]
 ) -> PackagedApp:
+    assert build.folder is not None, "the caller selects the builds of native processes"
     await lazy_event_loop.ensure_started()
     nodes = await context.client.nodes.list(stale=True)
-    files = await asyncio.to_thread(list_application_files, folder, include)
-    await asyncio.to_thread(check_command_executables, folder, frozenset(files), nodes, owners)
-    pythons = await _prepare_python_runtimes(context, folder, files, nodes, owners)
-    version = await asyncio.to_thread(compute_version_name, folder, context.clock)
-    program = await asyncio.to_thread(pack_application, folder, include, pythons)
+    loop = asyncio.get_running_loop()
+
+    def report(message: str) -> None:
+        loop.call_soon_threadsafe(context.output.print_to_stderr, message)
+
+    program, toolchains = await asyncio.to_thread(_build_image, build, owners, nodes, context.clock, report)
+    version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
     return PackagedApp(
-        program, tag, pythons, any(split_image(each.task.container.image)[1] == tag for each in existing)
+        program, tag, toolchains, any(split_image(each.task.container.image)[1] == tag for each in existing)
     )
 
 
-async def _prepare_python_runtimes(
-    context: Context,
-    folder: Path,
-    files: Sequence[str],
-    nodes: Sequence[Node],
+def _build_image(
+    build: ImageBuildOptions,
     owners: Sequence[ServiceSpec],
-) -> Mapping[str, Path]:
-    """Return the Python interpreters to bundle with an application, by architecture.
-
-    The result is empty if the application has no Python requirements.
-    """
-    if not await asyncio.to_thread(has_requirements, folder):
-        return {}
-    compiled = await asyncio.to_thread(detect_binary_platforms, folder, files)
-    architectures = choose_architectures(nodes, owners, compiled)
-    progress_timer = asyncio.get_running_loop().call_later(
-        PROGRESS_DELAY_S, context.output.print_to_stderr, "installing Python and the application's packages"
+    nodes: Sequence[Node],
+    clock: Clock,
+    report: Callable[[str], None],
+) -> tuple[PackedApplication, Sequence[Toolchain]]:
+    folder = build.folder
+    assert folder is not None, "the caller selects the builds of native processes"
+    files = list_application_files(folder, build.include)
+    commands = [(*each.task.container.command, *each.task.container.args) for each in owners]
+    request = BuildRequest(
+        directory=folder,
+        files=files,
+        command=build.command or _read_procfile_build_command(folder),
+        env=select_build_variables(owners, dict(build.args)),
+        start_commands=[extract_shell_line(argv) or shlex.join(argv) for argv in commands],
+        cache=get_cache_directory(),
+        clock=clock,
+        choose_architectures=lambda: choose_architectures(nodes, owners, detect_binary_platforms(folder, files)),
+        report=report,
     )
-    try:
-        return await asyncio.to_thread(
-            build_python_runtimes, folder, _get_cache_dir() / "python", context.clock, architectures
-        )
-    finally:
-        progress_timer.cancel()
+    toolchains = prepare_toolchains(request)
+    built, built_files = build_app_files(request, toolchains)
+    check_command_executables(folder, frozenset(built_files), nodes, owners, built)
+    return pack_app_files(built, built_files, toolchains), toolchains
 
 
-def _get_cache_dir() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "swarmbus"
+def _read_procfile_build_command(folder: Path) -> str:
+    file = folder / PROCFILE
+    return read_procfile(read_user_file(file, "build")).get("build", "") if file.exists() else ""
 
 
 def with_current_image(spec: ServiceSpec, existing: Mapping[str, ServiceSpec]) -> ServiceSpec:

@@ -18,11 +18,9 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.operations.context import Context, run_blocking
-from swarmbus.operations.images.requirements import find_unpinned_packages
 from swarmbus.operations.stack.app_detection import (
     AppDefinition,
     default_stack_name,
-    describe_python_runtime,
     read_app_definition,
 )
 from swarmbus.operations.stack.app_source import detect_app_origin, format_origin, is_different_app, update_origin_label
@@ -85,9 +83,7 @@ async def load_app_directory(
         context.output.print_to_stderr(f"warning: {remark}")
     release = f"{file.name}_{RELEASE}"
     is_job = any(each.annotations.name == release and is_unscheduled_job(each) for each in file.services)
-    return file, SourceDeploySettings(
-        partial(_format_deploy_summary, file, found.file, is_new=not existing), release if is_job else ""
-    )
+    return file, SourceDeploySettings(partial(_format_deploy_summary, file, found.file), release if is_job else "")
 
 
 def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:
@@ -131,24 +127,13 @@ def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
     return error
 
 
-def _format_deploy_summary(
-    file: StackFile, source: str, plan: DeploymentPlan, programs: Programs, *, is_new: bool
-) -> list[str]:
-    lines = []
-    with_python = [(folder, each.pythons) for (folder, _), each in programs.items() if each.pythons]
-    for folder, _ in with_python:
-        if loose := find_unpinned_packages(folder):
-            names = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
-            lines += [
-                f"warning: requirements.txt does not pin {names}: the next deployment may get different versions",
-                "  hint: `mv requirements.txt requirements.in && uv pip compile requirements.in -o requirements.txt`"
-                " pins them",
-            ]
-    pythons = [describe_python_runtime(folder, trees, is_new=is_new) for folder, trees in with_python]
+def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, programs: Programs) -> list[str]:
+    toolchains = [toolchain for each in programs.values() for toolchain in each.toolchains]
+    lines = [f"warning: {warning}" for each in toolchains for warning in each.warnings]
     others = len(file.services) - len(file.builds)
     return [
         *lines,
-        format_app_summary(file.name, source, len(file.builds), others, pythons),
+        format_app_summary(file.name, source, len(file.builds), others, (each.summary for each in toolchains)),
         *format_plan_changes(plan),
     ]
 

@@ -1,0 +1,1 @@
+"""Builds the Python interpreter and the packages that an application ships with."""
