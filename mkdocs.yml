@@ -29,6 +29,7 @@ nav:
       - get-started/team-cluster.md
   - How-to guides:
       - guides/migrate-from-docker-swarm.md
+      - guides/applications.md
       - guides/rolling-updates.md
       - guides/secrets.md
       - guides/volumes.md

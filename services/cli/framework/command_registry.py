@@ -104,6 +104,9 @@ GROUPS = (
     CommandGroup(
         name="deploy", summary="deploy the application in this directory", module="swarmbus.cli.subcommands.deploy"
     ),
+    CommandGroup(
+        name="env", summary="manage an application's environment variables", module="swarmbus.cli.subcommands.env"
+    ),
     CommandGroup(name="image", summary="distribute images without a registry", module="swarmbus.cli.subcommands.image"),
     CommandGroup(
         name="import", summary="import from a Docker Swarm cluster", module="swarmbus.cli.subcommands.import_docker"

@@ -5,7 +5,11 @@ A test checks that every flag and subcommand of the installed Docker CLI either 
 
 from __future__ import annotations
 
+_ENV_HINT = "for an application's variables, use `swarmctl env set APP NAME=VALUE`, `env unset`, or `env ls`"
 NOUNS = {
+    "config:get": _ENV_HINT,
+    "config:set": _ENV_HINT,
+    "config:unset": _ENV_HINT,
     "swarm": "use `swarmctl cluster` for settings and join tokens, and `supervisor up` to create or join a cluster",
     "container": "containers run as tasks: try `swarmctl task` or `swarmctl service ps`",
     "ps": "try `swarmctl service ps SERVICE` or `swarmctl task ls`",
@@ -21,6 +25,9 @@ _NETWORK_CONNECT_HINT = (
     "use the node's container engine for standalone containers, or `swarmctl service update --network-add` for tasks"
 )
 VERBS = {
+    "config get": _ENV_HINT,
+    "config set": _ENV_HINT,
+    "config unset": _ENV_HINT,
     "cluster leave": "run `supervisor leave` to remove a node from the cluster",
     "cluster unlock": "run `supervisor unlock` on the manager's host",
     "network connect": _NETWORK_CONNECT_HINT,

@@ -11,6 +11,11 @@ import re
 from collections.abc import Iterator
 
 EXAMPLES: dict[str, tuple[str, ...]] = {
+    "swarmctl env set": (
+        "swarmctl env set shop DEBUG=false ALLOWED_HOSTS=shop.example.org",
+        "swarmctl env set shop SECRET_KEY",
+        "swarmctl env set shop --env-file production.env",
+    ),
     "swarmctl volume backup": (
         "swarmctl volume backup data --to n4:/srv/backup --schedule '0 3 * * *'",
         "swarmctl volume backup data --to sftp://bob@nas/backups --secret SSH_KEY=nas-key --stop",

@@ -53,6 +53,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.alerts import ADDRESS_OF, address_secret_name
+from swarmbus.kit.model.workloads.app_variables import is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, parse_expiry_record
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -259,6 +260,15 @@ def check_stack_expiry(
             raise _admin_required_error(
                 user, f"cannot make stack {expiry.stack} expire earlier: service {service.name} {reason}"
             )
+
+
+def check_variables_record(user: User, config: Annotations, services: Iterable[Service], system: SystemSecrets) -> None:
+    """Reject any write to an application's variables record if one of its processes is admin-only."""
+    app = config.labels.get(STACK_LABEL)
+    for service in services if parse_record_revision(config) else ():
+        is_reader = service.spec.annotations.labels.get(STACK_LABEL) == app and is_app_process(service.spec)
+        if is_reader and (reason := _get_admin_only_reason(service, system)):
+            raise _admin_required_error(user, f"cannot change the variables of {app}: service {service.name} {reason}")
 
 
 def check_network(user: User, spec: NetworkSpec) -> None:

@@ -36,6 +36,7 @@ from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL
+from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, VARIABLES_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
     LEFT,
@@ -117,6 +118,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     ),
     VOLUMES: LabelPermissions(set_on=(LabeledObjectType.CONFIG,), is_valid=_lists_own_volumes, removable=True),
     FINGERPRINT: LabelPermissions(set_on=(LabeledObjectType.SECRET,), is_valid=_has_valid_fingerprint, removable=True),
+    VARIABLES_LABEL: LabelPermissions(set_on=(LabeledObjectType.SERVICE, LabeledObjectType.CONFIG), removable=True),
     PIN_LABEL: LabelPermissions(set_on=(LabeledObjectType.MOUNT,), removable=True),
     INGRESS_PREFIX: _ON_SERVICES,  # These labels are checked later, as the port options that they set.
     "swarmbus.deployed": _ON_SERVICES,
@@ -127,6 +129,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     LEFT: _REMOVABLE,
     REJECTED_FINGERPRINT_LABEL: _REMOVABLE,
     SHARED_LABEL: _ADMINS,
+    ADMIN_RECORD_LABEL: _ADMINS,
     ADDRESS_OF: _ADMINS,
     ORDERED_FROM: _ADMINS,
     RESTORE_TEST_LABEL: _ADMINS,

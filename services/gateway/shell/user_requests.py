@@ -204,29 +204,24 @@ class UserRequestHandler:
     async def _authorize_config_request(
         self, message: _ConfigWrite, request: ProxiedApiRequest, user: User, own_services: Sequence[Service] | None
     ) -> Value:
+        services, system = await self._load_services_and_system_secrets(request, own_services)
+        if isinstance(message, secrets_configs.CreateConfigRequest | secrets_configs.UpdateConfigRequest):
+            operator_permissions.check_variables_record(user, message.spec.annotations, services, system)
         if isinstance(message, secrets_configs.CreateConfigRequest):
             operator_permissions.check_reserved_labels(user, LabeledObjectType.CONFIG, message.spec.annotations, {})
-            operator_permissions.check_stack_expiry(
-                user,
-                message.spec.annotations,
-                None,
-                *await self._load_services_and_system_secrets(request, own_services),
-            )
-            return message
-        if isinstance(message, secrets_configs.RemoveConfigRequest):
-            # No check is needed: swarmbus has no configs of its own, and the leader doesn't remove one in use.
+            operator_permissions.check_stack_expiry(user, message.spec.annotations, None, services, system)
             return message
         stored = (
             await self.call_as_gateway(secrets_configs.GET_CONFIG, control.GetRequest(ref=message.config_id), request)
         ).config
-        services, system = await self._load_services_and_system_secrets(request, own_services)
+        operator_permissions.check_variables_record(user, stored.spec.annotations, services, system)
         if isinstance(message, secrets_configs.UpdateConfigRequest):
             operator_permissions.check_version_unchanged("config", stored, message.version)
             operator_permissions.check_reserved_labels(
                 user, LabeledObjectType.CONFIG, message.spec.annotations, stored.spec.annotations.labels
             )
             operator_permissions.check_stack_expiry(user, message.spec.annotations, stored, services, system)
-        else:
+        elif isinstance(message, secrets_configs.RotateConfigRequest):
             operator_permissions.check_secret_or_config_rotation(user, stored.name, services, system)
         return replace(message, config_id=stored.id)
 

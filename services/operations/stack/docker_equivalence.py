@@ -24,6 +24,9 @@ def keep_equivalent_lists(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
         name: _keep_old_if_equivalent(getattr(before, name), getattr(after, name), normalize)
         for name, normalize in _CONTAINER_NORMALIZERS.items()
     }
+    # The order matters if a variable is set twice, because the last value is used.
+    if _get_effective_env(lists["env"]) != _get_effective_env(after.env):
+        lists["env"] = after.env
     networks, ports = wanted.task.networks, wanted.endpoint.ports
     # Ignore the network order only if Docker deployed the service, because Docker sorts networks. Otherwise, the user's
     # order matters.
@@ -45,6 +48,10 @@ def _keep_old_if_equivalent(
         len(before) == len(after) and all(each in before for each in after) and all(each in after for each in before)
     )
     return old if is_same else wanted
+
+
+def _get_effective_env(env: tuple[str, ...]) -> dict[str, str]:
+    return dict(line.split("=", 1) for line in env if "=" in line)
 
 
 def _return_unchanged(item: ItemT) -> ItemT:

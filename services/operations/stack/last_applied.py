@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import without_app_variables
 from swarmbus.operations.stack.versions import PLATFORMS, PROGRAM, VERSIONS
 
 DEPLOYED: Final = "swarmbus.deployed"
@@ -43,6 +44,7 @@ def compute_fingerprint(spec: ServiceSpec) -> str:
 
 def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec without the fields that a stack file can't set."""
+    spec = without_app_variables(spec)
     container = spec.task.container
     container = replace(
         container,

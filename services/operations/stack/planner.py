@@ -25,6 +25,7 @@ from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
+from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.images.resolution import resolve_image_digests
@@ -49,6 +50,7 @@ from swarmbus.operations.stack.plan import (
     select_networks_to_create,
 )
 from swarmbus.operations.stack.ttl import with_expiry
+from swarmbus.operations.stack.variables_record import AppVariables, add_variables, fetch_variables
 from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import NOUN as NETWORK
@@ -63,6 +65,7 @@ class ClusterSnapshot(NamedTuple):
     payloads: tuple[Secret | Config, ...]
     """All versions of the secrets and configs."""
     networks: Mapping[str, Network]
+    variables: AppVariables
 
     @property
     def service_specs(self) -> dict[str, ServiceSpec]:
@@ -84,9 +87,10 @@ class ClusterSnapshot(NamedTuple):
 async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
     compared = (each.name for each in file.payloads if each.noun == "config" and each.data is not None)
     services = await list_stack_services(context, file.name)
-    return ClusterSnapshot(
-        services, await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
-    )
+    payloads, networks = await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
+    has_variables = any(VARIABLES_LABEL in each.spec.annotations.labels for each in payloads)
+    variables = await fetch_variables(context.client, file.name) if has_variables else AppVariables()
+    return ClusterSnapshot(services, payloads, networks, variables)
 
 
 class DeploymentPlanner:
@@ -111,6 +115,7 @@ class DeploymentPlanner:
         if missing:
             raise NotFound(f"external {missing[0].noun} {missing[0].name!r} from the stack file does not exist")
         wanted = {(each.noun, each.name) for each in file.payloads} | {("config", expiry_record_name(file.name))}
+        wanted |= {key for key, each in payloads.items() if parse_record_revision(each.spec.annotations)}
         gone = filter_keys_by_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
         steps = await run_blocking(self._plan_services, file, file.services, prune=prune)
         new = tuple(step.name for step in steps if step.verb is PlanAction.CREATE)
@@ -153,7 +158,14 @@ class DeploymentPlanner:
 
     def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
         ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
-        wanted = resolve_service_references(specs, ids, self.snapshot.networks)
+        # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
+        processes = {each.name for each in self.snapshot.services if is_app_process(each.spec)}
+        wanted = (
+            add_variables(spec, self.snapshot.variables)
+            if is_app_process(spec) or spec.annotations.name in processes
+            else spec
+            for spec in resolve_service_references(specs, ids, self.snapshot.networks)
+        )
         return plan_services(wanted, self.snapshot.services, prune=prune, by_default=file.by_default)
 
     async def _check_volumes_and_quotas(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:

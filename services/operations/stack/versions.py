@@ -15,6 +15,7 @@ from swarmbus.client.images import with_image
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.languages.image_names import is_in_builtin_registry, split_image
 from swarmbus.kit.model.specs import Platform, ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import PROGRAM as PROGRAM
 
 VERSIONS: Final = "swarmbus.versions"
 PLATFORMS: Final = "swarmbus.platforms"
@@ -22,8 +23,6 @@ PLATFORMS: Final = "swarmbus.platforms"
 
 A rollback needs it, because nodes with other architectures may have joined the cluster since then.
 """
-PROGRAM: Final = "swarmbus.program"
-"""The label that identifies the application (see ``app_source.py``)."""
 VERSIONS_MAX: Final = 3
 _CONTENT_SEPARATOR: Final = "."
 """Separates the version name from the content hash in a tag."""

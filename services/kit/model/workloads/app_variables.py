@@ -1,0 +1,73 @@
+"""Defines how the variables of ``swarmctl env`` are stored, and how they are added to an application's services.
+
+The variables are stored in a *variables record*, which is a config of the application's stack. A record is never
+modified. Each change creates the record with the next revision number, so only one of two concurrent changes succeeds.
+
+In a service, the variables follow the stack file's entries, because the last entry with a name takes precedence. A
+label lists their names, so that removing a variable restores the stack file's value.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.specs import Annotations, ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+
+PROGRAM: Final = "swarmbus.program"
+"""The label that identifies the application that a service was built from."""
+VARIABLES_LABEL: Final = "swarmbus.env"
+"""The label that lists the names of the variables in a service or a record, separated by spaces."""
+ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
+"""The label of a record that an admin created. The gateway doesn't let other users set it."""
+_RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
+
+
+def is_app_process(spec: ServiceSpec) -> bool:
+    """Return whether ``swarmctl deploy`` built a service from the application's source, unlike a database."""
+    return PROGRAM in spec.annotations.labels
+
+
+def format_record_name(app: str, revision: int) -> str:
+    return f"{app}_{VARIABLES_LABEL}.{revision}"
+
+
+def parse_record_revision(annotations: Annotations) -> int:
+    """Return the revision of the variables record with this name and these labels, or 0 for any other config."""
+    found = _RECORD_NAME.fullmatch(annotations.name)
+    return int(found["revision"]) if found and found["app"] == annotations.labels.get(STACK_LABEL) else 0
+
+
+def without_app_variables(spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec with only the variables that its stack file sets."""
+    labels = dict(spec.annotations.labels)
+    names = set(labels.pop(VARIABLES_LABEL, "").split())
+    last = {entry.partition("=")[0]: index for index, entry in enumerate(spec.task.container.env)}
+    added = {index for name, index in last.items() if name in names}
+    env = tuple(entry for index, entry in enumerate(spec.task.container.env) if index not in added)
+    return _with_labels_and_env(spec, labels, env)
+
+
+def with_app_variables(spec: ServiceSpec, variables: Mapping[str, str]) -> ServiceSpec:
+    """Return the spec with these variables instead of its earlier ones. The values aren't expanded as templates."""
+    spec = without_app_variables(spec)
+    if not variables:
+        return spec
+    names = sorted(variables)
+    added = (f"{name}={escape_template(variables[name])}" for name in names)
+    labels = {**spec.annotations.labels, VARIABLES_LABEL: " ".join(names)}
+    return _with_labels_and_env(spec, labels, (*spec.task.container.env, *added))
+
+
+def escape_template(text: str) -> str:
+    """Return the template that expands to this text."""
+    return text.replace("{{", '{{"{{"}}')
+
+
+def _with_labels_and_env(spec: ServiceSpec, labels: dict[str, str], env: tuple[str, ...]) -> ServiceSpec:
+    task = replace(spec.task, container=replace(spec.task.container, env=env))
+    return replace(spec, annotations=replace(spec.annotations, labels=labels), task=task)

@@ -1,0 +1,1 @@
+"""Workflows for a deployed application: its environment variables and one-off tasks."""

@@ -1,0 +1,105 @@
+"""Tests ``swarmctl env`` and ``swarmctl run`` with an application that is deployed from a Procfile."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.netns import BridgedHosts, unavailable_reason
+from tests.support.swarm import Swarm, SwarmNode, clean_environment
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "network namespaces can be made"),
+]
+KEY = '{{.Task.Port}} {{{"a"}} $HOME'
+STACK = """
+name: shop
+x-process: &process
+  x-driver: process
+  build: .
+  environment: {MODE: file}
+services:
+  release:
+    <<: *process
+    command: [sh, -c, 'test -n "$$KEY" && test "$$MODE" != bad-release']
+    deploy: {mode: replicated-job, restart_policy: {condition: none}}
+  web:
+    <<: *process
+    command: [sh, -c, 'test "$$MODE" != bad-web && exec sleep 1000']
+    ports: ["80"]
+    deploy: {update_config: {failure_action: rollback, monitor: 1s}, rollback_config: {monitor: 100ms}}
+"""
+
+
+class App(NamedTuple):
+    node: SwarmNode
+    directory: Path
+
+    def build_command(self, *arguments: str) -> tuple[str, ...]:
+        return str(Path(sys.executable).parent / "swarmctl"), "-s", self.node.control_socket, *arguments
+
+    def swarmctl(self, *arguments: str, code: int = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(
+            self.build_command(*arguments),
+            cwd=self.directory,
+            env=clean_environment(),
+            input=stdin,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == code, done.stderr
+        return done
+
+    def read_in_web(self, name: str) -> str:
+        return self.swarmctl("exec", "shop_web", "printenv", name).stdout.removesuffix("\n")
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
+    """A deployed application whose release job needs a variable."""
+    directory = tmp_path_factory.mktemp("shop")
+    (directory / "stack.yaml").write_text(STACK)
+    (directory / "version").write_text("one")
+    with BridgedHosts(1) as hosts, Swarm(directory) as swarm:
+        node = swarm.node("n1")
+        node.remote_api, node.wrapper = f"{hosts.address(0)}:4242", hosts.wrapper(0)
+        app = App(node.start(), directory)
+        assert "not deployed yet" in app.swarmctl("env", "set", "shop", f"KEY={KEY}").stderr
+        app.swarmctl("deploy", "--stable=0s")
+        yield app
+
+
+def test_variable_reaches_task_unchanged(app: App) -> None:
+    assert app.read_in_web("KEY") == KEY
+
+
+@pytest.mark.parametrize("mode", ["bad-release", pytest.param("bad-web", marks=pytest.mark.slow)])
+def test_env_set_restores_variables_when_process_fails(app: App, mode: str) -> None:
+    before = app.swarmctl("env", "ls", "shop")
+    failed = app.swarmctl("env", "set", "--stable=0s", "shop", f"MODE={mode}", code=1)
+    assert "the variables of shop are unchanged" in failed.stderr
+    after = app.swarmctl("env", "ls", "shop")
+    assert (after.stdout, after.stderr) == (before.stdout, "")
+    assert app.read_in_web("MODE") == "file"
+
+
+@pytest.mark.slow
+def test_variables_survive_deploy_and_rollback(app: App) -> None:
+    (app.directory / "version").write_text("two")
+    app.swarmctl("deploy")
+    assert app.read_in_web("KEY") == KEY
+    app.swarmctl("env", "set", "shop", "MODE=mine")
+    app.swarmctl("deploy", "--rollback")
+    assert app.read_in_web("MODE") == "mine"
+    assert "shop_release has another version" in app.swarmctl("env", "unset", "shop", "MODE").stderr
+    assert app.read_in_web("MODE") == "file"
+    (app.directory / "version").write_text("one")
+    app.swarmctl("deploy")
