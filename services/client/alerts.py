@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from urllib.parse import parse_qs, urlsplit
 
 from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.connection import ControlConnection
@@ -69,7 +70,7 @@ class Alerts:
             stacks=tuple(stacks),
             wait_s=wait_s,
         )
-        reject(_validate_alert(alert))
+        reject(_validate_alert(alert, to))
         with suppress(AlreadyExists):
             await Extensions(self._connection).create(ALERT_KIND_SPEC)
         try:
@@ -134,7 +135,12 @@ def _is_alert_address_secret(secret: Secret, name: str) -> bool:
     return secret.spec.annotations.labels.get(ADDRESS_OF) == name
 
 
-def _validate_alert(alert: Alert) -> Iterable[Problem]:
+def _is_telegram_chat_address(address: str) -> bool:
+    url = urlsplit(address)
+    return url.path.lower().rstrip("/").endswith("/sendmessage") and "chat_id" in parse_qs(url.query)
+
+
+def _validate_alert(alert: Alert, address: str) -> Iterable[Problem]:
     if not is_valid_alert_name(alert.name):
         hint = "use up to 52 lowercase letters, digits, dots, dashes, and underscores, starting with a letter"
         yield Problem(path="name", reason="is not a valid alert name", value=alert.name, hint=hint)
@@ -143,6 +149,9 @@ def _validate_alert(alert: Alert) -> Iterable[Problem]:
         yield Problem(path="to", reason="is not a supported address", hint=hint)
     elif (alert.format is AlertFormat.MAIL) != alert.to.startswith(MAIL):
         yield Problem(path="format", reason="does not match the address type", value=alert.format)
+    elif alert.format is AlertFormat.TELEGRAM and not _is_telegram_chat_address(address):
+        hint = "use https://api.telegram.org/botTOKEN/sendMessage?chat_id=CHAT"
+        yield Problem(path="to", reason="is not the address of a Telegram chat", hint=hint)
     for kind in alert.kinds:
         if kind not in NEED_KINDS:
             yield Problem(path="kinds", reason="is not a kind of issue", value=kind, hint=", ".join(NEED_KINDS))

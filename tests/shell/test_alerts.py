@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator
@@ -16,8 +17,10 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.alerts.core.notifications import AlertNotification
-from swarmbus.alerts.shell.alert_delivery import DeliveryFailed, NotificationTransport
+from swarmbus.alerts.core.proxies import ProxySettings
+from swarmbus.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.alerts.shell.app import HANDOVER_S
+from swarmbus.alerts.shell.failures import DeliveryFailed
 from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.control.alerts import find_destination
@@ -33,13 +36,13 @@ from swarmbus.kit.model.status.alerts import AlertFormat
 from swarmbus.kit.model.status.issues import Need
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.store.client import StoreClient
-from tests.support.alert_receivers import http_receiver, mail_server
+from tests.support.alert_receivers import http_proxy, http_receiver, mail_server
 from tests.support.control_server import ControlServer
 from tests.support.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.pki import web_certificate
 from tests.support.replay import ManualClock
 from tests.support.running import run_async
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 NODE = Need(kind="node", id="n2", name="n2", severity="bad", text="node n2 is down", mend="start it again")
 DOWN = AlertNotification(firing=(NODE,))
@@ -61,7 +64,7 @@ class Swarm:
 
     def next_leader(self) -> AlertSender:
         """Start a new leader's sender, which has only the stored state."""
-        raft = cast("StoreClient", SimpleNamespace(barrier=self._fresh))
+        raft = cast("StoreClient", SimpleNamespace(read_barrier=self._fresh))
         self.sender = AlertSender(
             self.clock, raft, self._dispatcher, self.client, NotificationTransport(self.clock), self._tasks
         )
@@ -143,6 +146,75 @@ def test_failed_receiver_is_retried_without_blocking_others() -> None:
             assert (await swarm.client.alerts.get("bad")).problem == ""
 
     run_async(scenario())
+
+
+def test_alert_test_keeps_delivery_that_is_recorded_meanwhile() -> None:
+    async def scenario() -> None:
+        async with alert_cluster() as swarm, http_receiver() as receiver:
+            await swarm.client.alerts.create("ops", f"http://127.0.0.1:{receiver.port}/", wait_s=0)
+            swarm.server.needs, receiver.status = (NODE,), "503 Unavailable"
+            await swarm.pass_time(30)
+            receiver.status, held = "200 OK", receiver.responds
+            held.clear()
+            test = asyncio.create_task(swarm.sender.send_test_notification("ops"))
+            await eventually(lambda: len(receiver.requests) == 2)
+            receiver.responds = asyncio.Event()
+            receiver.responds.set()
+            await swarm.pass_time(10)
+            held.set()
+            await test
+            assert (await swarm.client.alerts.get("ops")).told == (NODE,)
+
+    run_async(scenario())
+
+
+def test_delivery_is_not_recorded_for_alert_that_was_recreated_meanwhile() -> None:
+    async def scenario() -> None:
+        async with alert_cluster() as swarm, http_receiver() as old, http_receiver() as new:
+            await swarm.client.alerts.create("ops", f"http://127.0.0.1:{old.port}/", wait_s=0)
+            swarm.server.needs = (NODE,)
+            old.responds.clear()
+            await swarm.sender.check()
+            await eventually(lambda: old.requests)
+            await swarm.client.alerts.remove("ops")
+            await swarm.client.alerts.create("ops", f"http://127.0.0.1:{new.port}/", wait_s=0)
+            old.responds.set()
+            await swarm.pass_time(90)
+            assert len(new.requests) == 1
+
+    run_async(scenario())
+
+
+def test_rejected_notification_is_sent_in_short_form_once() -> None:
+    async def scenario() -> None:
+        async with alert_cluster() as swarm, http_receiver() as receiver:
+            receiver.body_bytes_max = 300
+            address = f"http://127.0.0.1:{receiver.port}/"
+            await swarm.client.alerts.create("ops", address, payload_format=AlertFormat.SLACK, wait_s=0)
+            swarm.server.needs = (replace(NODE, mend="x" * 500),)
+            await swarm.pass_time(120)
+            _, short = receiver.requests
+            assert json.loads(short.body)["text"].startswith("node n2 is down\n")
+            assert (await swarm.client.alerts.get("ops")).problem == ""
+
+    run_async(scenario())
+
+
+def test_rejected_recipient_is_reported_and_others_get_one_email() -> None:
+    async def scenario(port: int) -> None:
+        async with alert_cluster() as swarm:
+            mail = MailConfig(server=f"smtp://127.0.0.1:{port}", sender="swarm@example.org")
+            await swarm.client.clusters.update("default", lambda spec: replace(spec, mail=mail))
+            await swarm.client.alerts.create("ops", "mailto:accepted@example.org,gone@example.org", wait_s=0)
+            swarm.server.needs = (NODE,)
+            await swarm.pass_time(120)
+            assert "550: no such user (for gone@example.org)" in (await swarm.client.alerts.get("ops")).problem
+            assert len(receiver.messages) == 1
+            with pytest.raises(FailedPrecondition, match="gone@example"):
+                await swarm.sender.send_test_notification("ops")
+
+    with mail_server(rejection="550 no such user") as receiver:
+        run_async(scenario(receiver.port))
 
 
 def test_unresponsive_receiver_blocks_neither_checks_nor_other_receivers() -> None:
@@ -283,6 +355,8 @@ def test_alert_ignores_foreign_secret_with_same_name() -> None:
         ("ops", "https://[::1/x", {}),
         ("ops", "https://example.org:port/x", {}),
         ("ops", "https://example.org/a b", {}),
+        ("ops", "https://api.telegram.org/bot1:token/sendMessage", {}),
+        ("ops", "https://api.telegram.org/bot1:token?chat_id=1", {}),
         ("ops", "mailto:nobody", {}),
         ("ops", "mailto:a@example.org\nBcc: b@example.org", {}),
         ("ops", "https://example.org", {"kinds": ["nonsense"]}),
@@ -429,3 +503,92 @@ def test_mail_server_rejection_is_reported() -> None:
             run_async(send_alert("mailto:a@example.org", mail=mail))
     with pytest.raises(DeliveryFailed, match="no email server: swarmctl cluster update --mail-server"):
         run_async(send_alert("mailto:a@example.org"))
+
+
+@pytest.mark.parametrize("scheme", ["smtp", "smtps"])
+def test_local_relay_with_self_signed_certificate_gets_email_but_password_needs_option(
+    tls: tuple[ssl.SSLContext, ssl.SSLContext], scheme: str
+) -> None:
+    with mail_server(tls[0], is_tls_from_the_start=scheme == "smtps") as receiver:
+
+        def send(user: str, option: str = "") -> None:
+            mail = replace(MAIL, server=f"{scheme}://{user}127.0.0.1:{receiver.port}{option}")
+            run_async(send_alert("mailto:a@example.org", mail=mail))
+
+        send("")
+        with pytest.raises(DeliveryFailed, match=r"certificate is not trusted.*\?tls=unverified"):
+            send("ops@")
+        assert (len(receiver.messages), receiver.logins) == (1, [])
+        send("ops@", "?tls=unverified")
+        assert (len(receiver.messages), receiver.logins) == (2, [("ops", "s3cret")])
+
+
+def test_starttls_can_be_turned_off_for_relay_with_broken_tls() -> None:
+    with mail_server(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)) as receiver:
+        mail = replace(MAIL, server=f"smtp://127.0.0.1:{receiver.port}?tls=none")
+        run_async(send_alert("mailto:a@example.org", mail=mail))
+        assert len(receiver.messages) == 1
+
+
+@pytest.mark.parametrize(("used", "needed"), [("smtp", "smtps"), ("smtps", "smtp")])
+def test_wrong_smtp_scheme_error_names_right_scheme(
+    tls: tuple[ssl.SSLContext, ssl.SSLContext], used: str, needed: str
+) -> None:
+    transport = NotificationTransport(ManualClock(), lambda: tls[1], attempt_s=scaled(1.5))
+    with mail_server(tls[0], is_tls_from_the_start=needed == "smtps") as receiver:
+        mail = replace(MAIL, server=f"{used}://127.0.0.1:{receiver.port}")
+        with pytest.raises(DeliveryFailed, match=f"use {needed}://"):
+            run_async(transport.send(AlertFormat.MAIL, "mailto:a@example.org", DOWN, "default", mail, ""))
+
+
+def test_https_receiver_is_reached_and_verified_through_proxy(tmp_path: Path) -> None:
+    certificate = tmp_path / "server.pem"
+    certificate.write_bytes(web_certificate("hooks.invalid"))
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(certificate)
+
+    async def send(proxy: str, host: str = "hooks.invalid") -> str:
+        transport = NotificationTransport(
+            ManualClock(), lambda: ssl.create_default_context(cafile=certificate), proxies=ProxySettings(https=proxy)
+        )
+        return await transport.send(AlertFormat.JSON, f"https://{host}/{TOKEN}", DOWN, "default", MailConfig(), "")
+
+    async def scenario() -> None:
+        async with http_receiver(server) as receiver, http_proxy(receiver.port) as (port, heads):
+            assert await send(f"http://ana:pw@127.0.0.1:{port}") == "200 ok"
+            assert heads[0].startswith("CONNECT hooks.invalid:443 ")
+            assert "Proxy-Authorization: Basic YW5hOnB3" in heads[0]
+            assert "proxy-authorization" not in receiver.requests[0].headers
+            with pytest.raises(DeliveryFailed, match="certificate is not trusted"):
+                await send(f"127.0.0.1:{port}", "other.invalid")
+        async with http_proxy(0, "407 Proxy Authentication Required") as (port, _):
+            with pytest.raises(
+                DeliveryFailed, match=r"^the proxy 127.0.0.1 returned status 407 for hooks.invalid:443$"
+            ):
+                await send(f"http://ana:pw@127.0.0.1:{port}")
+        with pytest.raises(DeliveryFailed, match="the proxy's URL must have the form"):
+            await send("socks5://127.0.0.1:1")
+
+    run_async(scenario())
+
+
+def test_http_receiver_is_reached_through_proxy() -> None:
+    async def scenario() -> None:
+        async with http_receiver() as proxy:
+            transport = NotificationTransport(ManualClock(), proxies=ProxySettings(http=f"127.0.0.1:{proxy.port}"))
+            await transport.send(AlertFormat.DISCORD, "http://hooks.invalid/a?b=c", DOWN, "default", MailConfig(), "")
+            assert proxy.requests[0].path == "http://hooks.invalid/a?b=c&wait=true"
+
+    run_async(scenario())
+
+
+def test_teams_error_in_successful_response_is_failure() -> None:
+    async def scenario() -> None:
+        async with http_receiver() as receiver:
+            receiver.response_body = "Microsoft Teams endpoint returned HTTP error 429 with ContextId"
+            with pytest.raises(DeliveryFailed, match="returned status 429"):
+                await NotificationTransport(ManualClock()).send(
+                    AlertFormat.TEAMS, f"http://127.0.0.1:{receiver.port}/", DOWN, "default", MailConfig(), ""
+                )
+
+    run_async(scenario())

@@ -28,6 +28,11 @@ class HttpReceiver:
         self.status = "200 OK"
         self.response_body = "ok"
         self.is_silent = False
+        self.body_bytes_max = 1 << 30
+        """Larger requests get status 400."""
+        self.responds = asyncio.Event()
+        """While this is clear, new requests wait for their response."""
+        self.responds.set()
         self.open: set[asyncio.StreamWriter] = set()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -43,10 +48,10 @@ class HttpReceiver:
             if self.is_silent:
                 await reader.read()
             else:
+                await self.responds.wait()
                 body_bytes = self.response_body.encode()
-                writer.write(
-                    f"HTTP/1.1 {self.status}\r\nContent-Length: {len(body_bytes)}\r\n\r\n".encode() + body_bytes
-                )
+                status = self.status if len(body) <= self.body_bytes_max else "400 Bad Request"
+                writer.write(f"HTTP/1.1 {status}\r\nContent-Length: {len(body_bytes)}\r\n\r\n".encode() + body_bytes)
                 await writer.drain()
         writer.close()
         self.open.discard(writer)
@@ -64,6 +69,36 @@ async def http_receiver(tls: ssl.SSLContext | None = None) -> AsyncIterator[Http
         for writer in receiver.open:
             writer.transport.abort()
         await eventually(lambda: not receiver.open)
+
+
+@asynccontextmanager
+async def http_proxy(target_port: int, status: str = "200 OK") -> AsyncIterator[tuple[int, list[str]]]:
+    """Run a proxy that connects every tunnel to one loopback port. Yield its port and the request heads that it got."""
+    heads: list[str] = []
+    writers: set[asyncio.StreamWriter] = set()
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+        writer.close()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.add(writer)
+        heads.append((await reader.readuntil(b"\r\n\r\n")).decode())
+        writer.write(f"HTTP/1.1 {status}\r\n\r\n".encode())
+        if status.startswith("200"):
+            target_reader, target_writer = await asyncio.open_connection("127.0.0.1", target_port)
+            await asyncio.gather(copy(reader, target_writer), copy(target_reader, writer))
+        writer.close()
+        writers.discard(writer)
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    try:
+        yield server.sockets[0].getsockname()[1], heads
+    finally:
+        server.close()
+        await eventually(lambda: not writers)
 
 
 class MailServer:
@@ -91,7 +126,7 @@ class MailServer:
                 connection, _ = self._listener.accept()
             except OSError:
                 return
-            with suppress(OSError, ssl.SSLError):
+            with connection, suppress(OSError, ssl.SSLError):
                 self._handle_connection(connection)
 
     def _handle_connection(self, connection: socket.socket) -> None:
@@ -112,7 +147,7 @@ class MailServer:
     def _handle_commands(self, connection: socket.socket, commands: Iterator[bytes], *, is_encrypted: bool) -> bool:
         """Respond to commands until the client quits. Returns True if the client requests STARTTLS."""
         for command_line in commands:
-            verb, _, rest = command_line.decode().strip().partition(" ")
+            verb, _, rest = command_line.decode(errors="replace").strip().partition(" ")
             reply = "250 ok"
             match verb.upper():
                 case "EHLO":
@@ -129,7 +164,7 @@ class MailServer:
                     _, user, password = base64.b64decode(rest.partition(" ")[2]).decode().split("\0")
                     self.logins.append((user, password))
                     reply = "235 welcome"
-                case "RCPT" if self._rejection:
+                case "RCPT" if self._rejection and "accepted@" not in rest:
                     reply = self._rejection
                 case "DATA":
                     connection.sendall(b"354 go on\r\n")

@@ -1,39 +1,40 @@
-"""Formats a notification for each kind of receiver. Used by ``shell/alert_delivery.py``."""
+"""Builds the HTTP request for each kind of receiver. Used by ``shell/alert_delivery.py``.
+
+Invariant: a size limit is checked in the receiver's own unit, after all escaping.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from html import escape
+from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.alerts.core.notifications import AlertNotification
+from swarmbus.alerts.core.text import TITLE_MAX, TextNotification, format_text, truncate
 from swarmbus.kit.model.languages.flatten import get_json_key_aliases
-from swarmbus.kit.model.status.alerts import AlertFormat
-from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.alerts import AlertFormat, detect_receiver_format, is_discord_address
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Need
 
-DETAILED_ISSUES_MAX = 10
-"""Number of issues that one message describes in full. Any others are listed by name."""
-NAMES_MAX = 200
-TEXT_MAX = 3500
-"""Maximum length of a notification's text.
-
-Slack shows about 4,000 characters, and ntfy turns a message of more than 4,096 bytes into an attachment.
-"""
-TITLE_MAX = 150
-LOG_LINES_LENGTH_MAX = 300
+SLACK_LENGTH_MAX, DISCORD_LENGTH_MAX, TELEGRAM_LENGTH_MAX = 4000, 2000, 4096
+"""The limits on a chat message. They are measured in UTF-16 code units, the strictest way to count characters."""
+NTFY_BYTES_MAX = 4095
+"""ntfy treats a message of 4,096 bytes or more as an attachment, which many servers reject."""
+TEAMS_BYTES_MAX = 24_000
+"""The limit on the request body. Teams allows about 28 KB, including what it adds to the card."""
 ACTIVE_S = 600.0
 """How long an alert that is sent to Alertmanager stays active.
 
 Alertmanager resolves it unless it is resent in this time.
 """
-_COLOR = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _MARKUP = re.compile(r"[@\[*~#|$\\]|``|__|\b_|<!|://|www\.|^\s*(>|[-=]{2,}\s*$)", re.MULTILINE)
 """Matches text that a chat server may turn into a mention, a link, or formatting.
 
@@ -45,123 +46,140 @@ _TEST = Need(kind="test", id="test", name="test", severity="warn", text="this is
 TEST = AlertNotification(firing=(_TEST,))
 
 
-class TextNotification(Struct, frozen=True, kw_only=True):
-    """A notification as a title and text."""
-
-    title: str
-    text: str
-    is_bad: bool
-
-    @property
-    def title_is_first_line(self) -> bool:
-        """Whether the title is the same as the first line of the text."""
-        return self.title == self.text.partition("\n")[0]
-
-
 class HttpNotification(Struct, frozen=True, kw_only=True):
     """A notification as an HTTP request body and headers."""
 
     body: bytes
     content_type: str = "application/json"
     headers: Mapping[str, str] = {}
-
-
-def format_text(message: AlertNotification, cluster_name: str) -> TextNotification:
-    """Format a message as text. ``cluster_name`` is the cluster's name, which is omitted if it is the default."""
-    firing, resolved = message.firing, message.over
-    first = format_status_message((firing or resolved)[0].text) if firing or resolved else ""
-    more = len(firing or resolved) - 1
-    title = first if firing else f"resolved: {first}"
-    title = _truncate(title, TITLE_MAX) + (f", and {more} more" if more else "")
-    name = "" if cluster_name == "default" else f"{cluster_name}: "
-    return TextNotification(
-        title=" ".join(_strip_control_characters(name + title).split()),
-        text=_truncate(_strip_control_characters("\n".join(_format_body_lines(message))), TEXT_MAX),
-        is_bad=any(issue.severity == BAD for issue in firing),
-    )
-
-
-def _format_body_lines(message: AlertNotification) -> Iterator[str]:
-    for issue in message.firing[:DETAILED_ISSUES_MAX]:
-        yield format_status_message(issue.text)
-        if issue.words:
-            yield f"  last log lines: {_truncate(issue.words, LOG_LINES_LENGTH_MAX)}"
-        if issue.mend:
-            yield f"  remedy: {issue.mend}"
-    if others := message.firing[DETAILED_ISSUES_MAX:]:
-        yield f"and {len(others)} more, which `swarmctl why` lists: {_format_issue_names(others)}"
-    for issue in message.over[:DETAILED_ISSUES_MAX]:
-        yield f"resolved: {format_status_message(issue.text)}"
-    if others := message.over[DETAILED_ISSUES_MAX:]:
-        yield f"also resolved: {_format_issue_names(others)}"
-
-
-def _format_issue_names(issues: Iterable[Need]) -> str:
-    names = list(dict.fromkeys(issue.name for issue in issues))
-    return ", ".join(names[:NAMES_MAX]) + (", …" if len(names) > NAMES_MAX else "")
-
-
-def _strip_control_characters(text: str) -> str:
-    """Remove terminal escape sequences and control characters, which aren't allowed in headers."""
-    return "".join(character for character in _COLOR.sub("", text) if character.isprintable() or character == "\n")
-
-
-def _truncate(text: str, limit: int) -> str:
-    return text if len(text) <= limit else f"{text[: limit - 1]}…"
+    query: str = ""
+    """A parameter to add to the receiver's URL."""
 
 
 def build_http_notification(
-    kind: AlertFormat, message: AlertNotification, cluster_name: str, now: float
+    kind: AlertFormat, message: AlertNotification, cluster_name: str, now: float, address: str = ""
 ) -> HttpNotification:
-    notification = format_text(message, cluster_name)
+    """Build the request for the receiver at ``address``."""
+
+    fit_chat_text = partial(_fit_chat_text, message, cluster_name)
+
+    def fit_request(build: Callable[[TextNotification], HttpNotification], bytes_max: int) -> HttpNotification:
+        return build(format_text(message, cluster_name, lambda each: len(build(each).body) <= bytes_max))
+
+    if kind is AlertFormat.JSON and detect_receiver_format(address) is AlertFormat.DISCORD:
+        kind = AlertFormat.DISCORD  # Earlier releases stored JSON as the format, which Discord always rejects.
+    message = _remove_details(message) if message.is_short else message
     match kind:
         case AlertFormat.SLACK:
-            text = (
-                notification.text if notification.title_is_first_line else f"{notification.title}\n{notification.text}"
-            )
-            return _build_json_notification(
-                {"text": _format_code_block(text) if _MARKUP.search(text) else escape(text, quote=False)}
-            )
+            length_max = DISCORD_LENGTH_MAX if is_discord_address(address) else SLACK_LENGTH_MAX
+            return _build_json_notification({"text": fit_chat_text(_render_for_slack, length_max)})
+        case AlertFormat.DISCORD:
+            content = fit_chat_text(lambda each: _format_code_block(each.title_and_text), DISCORD_LENGTH_MAX)
+            request = _build_json_notification({"content": content, "allowed_mentions": {"parse": []}})
+            # Without this parameter, Discord reports success even if it doesn't save the message.
+            return request if "wait" in _parse_query(address) else replace(request, query="wait=true")
+        case AlertFormat.TELEGRAM:
+            text = fit_chat_text(lambda each: each.title_and_text, TELEGRAM_LENGTH_MAX)
+            return _build_telegram_request(text, address)
+        case AlertFormat.TEAMS:
+            return fit_request(_build_teams_request, TEAMS_BYTES_MAX)
         case AlertFormat.NTFY:
-            lines = [line.strip() for line in notification.text.split("\n")]
-            text = "\n".join(lines[notification.title_is_first_line :] or lines)
-            return HttpNotification(
-                body=text.encode(),
-                content_type="text/plain; charset=utf-8",
-                headers={
-                    "Title": _encode_header_value(sanitize_email_header(notification.title)),
-                    "Priority": "high" if notification.is_bad else "default",
-                    "Tags": "rotating_light"
-                    if notification.is_bad
-                    else "warning"
-                    if message.firing
-                    else "white_check_mark",
-                },
-            )
-        case AlertFormat.ALERTMANAGER:
-            return _build_json_notification(_build_alertmanager_webhook(message, cluster_name, now))
-        case AlertFormat.ALERTMANAGER_API:
-            return _build_json_notification(
-                [*_build_firing_alerts(message, cluster_name, now), *_build_resolved_alerts(message, cluster_name, now)]
-            )
+            return fit_request(lambda each: _build_ntfy_request(each, is_firing=bool(message.firing)), NTFY_BYTES_MAX)
+        case AlertFormat.ALERTMANAGER | AlertFormat.ALERTMANAGER_API:
+            build = _build_alertmanager_webhook if kind is AlertFormat.ALERTMANAGER else _build_alertmanager_api_alerts
+            return _build_json_notification(build(message, cluster_name, now))
         case AlertFormat.JSON | AlertFormat.MAIL:
+            notification = format_text(message, cluster_name)
             return _build_json_notification(
                 {
                     "swarm": cluster_name,
                     "at": _format_rfc3339(now),
                     "title": notification.title,
                     # Chat servers display the "text" field as the message.
-                    "text": _escape_chat_mentions(notification.text),
+                    "text": _escape_chat_mentions(
+                        notification.title_and_text if message.is_short else notification.text
+                    ),
                     "begun": [_issue_to_dict(issue) for issue in message.firing],
                     "over": [_issue_to_dict(issue) for issue in message.over],
                 }
             )
 
 
+def _remove_details(message: AlertNotification) -> AlertNotification:
+    """Shorten each issue. Programs that receive a list of issues still get all of them."""
+
+    def shorten(issues: tuple[Need, ...]) -> tuple[Need, ...]:
+        return tuple(replace(each, text=truncate(each.text, TITLE_MAX), words="", mend="") for each in issues)
+
+    return replace(
+        message, firing=shorten(message.firing), over=shorten(message.over), repeated=shorten(message.repeated)
+    )
+
+
+def _fit_chat_text(
+    message: AlertNotification, cluster_name: str, render: Callable[[TextNotification], str], length_max: int
+) -> str:
+    return render(format_text(message, cluster_name, lambda each: _count_utf16_units(render(each)) <= length_max))
+
+
+def _count_utf16_units(text: str) -> int:
+    return len(text.encode("utf-16-le")) // 2
+
+
+def _parse_query(address: str) -> dict[str, str]:
+    return dict(parse_qsl(urlsplit(address).query))
+
+
+def _render_for_slack(notification: TextNotification) -> str:
+    text = notification.title_and_text
+    escaped = escape(text, quote=False)
+    return _escape_chat_mentions(_format_code_block(escaped)) if _MARKUP.search(text) else escaped
+
+
+def _build_telegram_request(text: str, address: str) -> HttpNotification:
+    """Mark the whole text as preformatted, so that Telegram doesn't turn parts of it into links or mentions."""
+    chat = {name: value for name, value in _parse_query(address).items() if name in {"chat_id", "message_thread_id"}}
+    entity = {"type": "pre", "offset": 0, "length": _count_utf16_units(text)}
+    return _build_json_notification(
+        {**chat, "text": text, "entities": [entity], "link_preview_options": {"is_disabled": True}}
+    )
+
+
+def _build_teams_request(notification: TextNotification) -> HttpNotification:
+    """Build an Adaptive Card from text runs, in which Markdown has no effect."""
+    title = {"text": notification.title, "weight": "Bolder", "color": "Attention" if notification.is_bad else "Default"}
+    lines = notification.text.split("\n")[notification.title_is_first_line :]
+    runs = [title, *({"text": line} for line in lines if line.strip())]
+    card = {
+        "$schema": "http://adaptivecards.io/schemas/adaptive-card.json",
+        "type": "AdaptiveCard",
+        "version": "1.2",
+        "body": [
+            {"type": "RichTextBlock", "spacing": "Small", "inlines": [{"type": "TextRun", **run}]} for run in runs
+        ],
+        "msteams": {"width": "Full"},
+    }
+    attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": None, "content": card}
+    return _build_json_notification({"type": "message", "attachments": [attachment]})
+
+
+def _build_ntfy_request(notification: TextNotification, *, is_firing: bool) -> HttpNotification:
+    lines = [line.strip() for line in notification.text.split("\n")]
+    return HttpNotification(
+        body="\n".join(lines[notification.title_is_first_line :] or lines).encode(),
+        content_type="text/plain; charset=utf-8",
+        headers={
+            "Title": _encode_header_value(sanitize_email_header(notification.title)),
+            "Priority": "high" if notification.is_bad else "default",
+            "Tags": "rotating_light" if notification.is_bad else "warning" if is_firing else "white_check_mark",
+        },
+    )
+
+
 def _format_code_block(text: str) -> str:
-    """Return text that Slack, Mattermost, and Discord show literally: without mentions, links, or formatting."""
+    """Return text that Slack, Mattermost, and Discord show literally: without links or formatting."""
     unfenced = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text)
-    return f"```\n{_escape_chat_mentions(escape(unfenced, quote=False))}\n```"
+    return f"```\n{unfenced}\n```"
 
 
 def _escape_chat_mentions(text: str) -> str:
@@ -213,24 +231,24 @@ def _build_alertmanager_alert(issue: Need, cluster_name: str, now: float, ends_a
     return {
         "labels": _build_alertmanager_labels(issue, cluster_name),
         "annotations": {name: text for name, text in annotations.items() if text},
-        "startsAt": _format_rfc3339(issue.since or now),
+        "startsAt": _format_rfc3339(min(issue.since or now, now)),  # An alert that ends before it starts is rejected.
         "endsAt": ends_at,
         "generatorURL": "",
     }
 
 
-def _build_firing_alerts(message: AlertNotification, cluster_name: str, now: float) -> list[dict[str, object]]:
+def _build_alertmanager_api_alerts(message: AlertNotification, cluster_name: str, now: float) -> object:
     return [
-        _build_alertmanager_alert(issue, cluster_name, now, _format_rfc3339(now + ACTIVE_S))
-        for issue in (*message.firing, *message.repeated)
+        _build_alertmanager_alert(issue, cluster_name, now, _format_rfc3339(ends_at))
+        for issues, ends_at in (
+            ((*message.firing, *message.repeated), now + ACTIVE_S),
+            ((*message.superseded, *message.over), now),
+        )
+        for issue in issues
     ]
 
 
-def _build_resolved_alerts(message: AlertNotification, cluster_name: str, now: float) -> list[dict[str, object]]:
-    return [_build_alertmanager_alert(issue, cluster_name, now, _format_rfc3339(now)) for issue in message.over]
-
-
-def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, now: float) -> dict[str, object]:
+def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, now: float) -> object:
     never = "0001-01-01T00:00:00Z"
     alerts = [
         {
@@ -239,6 +257,8 @@ def _build_alertmanager_webhook(message: AlertNotification, cluster_name: str, n
             "fingerprint": _compute_alert_fingerprint(issue),
         }
         for status, issues, ends_at in (
+            # This comes first, because the issue that replaces it has the same fingerprint.
+            ("resolved", message.superseded, _format_rfc3339(now)),
             ("firing", message.firing, never),
             ("resolved", message.over, _format_rfc3339(now)),
         )

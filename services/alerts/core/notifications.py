@@ -7,9 +7,9 @@ Invariants:
 
 - An issue is reported once after it has lasted for the alert's wait time, and once when it is resolved, even across
   leader changes.
-- An issue that is resolved before the wait time has passed isn't reported.
+- An issue that is resolved before the wait time has passed isn't reported, and doesn't shorten the next one's wait.
 - An issue that keeps recurring must be absent for increasingly long before it counts as resolved.
-- Issues that occur together are sent in one notification.
+- Issues that occur together are sent in one notification. An effect is never sent before its cause.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.status.alerts import Alert, AlertFormat
-from swarmbus.kit.model.status.health_summary import BAD, RANKS
-from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Need
+from swarmbus.kit.model.status.health_summary import BAD
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Need, get_issue_rank
 
 QUIET_S = 60.0
 """An issue that has been absent for this long is resolved. The time doubles with each recurrence."""
@@ -43,8 +43,6 @@ REPORTED_MAX = 500
 Others are reported after some are resolved.
 """
 
-Key = tuple[str, str]
-
 
 class TrackedIssue(Struct):
     """An issue and its history. Times are wall-clock seconds."""
@@ -63,48 +61,46 @@ class TrackedIssue(Struct):
         )
 
 
-def get_issue_key(need: Need) -> Key:
-    return need.kind, need.id
-
-
 class IssueTracker:
     """The issues that this leader has seen recently. A new leader starts from the issues that were already reported."""
 
     def __init__(self) -> None:
-        self._known: dict[Key, TrackedIssue] = {}
+        self._known: dict[str, TrackedIssue] = {}
 
-    def update(self, needs: Iterable[Need], reported: Iterable[Need], now: float) -> Mapping[Key, TrackedIssue]:
+    def update(self, needs: Iterable[Need], reported: Iterable[Need], now: float) -> Mapping[str, TrackedIssue]:
         """Update the history with the current issues. ``reported`` contains the issues that were reported to receivers."""
-        present, reported = {get_issue_key(need): need for need in needs}, tuple(reported)
+        present, reported = {need.key: need for need in needs}, tuple(reported)
         if any(need.id == SAFE_MODE_ID for need in present.values()):
             # In safe mode, a manager lists no other issues even if they still exist. Treat the reported ones as still
             # present.
-            present = {get_issue_key(need): need for need in reported} | present
+            present = {need.key: need for need in reported} | present
         for need in reported:
-            self._known.setdefault(
-                get_issue_key(need), TrackedIssue(need=need, started_at=need.since or now, gone_at=now)
-            )
+            self._known.setdefault(need.key, TrackedIssue(need=need, started_at=need.since or now, gone_at=now))
         for key, need in present.items():
             self._mark_present(key, need, now)
         for key in [key for key in self._known if key not in present]:
             self._mark_absent(key, now)
         return self._known
 
-    def _mark_present(self, key: Key, need: Need, now: float) -> None:
+    def _mark_present(self, key: str, need: Need, now: float) -> None:
         tracked = self._known.get(key)
         is_new = tracked is None or tracked.is_resolved(now)
         if tracked is None:
             tracked = self._known[key] = TrackedIssue(need=need, started_at=min(need.since or now, now))
         elif is_new:
-            tracked.started_at = now
             tracked.returns += 1
+        if tracked.gone_at is not None:
+            # The wait starts over. In a crash loop, ``since`` still goes back to the first failure, and so does the wait.
+            tracked.started_at = now if is_new else min(need.since or now, now)
         if need.severity != BAD:
             tracked.bad_at = None
         elif is_new or tracked.bad_at is None:
             tracked.bad_at = tracked.started_at if is_new else now
+        else:
+            tracked.bad_at = max(tracked.bad_at, tracked.started_at)
         tracked.need, tracked.gone_at = need, None
 
-    def _mark_absent(self, key: Key, now: float) -> None:
+    def _mark_absent(self, key: str, now: float) -> None:
         tracked = self._known[key]
         if tracked.gone_at is None:
             tracked.gone_at = now
@@ -119,6 +115,12 @@ class AlertNotification(Struct, frozen=True, kw_only=True):
     over: tuple[Need, ...] = ()
     repeated: tuple[Need, ...] = ()
     """Issues that were already reported and are sent again, because the receiver (Alertmanager) would expire them."""
+    superseded: tuple[Need, ...] = ()
+    """The earlier reports of firing issues that have become more severe. Alertmanager treats them as separate alerts."""
+    reported_causes: tuple[Need, ...] = ()
+    """The root causes of firing issues that were already reported. The text starts with them."""
+    is_short: bool = False
+    """Whether to omit all details, because the receiver rejected the full notification."""
 
 
 class DeliveryState(Struct):
@@ -138,33 +140,61 @@ class DeliveryState(Struct):
 
 
 def plan_next_notification(
-    alert: Alert, tracked_issues: Mapping[Key, TrackedIssue], delivery: DeliveryState, now: float
+    alert: Alert, tracked_issues: Mapping[str, TrackedIssue], delivery: DeliveryState, now: float
 ) -> AlertNotification | None:
     """Return the notification to send to a receiver now, or None if nothing is due."""
     if now < delivery.next_at:
         return None
-    reported = {get_issue_key(need): need for need in alert.told}
+    reported = {need.key: need for need in alert.told}
     over = tuple(
         need for key, need in reported.items() if (tracked := tracked_issues.get(key)) and tracked.is_resolved(now)
     )
-    matching = [
-        each for each in tracked_issues.values() if each.gone_at is None and issue_matches_alert(alert, each.need)
-    ]
-    matching.sort(key=lambda tracked: (RANKS[tracked.need.severity], tracked.started_at))
-    lasted_s = {
-        get_issue_key(each.need): _unreported_for_s(reported.get(get_issue_key(each.need)), each, now)
-        for each in matching
+    matching = {
+        key: each
+        for key, each in sorted(tracked_issues.items(), key=lambda item: _get_sort_key(item[1]))
+        if each.gone_at is None and issue_matches_alert(alert, each.need)
     }
-    is_due = max(lasted_s.values(), default=-1.0) >= alert.wait_s
-    at_least_s = alert.wait_s * GROUPING_FRACTION
-    firing = [each.need for each in matching if is_due and lasted_s[get_issue_key(each.need)] >= at_least_s]
-    is_repeated = alert.format is AlertFormat.ALERTMANAGER_API and now - delivery.delivered_at >= REPEAT_S
+    due = _select_due_issues(alert, matching, reported, now)
+    # An issue that has become more severe is already recorded, so only the others count toward the limit.
+    capacity = max(0, REPORTED_MAX + len(over) - len(reported))
+    admitted = {*reported, *[need.key for need in due if need.key not in reported][:capacity]}
+    firing = {need.key: need for need in due if need.key in admitted}
+    causes = {need.caused_by for need in firing.values()}
+    unchanged = [each.need for key, each in matching.items() if key in reported and key not in firing]
+    is_repeated = alert.format is AlertFormat.ALERTMANAGER_API and (
+        bool(firing or over) or now - delivery.delivered_at >= REPEAT_S
+    )
     message = AlertNotification(
-        firing=tuple(firing[: REPORTED_MAX + len(over) - len(reported)]),
+        firing=tuple(firing.values()),
         over=over,
-        repeated=tuple(each.need for each in matching if is_repeated and get_issue_key(each.need) in reported),
+        repeated=tuple(_with_reported_labels(need, reported[need.key]) for need in unchanged if is_repeated),
+        superseded=tuple(reported[key] for key in firing if key in reported),
+        reported_causes=tuple(need for need in unchanged if need.key in causes),
     )
     return None if message == AlertNotification() else message
+
+
+def _get_sort_key(tracked: TrackedIssue) -> tuple[object, ...]:
+    return bool(tracked.need.caused_by), get_issue_rank(tracked.need), tracked.started_at
+
+
+def _select_due_issues(
+    alert: Alert, matching: Mapping[str, TrackedIssue], reported: Mapping[str, Need], now: float
+) -> list[Need]:
+    """Return the issues to report now, with root causes first. If one is due, so are its cause and all its effects."""
+    lasted_s = {key: _unreported_for_s(reported.get(key), each, now) for key, each in matching.items()}
+    if max(lasted_s.values(), default=-1.0) < alert.wait_s:
+        return []
+    unreported = [each.need for key, each in matching.items() if lasted_s[key] >= 0]
+    causes = {
+        need.caused_by or need.key for need in unreported if lasted_s[need.key] >= alert.wait_s * GROUPING_FRACTION
+    }
+    return [need for need in unreported if (need.caused_by or need.key) in causes]
+
+
+def _with_reported_labels(need: Need, reported: Need) -> Need:
+    """Return an issue with the fields by which Alertmanager identifies it, as they were when it was reported."""
+    return replace(need, severity=reported.severity, name=reported.name, stack=reported.stack)
 
 
 def issue_matches_alert(alert: Alert, need: Need) -> bool:
@@ -173,10 +203,10 @@ def issue_matches_alert(alert: Alert, need: Need) -> bool:
 
 def mark_alert_delivered(alert: Alert, message: AlertNotification) -> Alert:
     """Return the alert, updated to record that a notification was delivered."""
-    reported = {get_issue_key(need): need for need in alert.told}
+    reported = {need.key: need for need in alert.told}
     for need in message.over:
-        reported.pop(get_issue_key(need), None)
-    reported |= {get_issue_key(need): replace(need, words="") for need in message.firing}
+        reported.pop(need.key, None)
+    reported |= {need.key: replace(need, words="") for need in message.firing}
     return replace(alert, told=tuple(reported.values()), problem="", failing_since=0.0)
 
 

@@ -8,38 +8,34 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from base64 import b64encode
 from collections.abc import Callable
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 from urllib.parse import unquote, unquote_plus, urlsplit
 
-from swarmbus.alerts.core.formats import build_http_notification, format_text, sanitize_email_header
+from msgspec.structs import replace
+
+from swarmbus.alerts.core.formats import TEST, build_http_notification
 from swarmbus.alerts.core.notifications import AlertNotification
+from swarmbus.alerts.core.proxies import ProxySettings, select_proxy
+from swarmbus.alerts.core.text import format_text
+from swarmbus.alerts.shell.failures import RESPONSE_LENGTH_MAX, ContentRejected, DeliveryFailed
 from swarmbus.kit.model.cluster_specs import MailConfig
 from swarmbus.kit.model.status.alerts import MAIL, AlertFormat
 from swarmbus.kit.runtime.clock import Clock
-from swarmbus.kit.runtime.http_client import BadResponse, send_request
-
-if TYPE_CHECKING:
-    from email.message import EmailMessage
+from swarmbus.kit.runtime.http_client import BadResponse, ProxyFailed, format_basic_credentials, send_request
+from swarmbus.kit.runtime.log import Log
 
 ATTEMPT_S = 15.0
-SMTP_TIMEOUT_S = 10.0
-"""Timeout for each SMTP operation. The SMTP session runs in a thread."""
-RESPONSE_LENGTH_MAX = 200
+SMTP_STEP_FRACTION = 2 / 3
+"""The timeout for each SMTP operation, as a fraction of the attempt's timeout."""
+CONTENT_STATUSES = frozenset({400, 403, 406, 413, 422, 431})
+"""The HTTP statuses with which a receiver, or a firewall in front of it, rejects a message's size or content."""
+_TEAMS_ERROR = re.compile(rb"Teams endpoint returned HTTP error (\d{3})")
+"""Matches the error that an Office 365 connector reports in the body of a response with status 200."""
 SECRET_MIN = 4
 """Minimum length of a part of the receiver's URL that is redacted from the receiver's response.
 
 Redacting shorter strings would remove unrelated letters throughout the response.
 """
-SMTPS_PORT, SMTP_PORT = 465, 25
-SUBMISSION_PORT = 587
-"""The default port for authenticated email submission."""
-
-
-class DeliveryFailed(Exception):
-    """A notification wasn't delivered. The exception's message gives the reason."""
 
 
 class NotificationTransport:
@@ -49,11 +45,13 @@ class NotificationTransport:
         context: Callable[[], ssl.SSLContext] = ssl.create_default_context,
         *,
         attempt_s: float = ATTEMPT_S,
+        proxies: ProxySettings | None = None,
     ) -> None:
         """``context`` creates the TLS context with the trusted CAs. ``attempt_s`` is the timeout for each attempt."""
         self._attempt_s = attempt_s
         self._clock = clock
         self._context = context
+        self._proxies = proxies or ProxySettings()
 
     async def send(
         self,
@@ -64,12 +62,35 @@ class NotificationTransport:
         mail: MailConfig,
         password: str,
     ) -> str:
-        """Deliver a notification and return the receiver's response. Raises DeliveryFailed on failure."""
+        """Deliver a notification and return the receiver's response. Raises DeliveryFailed on failure.
+
+        If the receiver rejects the notification, a short form of it is sent instead.
+        """
+        try:
+            return await self._attempt_delivery(kind, address, message, cluster_name, mail, password)
+        except ContentRejected as rejection:
+            if message is TEST:  # A test must show the rejection instead of hiding it.
+                raise
+            Log("alerts").warning("notification rejected, sending a short form", cause=str(rejection))
+        short = replace(message, is_short=True)
+        return await self._attempt_delivery(kind, address, short, cluster_name, mail, password)
+
+    async def _attempt_delivery(
+        self,
+        kind: AlertFormat,
+        address: str,
+        message: AlertNotification,
+        cluster_name: str,
+        mail: MailConfig,
+        password: str,
+    ) -> str:
         try:
             async with asyncio.timeout(self._attempt_s):
                 if kind is AlertFormat.MAIL:
                     return await self._send_email(address.removeprefix(MAIL), message, cluster_name, mail, password)
                 return await self._send_http_post(kind, address, message, cluster_name)
+        except ProxyFailed as error:
+            raise DeliveryFailed(str(error)) from None
         except TimeoutError:
             raise DeliveryFailed(f"the alert receiver did not respond within {self._attempt_s:g} s") from None
         except ssl.SSLCertVerificationError as error:
@@ -86,27 +107,36 @@ class NotificationTransport:
     async def _send_http_post(
         self, kind: AlertFormat, address: str, message: AlertNotification, cluster_name: str
     ) -> str:
-        post, url = build_http_notification(kind, message, cluster_name, self._clock.wall()), urlsplit(address)
+        post, url = build_http_notification(kind, message, cluster_name, self._clock.wall(), address), urlsplit(address)
         headers = dict(post.headers)
         if url.username is not None:
-            user = f"{unquote(url.username)}:{unquote(url.password or '')}"
-            headers["Authorization"] = f"Basic {b64encode(user.encode()).decode()}"
-        context = self._context() if url.scheme == "https" else None
+            headers["Authorization"] = format_basic_credentials(url)
+        proxy = select_proxy(self._proxies, address)
         try:
             response = await send_request(
-                "POST", address, context, body=post.body, content_type=post.content_type, more_headers=headers
+                "POST",
+                url._replace(query="&".join(filter(None, (url.query, post.query)))).geturl(),
+                self._context() if url.scheme == "https" else None,
+                body=post.body,
+                content_type=post.content_type,
+                more_headers=headers,
+                proxy=proxy,
             )
         except BadResponse:
             raise DeliveryFailed("the alert receiver's response is not valid HTTP, or the address is invalid") from None
         response_text = _redact_url_secrets(" ".join(response.body.decode(errors="replace").split()), address)[
             :RESPONSE_LENGTH_MAX
         ]
-        if not 200 <= response.status < 300:
-            raise DeliveryFailed(
-                f"the alert receiver returned status {response.status}"
-                + (f": {response_text}" if response_text else "")
-            )
-        return f"{response.status} {response_text}".strip()
+        status = response.status
+        if kind is AlertFormat.TEAMS and (relayed := _TEAMS_ERROR.search(response.body)):
+            status = int(relayed[1])
+        if not 200 <= status < 300:
+            failure = ContentRejected if status in CONTENT_STATUSES else DeliveryFailed
+            sender = "the alert receiver or the proxy" if proxy and url.scheme == "http" else "the alert receiver"
+            raise failure(f"{sender} returned status {status}" + (f": {response_text}" if response_text else ""))
+        if kind is AlertFormat.TEAMS and status == 202:
+            return "202 (the workflow runs afterward and can still fail: check that the card appears in Teams)"
+        return f"{status} {response_text}".strip()
 
     async def _send_email(
         self, to: str, message: AlertNotification, cluster_name: str, mail: MailConfig, password: str
@@ -115,17 +145,11 @@ class NotificationTransport:
             raise DeliveryFailed(
                 "the cluster has no email server: swarmctl cluster update --mail-server URL --mail-from ADDRESS"
             )
-        from email.message import EmailMessage  # noqa: PLC0415 - few clusters send email
-        from email.utils import format_datetime, make_msgid  # noqa: PLC0415
+        from swarmbus.alerts.shell.email_delivery import build_email, submit_email  # noqa: PLC0415 - few clusters send email
 
-        letter, email_message = format_text(message, cluster_name), EmailMessage()
-        email_message["Subject"] = sanitize_email_header(letter.title)
-        email_message["From"], email_message["To"] = mail.sender, to
-        email_message["Date"] = format_datetime(datetime.fromtimestamp(self._clock.wall(), UTC))
-        email_message["Message-ID"] = make_msgid(domain=mail.sender.rpartition("@")[2])
-        email_message["Auto-Submitted"] = "auto-generated"
-        email_message.set_content(f"{letter.text}\n")
-        return await asyncio.to_thread(_submit_email, email_message, mail.server, password, self._context)
+        email = build_email(format_text(message, cluster_name), mail.sender, to, self._clock.wall())
+        step_s = self._attempt_s * SMTP_STEP_FRACTION
+        return await asyncio.to_thread(submit_email, email, mail.server, password, self._context, step_s)
 
 
 def _redact_url_secrets(response: str, address: str) -> str:
@@ -153,46 +177,3 @@ def _redact_url_secrets(response: str, address: str) -> str:
 def _lowercase_preserving_length(text: str) -> str:
     """Return a string in lowercase without changing its length, so that indexes into the original stay valid."""
     return "".join(character.lower()[0] for character in text)
-
-
-def _submit_email(letter: EmailMessage, server: str, password: str, context: Callable[[], ssl.SSLContext]) -> str:
-    """Submit an email to an SMTP server. A password is sent only over TLS."""
-    import smtplib  # noqa: PLC0415 - few clusters send email
-
-    url = urlsplit(server)
-    host, user = url.hostname or "", unquote(url.username or "")
-    try:
-        if url.scheme == "smtps":
-            smtp: smtplib.SMTP = smtplib.SMTP_SSL(
-                host, url.port or SMTPS_PORT, timeout=SMTP_TIMEOUT_S, context=context()
-            )
-        else:
-            port = url.port or (SUBMISSION_PORT if user else SMTP_PORT)
-            smtp = smtplib.SMTP(host, port, timeout=SMTP_TIMEOUT_S)
-        with smtp:
-            smtp.ehlo()
-            if url.scheme == "smtp" and smtp.has_extn("starttls"):
-                smtp.starttls(context=context())
-                smtp.ehlo()
-            elif url.scheme == "smtp" and user:
-                raise DeliveryFailed(
-                    "the email server does not offer TLS, which is required to send a password: use smtps://"
-                )
-            if user:
-                smtp.login(user, password)
-            smtp.send_message(letter)
-    except smtplib.SMTPResponseException as error:
-        response_text = (
-            error.smtp_error.decode(errors="replace") if isinstance(error.smtp_error, bytes) else error.smtp_error
-        )
-        raise DeliveryFailed(
-            f"the email server returned {error.smtp_code}: {' '.join(response_text.split())[:RESPONSE_LENGTH_MAX]}"
-        ) from None
-    except smtplib.SMTPRecipientsRefused as error:
-        code, reply = next(iter(error.recipients.values()))
-        raise DeliveryFailed(
-            f"the email server returned {code}: {reply.decode(errors='replace')[:RESPONSE_LENGTH_MAX]}"
-        ) from None
-    except smtplib.SMTPException as error:
-        raise DeliveryFailed(f"the email server rejected the message: {error}") from None
-    return f"{host} accepted the email"

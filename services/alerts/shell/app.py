@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from swarmbus.alerts.config import AlertsSettings
+from swarmbus.alerts.core.proxies import ProxySettings
 from swarmbus.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.alerts.shell.sender import AlertSender
 from swarmbus.client.client import Client
@@ -87,5 +88,7 @@ class AlertsApp:
             self._sender = self._create_sender()
 
     def _create_sender(self) -> AlertSender:
-        clock = self._runtime.clock
-        return AlertSender(clock, self._raft, self._dispatcher, self._client, NotificationTransport(clock), self._tasks)
+        clock, settings = self._runtime.clock, self._settings
+        proxies = ProxySettings(https=settings.https_proxy, http=settings.http_proxy, exceptions=settings.no_proxy)
+        transport = NotificationTransport(clock, proxies=proxies)
+        return AlertSender(clock, self._raft, self._dispatcher, self._client, transport, self._tasks)

@@ -8,6 +8,7 @@ Invariant: a delivery is recorded in the cluster store before the same notificat
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
 
@@ -22,7 +23,8 @@ from swarmbus.alerts.core.notifications import (
     mark_alert_delivery_failed,
     plan_next_notification,
 )
-from swarmbus.alerts.shell.alert_delivery import DeliveryFailed, NotificationTransport
+from swarmbus.alerts.shell.alert_delivery import NotificationTransport
+from swarmbus.alerts.shell.failures import DeliveryFailed, PartlyDelivered
 from swarmbus.client.client import Client
 from swarmbus.kit.bus.reconnect import SharedConnection
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
@@ -106,7 +108,8 @@ class AlertSender:
         # The receiver works, so cancel its backoff to let pending notifications be sent immediately.
         self._deliveries.get(name, DeliveryState()).next_at = 0.0
         if alert.problem:
-            await self._save_delivery_result(replace(alert, problem="", failing_since=0.0))
+            # Change nothing else, because a notification may have been delivered and recorded during the test.
+            await self._update_stored_alert(name, lambda stored: replace(stored, problem="", failing_since=0.0))
         return response
 
     def _get_delivery_state(self, alert: Alert) -> DeliveryState:
@@ -125,7 +128,11 @@ class AlertSender:
                 await self._send_if_still_leader(alert, message)
             except DeliveryFailed as failure:
                 now = self._clock.wall()
-                delivery.record_failure(now)
+                if isinstance(failure, PartlyDelivered):
+                    delivery.record_success(now)
+                    alert = replace(mark_alert_delivered(alert, message), failing_since=alert.failing_since)
+                else:
+                    delivery.record_failure(now)
                 alert = mark_alert_delivery_failed(alert, str(failure), now)
                 self._log.warning("failed to deliver alert", alert=alert.name, to=alert.to, cause=str(failure))
             else:
@@ -161,14 +168,21 @@ class AlertSender:
     async def _save_delivery_result(self, alert: Alert) -> None:
         """Store a delivery result if it changed. On SwarmError, the result is retained for a later attempt."""
 
+        def record_result(stored: Alert) -> Alert:
+            updated = replace(stored, told=alert.told, problem=alert.problem, failing_since=alert.failing_since)
+            # If the settings differ, the alert was recreated, and its new receiver hasn't been notified.
+            return updated if updated == alert else stored
+
+        self._unsaved[alert.name] = alert
+        await self._update_stored_alert(alert.name, record_result)
+        del self._unsaved[alert.name]
+
+    async def _update_stored_alert(self, name: str, change: Callable[[Alert], Alert]) -> None:
         def update_spec(spec: ResourceSpec) -> ResourceSpec:
             stored = decode_alert(spec)
             if stored is None:
                 raise NotFound("the resource is not an alert")
-            updated = replace(stored, told=alert.told, problem=alert.problem, failing_since=alert.failing_since)
-            return replace(spec, payload=encode_alert_payload(updated))
+            return replace(spec, payload=encode_alert_payload(change(stored)))
 
-        self._unsaved[alert.name] = alert
         with suppress(NotFound):  # Ignore NotFound, which means that the alert was removed.
-            await self._client.resources.update(alert_resource_name(alert.name), update_spec)
-        del self._unsaved[alert.name]
+            await self._client.resources.update(alert_resource_name(name), update_spec)

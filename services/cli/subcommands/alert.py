@@ -39,8 +39,8 @@ def _add_create_arguments(parser: CommandParser) -> None:
         "--format",
         metavar="FORMAT",
         choices=[each.value for each in AlertFormat if each is not AlertFormat.MAIL],
-        help="payload format: slack (also Mattermost), ntfy, json, alertmanager (Alertmanager's webhook format), or "
-        "alertmanager-api (default: detected from the address, otherwise json)",
+        help="payload format: slack (also Mattermost), discord, teams, telegram, ntfy, json, alertmanager "
+        "(Alertmanager's webhook format), or alertmanager-api (default: detected from the address, otherwise json)",
     )
     add_repeatable_flag(
         parser,

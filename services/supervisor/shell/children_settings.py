@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 
 import msgspec
@@ -12,12 +13,15 @@ from swarmbus.supervisor.shell.metrics_server import METRICS_INTERVAL_S
 
 OVERLAY_OFFSET = 3
 """The overlay port's offset from the remote API port. It follows the three TCP ports."""
+_PROXY_VARIABLES = ("https_proxy", "http_proxy", "no_proxy")
 
 
 def children_settings(settings: NodeSettings) -> dict[str, str]:
     """Return the children's settings by name. Each child reads the ones for which it has a field."""
     generic = [part.strip() for part in settings.generic_node_resources.split(",") if part.strip()]
     return {
+        # These are passed as settings, so that they affect only alerts and not the libraries of other processes.
+        **{name: os.environ.get(name) or os.environ.get(name.upper(), "") for name in _PROXY_VARIABLES},
         **settings.inside,
         "state_dir": str(settings.state_dir),
         "log_level": settings.log_level,

@@ -9,15 +9,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.alerts.core.formats import (
-    DETAILED_ISSUES_MAX,
-    NAMES_MAX,
-    TEXT_MAX,
-    HttpNotification,
-    build_http_notification,
-    format_text,
-)
+from swarmbus.alerts.core.formats import HttpNotification, build_http_notification
 from swarmbus.alerts.core.notifications import AlertNotification
+from swarmbus.alerts.core.text import DETAILED_ISSUES_MAX, NAMES_MAX, TEXT_MAX, format_text
 from swarmbus.kit.model.status.alerts import AlertFormat
 from swarmbus.kit.model.status.issues import Need
 
@@ -150,3 +144,101 @@ def test_message_with_many_issues_lists_them_and_stays_short() -> None:
     assert letter.text.count("fails") == DETAILED_ISSUES_MAX - 1
     more = tuple(replace(WEB, name=f"service-{n}" * 20) for n in range(NAMES_MAX + 100))
     assert len(format_text(AlertNotification(firing=more), "default").text) <= TEXT_MAX
+
+
+DISCORD = "https://discord.com/api/webhooks/1/token"
+TELEGRAM = "https://api.telegram.org/bot1:token/sendMessage?chat_id=-100&parse_mode=HTML"
+
+
+def build_outage(output: str, count: int = 12) -> AlertNotification:
+    services = (
+        replace(WEB, id=f"s{n}", name=f"shop_{n}x", text=f"shop_{n}x fails", words=output * 400, mend="restart it")
+        for n in range(count)
+    )
+    return AlertNotification(firing=(NODE, *services))
+
+
+def count_utf16_units(text: str) -> int:
+    return len(text.encode("utf-16-le")) // 2
+
+
+@pytest.mark.parametrize("output", ["x", "数", "😀", "<&", "`", "@a ", "x\n"])
+@pytest.mark.parametrize(
+    ("kind", "address", "field", "limit"),
+    [
+        (AlertFormat.SLACK, "https://hooks.slack.com/services/a", "text", 4000),
+        (AlertFormat.SLACK, f"{DISCORD}/slack", "text", 2000),
+        (AlertFormat.DISCORD, DISCORD, "content", 2000),
+        (AlertFormat.JSON, DISCORD, "content", 2000),
+        (AlertFormat.TELEGRAM, TELEGRAM, "text", 4096),
+        (AlertFormat.NTFY, "https://ntfy.sh/a", "", 4095),
+        (AlertFormat.TEAMS, "https://a.logic.azure.com/workflows/a", "", 28_000),
+    ],
+)
+def test_large_outage_meets_receiver_limit_and_names_every_issue(
+    kind: AlertFormat, address: str, field: str, limit: int, output: str
+) -> None:
+    body = build_http_notification(kind, build_outage(output), "prod", NOW, address).body
+    assert (count_utf16_units(msgspec.json.decode(body)[field]) if field else len(body)) <= limit
+    assert all(f"shop_{n}x" in body.decode() for n in range(12))
+    assert "start it again" in body.decode()
+
+
+def test_single_oversized_issue_is_truncated_inside_code_block() -> None:
+    message = AlertNotification(firing=(replace(NODE, text="😀" * 5000),))
+    content = post(AlertFormat.DISCORD, message)[1]["content"]
+    assert 1990 <= count_utf16_units(content) <= 2000
+    assert content.endswith("…\n```")
+
+
+def test_discord_request_disables_mentions_and_waits_for_result() -> None:
+    request, body = post(AlertFormat.DISCORD, AlertNotification(firing=(WEB,)))
+    assert body == {"content": "```\nweb <b> & more\n  last log lines: no FLAG\n```", "allowed_mentions": {"parse": []}}
+    assert request.query == "wait=true"
+
+
+def test_telegram_request_has_chat_and_preformatted_text() -> None:
+    message = AlertNotification(firing=(replace(NODE, text="😀", mend=""),))
+    body = msgspec.json.decode(build_http_notification(AlertFormat.TELEGRAM, message, "default", NOW, TELEGRAM).body)
+    assert (body["chat_id"], body["text"]) == ("-100", "😀")
+    assert body["entities"] == [{"type": "pre", "offset": 0, "length": 2}]
+
+
+def test_teams_request_is_adaptive_card_without_markdown() -> None:
+    _, body = post(AlertFormat.TEAMS, AlertNotification(firing=(NODE,)))
+    (attachment,) = body["attachments"]
+    assert (body["type"], attachment["contentType"]) == ("message", "application/vnd.microsoft.card.adaptive")
+    runs = [(run["type"], run["text"]) for block in attachment["content"]["body"] for run in block["inlines"]]
+    assert runs == [("TextRun", "node alpha is down"), ("TextRun", "  remedy: start it again")]
+
+
+@pytest.mark.parametrize("kind", AlertFormat)
+def test_short_notification_has_headline_but_no_task_output(kind: AlertFormat) -> None:
+    request, _ = post(kind, replace(build_outage("secret"), is_short=True))
+    assert "node alpha is down" in request.body.decode() + request.headers.get("Title", "")
+    assert b"secret" not in request.body
+
+
+@pytest.mark.parametrize("is_cause_reported", [False, True])
+def test_root_cause_is_headline_with_effects_below(is_cause_reported: bool) -> None:
+    effect = replace(WEB, text="web waits", words="", mend="move it", caused_by=NODE.key)
+    message = (
+        AlertNotification(firing=(effect,), reported_causes=(NODE,))
+        if is_cause_reported
+        else AlertNotification(firing=(effect, NODE))
+    )
+    notification = format_text(message, "default")
+    assert notification.title == "node alpha is down, and 1 more"
+    assert notification.text.splitlines()[2:] == ["  as a result: web waits", "    remedy: move it"]
+    assert format_text(AlertNotification(over=(effect, NODE)), "default").title.startswith("resolved: node alpha")
+
+
+def test_alertmanager_warning_is_resolved_when_issue_becomes_critical() -> None:
+    message = AlertNotification(firing=(NODE,), superseded=(replace(NODE, severity="warn"),))
+    ends = {each["labels"]["severity"]: each["endsAt"] for each in post(AlertFormat.ALERTMANAGER_API, message)[1]}
+    assert ends["critical"] > ends["warning"] == "2023-11-14T22:13:20Z"
+    alerts = post(AlertFormat.ALERTMANAGER, message)[1]["alerts"]
+    assert [(each["status"], each["labels"]["severity"]) for each in alerts] == [
+        ("resolved", "warning"),
+        ("firing", "critical"),
+    ]

@@ -209,3 +209,60 @@ def test_entering_safe_mode_does_not_mark_other_alerts_resolved() -> None:
     assert leader.received == [(["web"], []), ([SAFE_MODE_ID], [])]
     leader.run_for(600, need())
     assert leader.received[2:] == [([], [SAFE_MODE_ID])]
+
+
+@pytest.mark.parametrize("has_start_time", [False, True])
+def test_wait_counts_from_start_of_current_problem(has_start_time: bool) -> None:
+    leader = Leader()
+    for pause_s in (30, 100, 100, 200, 20):
+        leader.run_for(50, need(since=leader.now * has_start_time))
+        leader.run_for(pause_s)
+    assert leader.received == []
+    started_at = leader.now
+    leader.run_for(100, need(since=started_at * has_start_time))
+    assert leader.attempts == [started_at + 60]
+
+
+def test_crash_loop_is_notified_although_issue_disappears_between_crashes() -> None:
+    leader = Leader()
+    crash_loop = need(since=leader.now)
+    for _ in range(3):
+        leader.run_for(10, crash_loop)
+        leader.run_for(20)
+    assert leader.received == [(["web"], [])]
+
+
+def test_recent_effect_is_sent_with_its_cause() -> None:
+    leader = Leader()
+    node = need("n2", kind="node")
+    leader.run_for(60, node)
+    leader.run_for(600, replace(need("db"), caused_by=node.key), node)
+    assert leader.received == [(["n2", "db"], [])]
+
+
+def test_late_effect_refers_to_its_reported_cause() -> None:
+    leader = Leader()
+    node = need("n2", kind="node")
+    leader.run_for(300, node)
+    leader.run_for(300, replace(need("db"), caused_by=node.key), node)
+    assert leader.received == [(["n2"], []), (["db"], [])]
+    assert leader.messages[-1].reported_causes == (node,)
+
+
+def test_alertmanager_has_one_active_severity_per_issue() -> None:
+    leader = Leader(replace(OPS, format=AlertFormat.ALERTMANAGER_API))
+    for severity in ("warn", "bad", "warn"):
+        leader.run_for(300, need(severity=severity))
+    leader.run_for(300)
+    active: set[str] = set()
+    for message in leader.messages:
+        active |= {each.severity for each in (*message.firing, *message.repeated)}
+        active -= {each.severity for each in (*message.superseded, *message.over)}
+        assert len(active) == (0 if message.over else 1)
+
+
+def test_alertmanager_gets_open_issues_again_while_new_ones_keep_arriving() -> None:
+    leader = Leader(replace(OPS, format=AlertFormat.ALERTMANAGER_API))
+    for count in range(1, 10):
+        leader.run_for(70, *(need(f"s{number}") for number in range(count)))
+    assert all("s0" in {each.name for each in (*message.firing, *message.repeated)} for message in leader.messages)

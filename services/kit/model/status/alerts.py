@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from enum import StrEnum
+from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -30,6 +31,13 @@ WAIT_S = 60.0
 ADDRESS_OF: Final = "swarmbus.alert"
 """Label on the secret that stores an alert's address. The value is the alert's name."""
 MAIL: Final = "mailto:"
+UNVERIFIED_TLS: Final = "tls=unverified"
+"""The query of an SMTP server's URL that turns off the verification of its certificate."""
+NO_TLS: Final = "tls=none"
+"""The query of an SMTP server's URL that turns off STARTTLS."""
+_DISCORD_PATH = re.compile(r"/api(/v\d+)?/webhooks/\d+/[^/]+(/slack)?/?")
+_TELEGRAM_PATH = re.compile(r"/bot\d+(:|%3A)[^/]+/sendMessage/?", re.IGNORECASE)
+_TEAMS_DOMAINS = (".webhook.office.com", ".logic.azure.com", ".logic.azure.us", ".api.powerplatform.com")
 _PREFIX = "alert:"
 """Prefix of an alert's resource name, because resources of all kinds share one namespace."""
 _MAILS = re.compile(r"mailto:[^\s@,?:]+@[^\s@,?:]+(,[^\s@,?:]+@[^\s@,?:]+)*")
@@ -51,6 +59,11 @@ class AlertFormat(StrEnum):
     ALERTMANAGER_API = "alertmanager-api"
     """The payload that Alertmanager's own API accepts."""
     MAIL = "mail"
+    DISCORD = "discord"
+    TEAMS = "teams"
+    """An Adaptive Card, for a Microsoft Teams workflow."""
+    TELEGRAM = "telegram"
+    """The ``sendMessage`` method of Telegram's Bot API. The address has the ``chat_id`` in its query."""
 
 
 class Alert(Value, frozen=True, kw_only=True):
@@ -135,8 +148,27 @@ def detect_receiver_format(address: str) -> AlertFormat | None:
         return AlertFormat.MAIL
     url = urlsplit(address)
     host, path = url.hostname or "", url.path.rstrip("/")
-    if host in {"hooks.slack.com", "hooks.slack-gov.com"} or (host == "discord.com" and path.endswith("/slack")):
+    if is_discord_address(address):
+        return AlertFormat.SLACK if path.endswith("/slack") else AlertFormat.DISCORD
+    if host in {"hooks.slack.com", "hooks.slack-gov.com"}:
         return AlertFormat.SLACK
+    if host.endswith(_TEAMS_DOMAINS):
+        return AlertFormat.TEAMS
+    if host == "api.telegram.org" or _TELEGRAM_PATH.fullmatch(path):
+        return AlertFormat.TELEGRAM
     if host == "ntfy.sh":
         return AlertFormat.NTFY
     return AlertFormat.ALERTMANAGER_API if path.endswith("/api/v2/alerts") else None
+
+
+def is_discord_address(address: str) -> bool:
+    url = urlsplit(address)
+    is_discord_host = f".{url.hostname}".endswith((".discord.com", ".discordapp.com"))
+    return is_discord_host or _DISCORD_PATH.fullmatch(url.path) is not None
+
+
+def is_loopback_host(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Final
 
+from swarmbus.kit.model.status.health_summary import RANKS
 from swarmbus.kit.model.value import Value
 
 NEED_KINDS: Final = ("service", "update", "port", "node", "certificate", "disk", "backup", "volume")
@@ -38,3 +40,30 @@ class Need(Value, frozen=True, kw_only=True):
     """The remedy, including the command to run."""
     task: str = ""
     """A task whose last log lines might show the cause."""
+    caused_by: str = ""
+    """The ``key`` of the issue that is the root cause of this one. Empty if this issue has no known cause."""
+
+    @property
+    def key(self) -> str:
+        """The identity of the issue, as ``kind:id``."""
+        return f"{self.kind}:{self.id}"
+
+
+def order_by_cause(issues: Sequence[Need]) -> Iterator[tuple[Need, bool]]:
+    """Yield each root cause followed by its effects, and whether the issue is an effect. The order is otherwise kept.
+
+    An issue counts as a root cause if its own cause isn't among the root causes in ``issues``.
+    """
+    effects: dict[str, list[Need]] = {issue.key: [] for issue in issues if not issue.caused_by}
+    for issue in issues:
+        if issue.caused_by in effects:
+            effects[issue.caused_by].append(issue)
+    for issue in issues:
+        if issue.caused_by not in effects:
+            yield issue, False
+            yield from ((effect, True) for effect in effects.get(issue.key, ()))
+
+
+def get_issue_rank(issue: Need) -> tuple[int, bool]:
+    """Return a sort key that puts severe issues first, and among them nodes, which often cause the other issues."""
+    return RANKS[issue.severity], issue.kind != "node"
