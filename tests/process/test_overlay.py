@@ -33,7 +33,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineHosts]:
         manager.swarmctl("network", "create", "--driver", "overlay", "back")
         both = ("--ipv6", "--subnet", "fd05::/64", "--subnet", "10.55.0.0/24")
         manager.swarmctl("network", "create", "--driver", "overlay", *both, "other")
-        create(hosts, "web", "n1", "sleep 1000000")
+        create(hosts, "web", "n1", "sleep 1000000", "--hostname", "web")
         create(hosts, "stranger", "n1", "sleep 1000000", network="other")
         create(hosts, "db", "n2", SERVE.format("one"))
         yield hosts
@@ -52,6 +52,13 @@ def test_service_on_other_node_is_reachable_by_name(hosts: EngineHosts) -> None:
     assert virtual != tasks, "the service name must resolve to a virtual IP, not to task addresses"
     assert fetch(web, tasks[0]) == "one\n", "a task must also be reachable at its own address"
     assert names_in(web, "db", kind=28) == [], "an AAAA query must immediately return no records"
+
+
+def test_service_name_resolves_to_virtual_ip_when_local_task_has_same_hostname(hosts: EngineHosts) -> None:
+    web, db = hosts.container_namespace(0, "web"), hosts.container_namespace(1, "db")
+    virtual = names_in(db, "web")
+    assert virtual != names_in(db, "tasks.web")
+    wait_until(lambda: names_in(web, "web") == virtual, "the engine's DNS address returns the virtual IP", 30)
 
 
 def test_overlay_encryption_can_be_disabled_and_enabled(hosts: EngineHosts) -> None:

@@ -41,6 +41,7 @@ from swarmbus.kit.model.validation.template_limits import (
     secret_config_template_limits,
     spec_template_limits,
 )
+from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -148,6 +149,8 @@ def overlay_join_request(
         names=(host,) if host and "{{" not in host else (),
         name_servers=spec.task.container.nameservers,
         makes_namespace=makes_namespace,
+        replaces_engine_dns=len(joined) == len(spec.task.networks)
+        and not (makes_namespace or is_standalone(spec.task)),
     )
 
 

@@ -232,6 +232,11 @@ class JoinNetworks(Value, frozen=True, kw_only=True):
 
     From then on, packets with the task's source addresses are accepted only from the task's own interfaces.
     """
+    replaces_engine_dns: bool = False
+    """Whether the overlay's DNS server also receives the container's queries for the engine's embedded server.
+
+    Not set if the container can be on one of the engine's local networks, whose names only the engine can resolve.
+    """
 
 
 class Bridge(Value, frozen=True, kw_only=True):

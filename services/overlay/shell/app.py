@@ -44,6 +44,7 @@ from swarmbus.overlay.core.kernel_state import KernelState, diff_kernel_states
 from swarmbus.overlay.core.known_networks import KnownNetworks, merge_without_removals
 from swarmbus.overlay.shell import conntrack, namespaces, task_namespaces
 from swarmbus.overlay.shell.dns_server import NameServer
+from swarmbus.overlay.shell.engine_dns import redirect_engine_dns
 from swarmbus.overlay.shell.kernel import KernelNetworking
 
 REFRESH_INTERVAL_S = 5.0
@@ -142,8 +143,11 @@ class OverlayApp:
                 await self._kernel.route_from_node(_get_task_addresses(request))
             except SystemCommandFailed as error:
                 raise Unavailable(f"cannot set up the task's network: {error}") from None
-        self._known.add_local_task(request, await self._kernel.find_task_bridge_ports(request))
+        ports = await self._kernel.find_task_bridge_ports(request)
+        self._known.add_local_task(request, ports)
         self._stale.set()
+        if ports and request.replaces_engine_dns:
+            await self._redirect_engine_dns(request)
         addresses, networks = _get_task_addresses(request), [each.network for each in request.networks]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TABLE_WAIT_S), self._reconciled:
@@ -171,6 +175,14 @@ class OverlayApp:
             name_servers=tuple(sorted(routers, key=lambda router: ":" in router)[:1]),
             namespace=namespace,
         )
+
+    async def _redirect_engine_dns(self, request: JoinNetworks) -> None:
+        """Redirect a container's DNS queries. A failure doesn't fail the task, whose ``resolv.conf`` still works."""
+        try:
+            await redirect_engine_dns(request)
+        except (SystemCommandFailed, OSError) as error:
+            if await self._kernel.find_task_bridge_ports(request):  # Otherwise, the container has exited.
+                self._log.warning("failed to redirect container DNS queries", task=request.task_id, cause=str(error))
 
     async def _handle_leave_networks(self, context: Context, request: LeaveNetworks) -> Empty:
         """Remove a task's network resources and state. The task may have exited before this process started."""

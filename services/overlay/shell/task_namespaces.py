@@ -59,7 +59,7 @@ async def create_task_namespace(request: JoinNetworks, overlay_netns: str, mtu: 
     if f" {device}@" not in await run("ip", "-o", "link", "show", namespace=overlay_path):
         commands = f"link add {device} type veth peer name eth0 netns {name}\nlink set {device} mtu {mtu} up\n"
         await run("ip", "-batch", "-", input_text=commands, namespace=overlay_path)
-    attachments = list(_iter_task_addresses(request))
+    attachments = list(iter_task_addresses(request))
     routers = {plan.router for _, plan, _ in attachments if ":" in plan.router}
     if routers:
         # Add the router addresses to the task's device. The kernel responds for an IPv6 address only on the device that
@@ -112,7 +112,7 @@ def remove_orphaned_files(overlay_netns: str, files: Path = FILES) -> None:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _iter_task_addresses(request: JoinNetworks) -> Iterator[tuple[str, SubnetPlan, bool]]:
+def iter_task_addresses(request: JoinNetworks) -> Iterator[tuple[str, SubnetPlan, bool]]:
     """Yield each address of a task, its subnet, and whether its network is internal."""
     for joined in request.networks:
         for address in joined.addresses:
