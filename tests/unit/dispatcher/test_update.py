@@ -815,3 +815,30 @@ def test_finished_update_does_not_restart(history: int) -> None:
     swarm.become_leader()
     swarm.advance_time(1000)
     assert [task.id for task in swarm.tasks()] == before
+
+
+@pytest.mark.parametrize("order", UpdateOrder)
+@pytest.mark.parametrize("history", [0, 1])
+def test_update_counts_failure_that_is_stored_together_with_its_replacement(order: UpdateOrder, history: int) -> None:
+    swarm = Swarm(history=history)
+    swarm.create_service(replicas=3, restart=RestartPolicy(delay_s=0))
+    swarm.settle()
+    config = UpdateConfig(order=order, max_failure_ratio=0.5, failure_action=FailureAction.ROLLBACK)
+    swarm.set_image("web", "v2", config)
+    swarm.settle()
+    for task in swarm.running()[:2]:
+        swarm.end_task(task, TaskState.FAILED)
+        swarm.advance_time(1)
+    swarm.advance_time(60)
+    assert state_of(swarm) is UpdateState.ROLLBACK_COMPLETED
+
+
+def test_tolerated_update_failure_is_deleted_when_update_completes() -> None:
+    swarm = Swarm(history=1)
+    swarm.create_service(replicas=3, restart=RestartPolicy(delay_s=0))
+    swarm.settle()
+    swarm.set_image("web", "v2", UpdateConfig(max_failure_ratio=0.5))
+    swarm.settle()
+    swarm.end_task(swarm.running()[0], TaskState.FAILED)
+    swarm.advance_time(60)
+    assert (state_of(swarm), len(swarm.tasks())) == (UpdateState.COMPLETED, 3)

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import cast
 
+from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
+from swarmbus.dispatcher.core.orchestrator.update_progress import failed_within_monitor_period, get_active_update_config
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -58,11 +60,16 @@ class TaskReaper:
         return keys
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
-        """Return all tasks of a removed service, or all slots if the history limit changed."""
+        """Return all tasks of a removed service, or the slots whose history may now be longer than needed."""
         old, new = event.old, event.new
         if isinstance(old, Service) and new is None:
             # Sort the tasks by node, so that each node gets a few large updates.
             return [task.id for task in sorted(view.tasks_of_service(old.id).values(), key=_get_task_node_id)]
+        if isinstance(old, Service) and isinstance(new, Service):
+            if not is_update_in_progress(old) or is_update_in_progress(new):
+                return ()
+            limit = max(1, get_task_history_limit(view))
+            return [(new.id, slot) for slot, tasks in view.get_tasks_by_slot(new.id).items() if len(tasks) > limit]
         if isinstance(new, Cluster) and (
             not isinstance(old, Cluster) or _get_task_history_limit(old) != _get_task_history_limit(new)
         ):
@@ -158,12 +165,18 @@ def _tasks_needed_by_other_loops(service: Service, tasks: Sequence[Task]) -> set
     - The predecessor of a replacement that hasn't started yet, because it determines the restart delay.
     - The last task of a finished slot, because it shows that the slot must not be restarted.
     - A task of the current version that failed while an older one runs, because it determines when the update retries.
+    - The last task that failed during the update in progress, because the update counts its failures from the tasks.
+      The transaction that stores the failure and the replacement would otherwise delete that task too.
     - Tasks that exited on their own, because they are counted as restart attempts.
     - A job's completed tasks, because they show that the work is done.
     """
     needed = {before.id for before, task in pairwise(tasks) if _is_waiting_to_start(task)}
     if is_job(service.spec):
         needed.update(task.id for task in tasks if task.status.state is TaskState.COMPLETE)
+    if is_update_in_progress(service):
+        config = get_active_update_config(service)
+        current = (task for task in tasks if task.spec_version == service.spec_version)
+        needed.update([task.id for task in current if failed_within_monitor_period(task, config)][-1:])
     attempts = service.spec.task.restart.max_attempts
     if attempts > 0:
         needed.update([task.id for task in tasks if exited_on_its_own(task)][-attempts:])

@@ -234,7 +234,7 @@ class Progress:
         has_failed = any(task.status.state.terminal for task in tried)
         seen = SlotProgress(
             is_touched=bool(update_tasks),
-            failed=tuple(task.id for task in tried if _failed_within_monitor_period(task, config)),
+            failed=tuple(task.id for task in tried if failed_within_monitor_period(task, config)),
             done_at=_clamp_timestamp(get_task_finish_time(tried[-1]), now) if has_failed else 0.0,
         )
         if good:
@@ -369,7 +369,7 @@ def _is_new_task_starting(task: Task, spec_match: TaskSpecMatcher) -> bool:
     return is_task_active(task) and task.status.state < TaskState.RUNNING and spec_match.matches(task)
 
 
-def _failed_within_monitor_period(task: Task, config: UpdateConfig) -> bool:
+def failed_within_monitor_period(task: Task, config: UpdateConfig) -> bool:
     ended_badly = task.status.state > TaskState.RUNNING and task.status.state not in {
         TaskState.SHUTDOWN,
         TaskState.ORPHANED,
