@@ -15,7 +15,14 @@ from swarmbus.client.remote_api import RemoteApi
 from swarmbus.client.waiting import IDLE_S
 from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.bus.api import Bus
-from swarmbus.kit.messages import control, diagnosis, quotas, secrets_configs, volumes
+from swarmbus.kit.messages import (
+    control,
+    deployments,
+    diagnosis,
+    quotas,
+    secrets_configs,
+    volumes,
+)
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk
@@ -174,6 +181,7 @@ class BlockingServices:
     def scale(self, ref: str, replicas: int) -> Service: ...
     def rollback(self, ref: str) -> Service: ...
     def remove(self, ref: str) -> Service: ...
+    def check_deployment(self, plan: deployments.CheckDeploymentRequest) -> None: ...
     def progress(
         self, ref: str, *, stable_s: float = 0.0, rollback: bool = False, idle_s: float | None = IDLE_S
     ) -> Iterator[Progress]: ...

@@ -13,7 +13,7 @@ from swarmbus.client.convergence import Progress, Stage
 from swarmbus.client.crud import Kind
 from swarmbus.client.waiting import IDLE_S, watch_progress
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
-from swarmbus.kit.messages import control
+from swarmbus.kit.messages import control, deployments
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
@@ -141,6 +141,10 @@ class Services:
         return await self._all.remove(
             ref, control.REMOVE_SERVICE, lambda service: control.RemoveServiceRequest(service_id=service.id)
         )
+
+    async def check_deployment(self, plan: deployments.CheckDeploymentRequest) -> None:
+        """Raise the error with which the cluster would reject one of a deployment's writes. Changes nothing."""
+        await self._connection.call(deployments.CHECK_DEPLOYMENT, plan)
 
     async def progress(
         self, ref: str, *, stable_s: float = 0.0, rollback: bool = False, idle_s: float | None = IDLE_S

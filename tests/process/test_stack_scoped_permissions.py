@@ -46,6 +46,7 @@ from swarmbus.kit.messages import (
     volumes,
 )
 from swarmbus.kit.messages import exec as commands
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.messages.registry import BY_NAME
 from swarmbus.kit.model.cluster_specs import ClusterSpec
@@ -374,6 +375,11 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     quotas.LIST_QUOTAS.name: lambda _: [quotas.ListQuotasRequest()],
     quotas.CHECK_QUOTAS.name: lambda outside: [
         quotas.CheckQuotasRequest(stack=stack, services=(quotas.PlannedService(name=ref),), new_secrets=1)
+        for stack in ("site", "prod")
+        for ref in outside.refs("service")
+    ],
+    CHECK_DEPLOYMENT.name: lambda outside: [
+        CheckDeploymentRequest(stack=stack, services=(quotas.PlannedService(name=ref),))
         for stack in ("site", "prod")
         for ref in outside.refs("service")
     ],

@@ -25,6 +25,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages import control, logs, quotas, secrets_configs, volumes
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.exec import OPEN, ExecOutput, Measure, OpenExec, RunCommand
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.messages.method import MANAGER, USER, Call
@@ -104,6 +105,7 @@ REQUESTS: dict[Any, Any] = {
     secrets_configs.ROTATE_CONFIG: secrets_configs.RotateConfigRequest(config_id=ConfigId("web"), data=b"2"),
     CREATE_NETWORK: CreateNetworkRequest(spec=NetworkSpec(annotations=NAME)),
     OPEN: OpenExec(task_id=TaskId("t"), act=Measure()),
+    CHECK_DEPLOYMENT: CheckDeploymentRequest(stack="site"),
     quotas.CHECK_QUOTAS: quotas.CheckQuotasRequest(stack="site"),
     control.REMOVE_TASK: control.RemoveTaskRequest(task_id=TaskId("t")),
     secrets_configs.REMOVE_SECRET: secrets_configs.RemoveSecretRequest(secret_id=SecretId("web")),

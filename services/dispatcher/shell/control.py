@@ -10,6 +10,7 @@ from typing import cast
 from swarmbus.dispatcher.core.control import backup as backups
 from swarmbus.dispatcher.core.control import cluster as clusters
 from swarmbus.dispatcher.core.control import (
+    deployments,
     extensions,
     filters,
     local_volumes,
@@ -43,6 +44,7 @@ from swarmbus.kit.messages import networks as network_messages
 from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import secrets_configs as payload_messages
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
@@ -155,6 +157,7 @@ class ControlApi:
         on.create(control.CREATE_SERVICE, handle_create_service, build_service_reply)
         on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)
         on.write(control.REMOVE_SERVICE, lambda request: services.remove_service(state, request), empty_reply)
+        on.read(CHECK_DEPLOYMENT, lambda plan: deployments.check_deployment(state, plan, on.now(), on.leader.raft))
         on.list(control.LIST_TASKS, partial(list_tasks, state))
         on.list(control.COUNT_TASKS, lambda request: count_tasks(state))
         on.read(control.GET_TASK, handle_get_task)

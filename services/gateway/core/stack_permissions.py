@@ -34,6 +34,7 @@ from swarmbus.kit.messages import (
     alerts,
     backup,
     control,
+    deployments,
     diagnosis,
     extensions,
     idempotency,
@@ -203,9 +204,14 @@ def _filter_quotas(bounds: StackScope, reply: quotas.QuotaList) -> quotas.QuotaL
     return replace(reply, quotas=tuple(own))
 
 
-def _authorize_quota_check(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quotas.CheckQuotasRequest:
+def _authorize_planned_stack(bounds: StackScope, request: Any) -> Any:
     if not matches_any_stack(request.stack, bounds.user.stacks):
         raise InvalidArgument.at("stack", f"is not in {bounds.stacks_description}", request.stack)
+    return request
+
+
+def _authorize_quota_check(bounds: StackScope, request: quotas.CheckQuotasRequest) -> quotas.CheckQuotasRequest:
+    _authorize_planned_stack(bounds, request)
     for spec in get_planned_service_specs(bounds.user, request):
         check_network_names(bounds, request.stack, spec)
     return request
@@ -347,6 +353,8 @@ RULES: dict[str, StackAccessRule | None] = {
     control.CREATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_create_service),
     control.UPDATE_SERVICE.name: StackAccessRule(reads=EVERYTHING, check=_authorize_update_service),
     control.REMOVE_SERVICE.name: StackAccessRule(check=_authorize_remove_service),
+    # ``deployment_permissions`` then applies the rules in this table to each planned write.
+    deployments.CHECK_DEPLOYMENT.name: StackAccessRule(reads=(), check=_authorize_planned_stack),
     control.SERVICE_STATUSES.name: StackAccessRule(check=_authorize_service_statuses),
     control.LIST_TASKS.name: StackAccessRule(check=_restrict_task_list_request),
     control.COUNT_TASKS.name: StackAccessRule(),

@@ -77,7 +77,7 @@ class StackScopedRequestHandler:
         """Return the reply, filtered for this user. Raises the SwarmError to send to the user."""
         rule = get_stack_access_rule(method.name, user)
         message = (decode_strict if method.is_write else decode)(method.request, request.body)
-        bounds = await self._load_stack_scope(rule.reads, request, user, is_stale=getattr(message, "stale", False))
+        bounds = await self.load_stack_scope(rule.reads, request, user, is_stale=getattr(message, "stale", False))
         prepared = await self._prepare_request(rule, bounds, message, request)
         try:
             reply = await self._operators.call_and_merge_parts(method, prepared)
@@ -96,7 +96,7 @@ class StackScopedRequestHandler:
         rule = get_stack_access_rule(method.name, user)
         message = decode_strict(method.request, request.body)
         changes = StackEventFilter(message) if isinstance(message, control.WatchObjects) else None
-        bounds = await self._load_stack_scope(() if changes else rule.reads, request, user)
+        bounds = await self.load_stack_scope(() if changes else rule.reads, request, user)
         if changes is None:
             prepared = await self._prepare_request(rule, bounds, message, request)
         else:
@@ -115,7 +115,7 @@ class StackScopedRequestHandler:
                         if (seen := changes.filter_events(decoded)) is not None:
                             yield seen
                     else:  # Load the state only now that the stream has started, so that no change is missed.
-                        changes.start(await self._load_stack_scope(rule.reads, request, user, is_stale=True))
+                        changes.start(await self.load_stack_scope(rule.reads, request, user, is_stale=True))
                         yield replace(decoded, events=())
                     has_started = True
         except SwarmError as error:
@@ -130,7 +130,7 @@ class StackScopedRequestHandler:
         continues.
         """
         try:
-            now = await self._load_stack_scope(("services",), self._with_new_deadline(request), user, is_stale=True)
+            now = await self.load_stack_scope(("services",), self._with_new_deadline(request), user, is_stale=True)
         except SwarmError:
             return
         if not bounds.own_services.keys().isdisjoint(each.id for each in now.others):
@@ -163,10 +163,10 @@ class StackScopedRequestHandler:
         if isinstance(error, Unavailable | DeadlineExceeded | Cancelled):
             return error  # These errors need no masking, because they reveal nothing about cluster objects.
         annotations = getattr(getattr(message, "spec", None), "annotations", None)
-        bounds = await self._load_stack_scope(EVERYTHING, request, user, is_stale=True)
+        bounds = await self.load_stack_scope(EVERYTHING, request, user, is_stale=True)
         return bounds.mask_names_in_error(error, "" if annotations is None else annotations.name)
 
-    async def _load_stack_scope(
+    async def load_stack_scope(
         self, reads: Iterable[str], request: ProxiedApiRequest, user: User, *, is_stale: bool = False
     ) -> StackScope:
         """Load the cluster state that is needed to check a request."""

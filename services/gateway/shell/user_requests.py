@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from swarmbus.gateway.core import operator_permissions
+from swarmbus.gateway.core.deployment_permissions import check_deployment_permissions
 from swarmbus.gateway.core.redaction import (
     may_have_fingerprints,
     needs_no_redaction,
@@ -27,6 +28,7 @@ from swarmbus.gateway.core.redaction import (
 )
 from swarmbus.gateway.core.reserved_labels import LabeledObjectType
 from swarmbus.gateway.core.role_permissions import ROLE_IS_ENOUGH
+from swarmbus.gateway.core.stack_permissions import EVERYTHING
 from swarmbus.gateway.core.system_secrets import BUILT_IN, SystemSecrets, find_system_secrets
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
@@ -34,6 +36,7 @@ from swarmbus.kit.bus.api import Meta
 from swarmbus.kit.bus.requests import may_lack_multipart
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import control, diagnosis, networks, quotas, secrets_configs, volumes
+from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.exec import Measure, OpenExec
 from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.model.objects import Service
@@ -157,6 +160,11 @@ class UserRequestHandler:
             return await self._authorize_task_request(message, request, user)
         if isinstance(message, networks.CreateNetworkRequest | networks.RemoveNetworkRequest):
             return await self._authorize_network_request(message, request, user)
+        if isinstance(message, CheckDeploymentRequest):
+            inventory = (await self._stacks.load_stack_scope(EVERYTHING, request, user)).inventory
+            _, system = await self._load_services_and_system_secrets(request, None)
+            check_deployment_permissions(user, message, inventory, system)
+            return message
         if isinstance(message, quotas.CheckQuotasRequest):
             if operator_permissions.get_planned_service_specs(user, message):
                 operator_permissions.check_deployment_plan(

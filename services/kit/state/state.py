@@ -239,6 +239,15 @@ class StoreState:
     def iter_objects_as_creates(self) -> Iterator[StoredObjectChange]:
         return self.take_snapshot().iter_objects_as_creates()
 
+    def copy_without_tasks(self) -> StoreState:
+        """Return a state with all objects except tasks, for trying writes. The objects are immutable and shared."""
+        copy = StoreState()
+        copy.version = self.version
+        for table, objects in self._others.items():
+            for each in objects.values():
+                copy._put_object(table, None, each)
+        return copy
+
     def take_snapshot(self) -> StateSnapshot:
         """Return the current state, for a snapshot that is written concurrently. Objects are shared, not copied."""
         tables = tuple(
