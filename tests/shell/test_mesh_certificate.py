@@ -20,7 +20,7 @@ class Ca:
         self.request_count = 0
         self._lasts_s = lasts_s
 
-    async def connection(self) -> Ca:
+    async def wait_for_connection(self) -> Ca:
         return self
 
     async def call(self, *request: object) -> IssuedTls:

@@ -42,7 +42,7 @@ def _fail(template, bug):
 
 def _visit(view, prefix=""):
     for service_id in {task.service_id for task in view.tasks.values()}:
-        for template in view.specs_of(service_id).values():
+        for template in view.get_spec_versions(service_id).values():
             bug = template.annotations.labels.get("bug", "")
             if bug.startswith(prefix):
                 yield from _fail(template, bug.removeprefix(prefix))
