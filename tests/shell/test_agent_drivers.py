@@ -53,17 +53,19 @@ from swarmbus.agent.drivers.fake import FakeDriver
 
 class ClumsyDriver(FakeDriver):
     name = "clumsy"
-    loads = 0
+    crash = asyncio.Event()
+    reload = asyncio.Event()
 
     async def load(self, context):
-        type(self).loads += 1
+        if self.crash.is_set():
+            await self.reload.wait()
         await super().load(context)
-        if type(self).loads == 1:
-            context.tasks.spawn("work", self.stumble())
+        if not self.crash.is_set():
+            context.tasks.spawn("work", self.crash_on_request())
 
-    async def stumble(self):
-        await asyncio.sleep(0.1)
-        raise RuntimeError("its laces were open")
+    async def crash_on_request(self):
+        await self.crash.wait()
+        raise RuntimeError("background work failed")
 """
 
 STUCK = """
@@ -215,7 +217,10 @@ def test_broken_driver_is_disabled_until_reloaded(tmp_path: Path, site: Path) ->
                 await eventually(lambda: drivers_of(world) == ("clumsy", "fake"))
                 dispatcher.assign(make_task(), specs=(make_spec("clumsy"),))
                 await dispatcher.saw(task_id(1), TaskState.RUNNING)
+                driver = sys.modules["clumsy_driver"].ClumsyDriver
+                driver.crash.set()
                 await eventually(lambda: drivers_of(world) == ("fake",))
+                driver.reload.set()
                 await eventually(lambda: drivers_of(world) == ("clumsy", "fake"))
                 await eventually(lambda: agent.tasks.describe_tasks()[0]["verb"] == "wait")
                 dispatcher.assign(make_task(desired=TaskState.SHUTDOWN))

@@ -487,7 +487,7 @@ def test_join_is_rejected_when_address_belongs_to_another_member(tmp_path: Path)
     async def scenario(raft_cluster: RaftManagers) -> None:
         await raft_cluster.grow("a", "b")
         leader = await raft_cluster.leader()
-        with pytest.raises(FailedPrecondition, match="b:202 is b, not x"):
+        with pytest.raises(FailedPrecondition, match="b:202 is node b, not x"):
             await request_join(leader, "x", "b:202")
 
     run_with_managers(tmp_path, scenario)
