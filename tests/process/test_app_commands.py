@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import pytest
 
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.swarm import Swarm, SwarmNode, clean_environment
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.process,
@@ -24,7 +26,10 @@ name: shop
 x-process: &process
   x-driver: process
   build: .
-  environment: {MODE: file}
+  secrets: [token]
+  environment: {MODE: file, TOKEN: '{{secret "token"}}'}
+secrets: {token: {content: sesame}}
+volumes: {data: }
 services:
   release:
     <<: *process
@@ -34,6 +39,8 @@ services:
     <<: *process
     command: [sh, -c, 'test "$$MODE" != bad-web && exec sleep 1000']
     ports: ["80"]
+    volumes: [data:/data]
+    environment: {MODE: file, TOKEN: '{{secret "token"}}', LISTEN: ":{{.Task.Port}}"}
     deploy: {update_config: {failure_action: rollback, monitor: 1s}, rollback_config: {monitor: 100ms}}
 """
 
@@ -103,3 +110,41 @@ def test_variables_survive_deploy_and_rollback(app: App) -> None:
     assert app.read_in_web("MODE") == "file"
     (app.directory / "version").write_text("one")
     app.swarmctl("deploy")
+
+
+def test_run_relays_streams_and_exit_code_with_environment_of_application(app: App) -> None:
+    app.swarmctl("exec", "shop_web", "sh", "-c", 'echo saved > "$SWARMBUS_VOLUME_DATA/file"')
+    script = 'cat version - "$SWARMBUS_VOLUME_DATA/file"; echo "$KEY $TOKEN $LISTEN $EXTRA" >&2; exit 42'
+    done = app.swarmctl("run", "shop", "-e", "EXTRA=1", "--", "sh", "-c", script, stdin=" piped ", code=42)
+    assert done.stdout == "one piped saved\n"
+    assert done.stderr.endswith(f"{KEY} sesame :80 1\n")
+    assert "shop_run" not in app.swarmctl("service", "ls").stdout
+
+
+def test_run_allocates_terminal_and_is_removed_when_client_is_killed(app: App) -> None:
+    primary, secondary = os.openpty()
+    command = app.build_command("run", "shop", "test -t 0 && echo in a terminal && sleep 1000")
+    with subprocess.Popen(command, stdin=secondary, stdout=secondary, env=clean_environment()) as client:
+        os.close(secondary)
+        try:
+            with open(primary, "rb") as terminal:
+                assert terminal.readline().strip() == b"in a terminal"
+                assert "shop_run-" in app.swarmctl("stack", "services", "shop").stdout
+                client.kill()
+        finally:
+            client.kill()
+    wait_until(lambda: "run-" not in app.swarmctl("service", "ls").stdout, "the one-off service is removed")
+
+
+@pytest.mark.slow
+def test_run_works_without_running_task_and_is_not_pruned_by_deploy(app: App) -> None:
+    app.swarmctl("service", "scale", "shop_web=0")
+    command = app.build_command("run", "shop", "echo started && cat")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=clean_environment()) as client:
+        assert client.stdout.readline() == b"started\n"
+        app.swarmctl("deploy", "--prune")
+        assert client.communicate(b"still running")[0] == b"still running"
+    assert client.returncode == 0
+    assert "not found" in app.swarmctl("run", "shop", "no-such-program", code=127).stderr.replace(
+        "No such file", "not found"
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -342,7 +343,7 @@ def test_operator_cannot_use_stack_expiry_to_remove_protected_objects() -> None:
 
 def _is_module(name: str) -> bool:
     try:
-        return find_spec(name) is not None
+        return name in sys.modules or find_spec(name) is not None
     except ModuleNotFoundError:
         return False
 

@@ -14,7 +14,6 @@ NOUNS = {
     "container": "containers run as tasks: try `swarmctl task` or `swarmctl service ps`",
     "ps": "try `swarmctl service ps SERVICE` or `swarmctl task ls`",
     "ls": "try `swarmctl service ls` or `swarmctl node ls`",
-    "run": "try `swarmctl service create`",
     "info": "try `swarmctl cluster inspect` and `swarmctl node ls`",
     "inspect": "try `swarmctl service inspect SERVICE`; other object types also have `inspect`",
     "compose": "try `swarmctl stack deploy -c FILE STACK`",
@@ -50,6 +49,7 @@ VERBS = {
     "swarm update": "try `swarmctl cluster update`",
 }
 _FLAGS = {
+    "run --rm": "a one-off task is always removed when its command exits",
     "--credential-spec": "it only applies to Windows",
     "--orchestrator": "there is only one orchestrator",
     "network create --config-only": "a network has the same configuration on every node; use --config-from to copy another network's settings",

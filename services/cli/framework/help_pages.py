@@ -16,6 +16,10 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl env set shop SECRET_KEY",
         "swarmctl env set shop --env-file production.env",
     ),
+    "swarmctl run": (
+        "swarmctl run shop -- python manage.py createsuperuser",
+        "swarmctl run --process worker shop -- sh",
+    ),
     "swarmctl volume backup": (
         "swarmctl volume backup data --to n4:/srv/backup --schedule '0 3 * * *'",
         "swarmctl volume backup data --to sftp://bob@nas/backups --secret SSH_KEY=nas-key --stop",

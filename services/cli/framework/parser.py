@@ -56,16 +56,19 @@ class CommandParser(argparse.ArgumentParser):
     def split(self, arguments: Sequence[str]) -> tuple[list[str], list[str], list[str] | None]:
         """Split into flags, the arguments from the first positional one, and the arguments after ``--`` (or None).
 
-        Used by commands that end with another command, whose flags must not be parsed here.
+        Used by commands that end with another command, whose flags must not be parsed here. Positional arguments that
+        the parser declares precede that command, and are returned among the flags.
         """
         arguments = list(arguments)
-        index = 0
+        index, declared = 0, len(self._get_positional_actions())
         while index < len(arguments):
             arguments[index : index + 1] = self._split_short_flags(arguments[index])
             argument = arguments[index]
             if argument == "--":
                 return list(arguments[:index]), [], list(arguments[index + 1 :])
-            if not argument.startswith("-") or argument == "-":
+            if declared and not argument.startswith("-"):
+                declared -= 1
+            elif not argument.startswith("-") or argument == "-":
                 rest = list(arguments[index:])
                 if "--" in rest:
                     cut = rest.index("--")

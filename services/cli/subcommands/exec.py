@@ -13,6 +13,7 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client import parsing
+from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.spec.error_collector import ErrorCollector
 
@@ -21,6 +22,11 @@ def _add_arguments(parser: CommandParser) -> None:
     add_boolean_flag(parser, "-i", "--interactive", help="forward standard input to the command")
     add_boolean_flag(parser, "-t", "--tty", help="allocate a pseudo-terminal")
     add_boolean_flag(parser, "-it", "-ti", dest="both", help="same as -i -t")
+    add_command_flags(parser)
+    parser.add_argument("-u", "--user", default="", metavar="USER", help="run as this user (default: the task's user)")
+
+
+def add_command_flags(parser: CommandParser) -> None:
     add_repeatable_flag(
         parser,
         "-e",
@@ -29,30 +35,38 @@ def _add_arguments(parser: CommandParser) -> None:
         help="set an environment variable; without =VALUE, use the local value",
     )
     parser.add_argument("-w", "--workdir", default="", metavar="DIR", help="working directory (default: the task's)")
-    parser.add_argument("-u", "--user", default="", metavar="USER", help="run as this user (default: the task's user)")
 
 
 async def _exec_in_task(context: Context, flags: argparse.Namespace) -> int:
     argv = _parse_exec_command(flags.words, flags.dashed)
     if not argv:
         raise UsageError("a task and a command are required", f"use `swarmctl exec TASK COMMAND`; TASK: {TASK_HELP}")
-    reading = ErrorCollector()
-    env = tuple(
-        f"{name}={value}"
-        for name, value in reading.parse_each(parsing.pair, _resolve_env_variables(flags.env), "--env")
-    )
-    reading.raise_if_errors()
     terminal, with_input = flags.tty or flags.both, flags.interactive or flags.both
-    if terminal and not any(entry.startswith("TERM=") for entry in env):
-        env = (f"TERM={os.environ.get('TERM', 'xterm')}", *env)
+    env = parse_command_env(flags.env, terminal=terminal)
     task = (await find_task(context, flags.words[0])).task
     act = RunCommand(argv=argv, env=env, dir=flags.workdir, user=flags.user, terminal=terminal, input=with_input)
     async with context.client.exec.open(task.id, act) as session:
         await relay_session(session, with_input=with_input, terminal=terminal)
-        if session.exit_code is None:
-            context.output.print_error("the command's exit code is unknown")
-            return CommandExitCode.FAILED
-        return session.exit_code
+        return get_command_exit_code(context, session)
+
+
+def get_command_exit_code(context: Context, session: ExecSession) -> int:
+    if session.exit_code is None:
+        context.output.print_error("the command's exit code is unknown")
+        return CommandExitCode.FAILED
+    return session.exit_code
+
+
+def parse_command_env(entries: list[str], *, terminal: bool) -> tuple[str, ...]:
+    """Return the variables of ``--env``, and the local ``TERM`` for a command with a terminal."""
+    reading = ErrorCollector()
+    env = tuple(
+        f"{name}={value}" for name, value in reading.parse_each(parsing.pair, _resolve_env_variables(entries), "--env")
+    )
+    reading.raise_if_errors()
+    if terminal and not any(entry.startswith("TERM=") for entry in env):
+        return f"TERM={os.environ.get('TERM', 'xterm')}", *env
+    return env
 
 
 def _resolve_env_variables(lines: list[str]) -> Iterator[str]:

@@ -215,7 +215,7 @@ async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandE
 
 
 async def _require_stack_services(context: Context, stack: str) -> tuple[Service, ...]:
-    services = await list_stack_services(context, stack)
+    services = await list_stack_services(context, stack, with_one_off=True)
     if not services:
         raise NotFound(f"there is no stack {stack!r}")
     return services
@@ -248,7 +248,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
 
     A preview environment's expiry time is set to now, which makes the cluster remove its volumes too.
     """
-    services = await list_stack_services(context, stack)
+    services = await list_stack_services(context, stack, with_one_off=True)
     # A stack with any service that doesn't expire was redeployed as a permanent stack.
     is_preview = all(expires_with_stack(each.spec.annotations.labels, stack) for each in services)
     end = (await list_stack_expiries(context)).get(stack) if is_preview else None

@@ -14,6 +14,7 @@ from swarmbus.dispatcher.core.orchestrator.constraint_enforcer import Constraint
 from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
 from swarmbus.dispatcher.core.orchestrator.jobs import CronScheduleLoop, JobLoop
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import LostNodeLoop
+from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
 from swarmbus.dispatcher.core.orchestrator.rebalance import RebalanceLoop
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.orchestrator.restart import TaskRestartLoop
@@ -37,6 +38,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...] = ()) -> 
         *first,  # Applies status reports before other loops make decisions.
         IngressNetworkLoop(),  # This loop doesn't depend on the other loops.
         StackExpiryLoop(),  # Runs early, so that later loops skip expired stacks.
+        OneOffCleanupLoop(),  # Runs early, so that later loops skip the services that it removes.
         LostNodeLoop(pinning),  # Orphans tasks, which later loops then treat as terminated.
         pinning,  # This loop selects the node for tasks that have pinned volumes.
         Allocator(pinning),  # Runs before the orchestrators, so that the tasks they create are already allocated.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.core.sessions.exec_broker import ExecBroker, User, describe_exec_action, is_audited_action
@@ -21,9 +21,9 @@ from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.errors import Conflict
-from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, ServeExec
+from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, RunCommand, ServeExec
 from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.model.ids import ExecId, NodeId
+from swarmbus.kit.model.ids import ExecId, NodeId, ServiceId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.state.transaction import build_update_op
@@ -80,8 +80,16 @@ class _ExecSessionBuffers:
 
 class ExecStreams:
     def __init__(
-        self, state: StoreView, ids: IdSource, store: StoreClient, reads: ReadBarrier, agents: AgentStreams
+        self,
+        state: StoreView,
+        ids: IdSource,
+        store: StoreClient,
+        reads: ReadBarrier,
+        agents: AgentStreams,
+        count_command: Callable[[ServiceId, int], None],
     ) -> None:
+        """``count_command`` is called with 1 when a command starts in a service's task, and with -1 when it exits."""
+        self._count_command = count_command
         self._state = state
         self._ids = ids
         self._store = store
@@ -107,6 +115,8 @@ class ExecStreams:
         exec_id = ExecId(self._ids.new("conversation"))
         pipes = self._pipes[exec_id] = _ExecSessionBuffers()
         pipes.outputs.wake_up = wake_up = self.wake_ups.add()
+        if isinstance(request.act, RunCommand):
+            self._count_command(task.service_id, 1)
         try:
             exec_request = rules.start(exec_id, task, request.act, _get_caller_identity(context.caller))
             assert task.node_id is not None, "a running task has a node"
@@ -123,6 +133,8 @@ class ExecStreams:
         finally:
             self.wake_ups.remove(wake_up)
             del self._pipes[exec_id]
+            if isinstance(request.act, RunCommand):
+                self._count_command(task.service_id, -1)
             pipes.inputs.open()
             pipes.outputs.open()
             if pipes.inputs.wake_up is not None:

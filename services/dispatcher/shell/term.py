@@ -17,6 +17,7 @@ from typing import TypeVar
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.allocator.volume_pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.control_loops import create_control_loops
+from swarmbus.dispatcher.core.orchestrator.one_off_tasks import OneOffCleanupLoop
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
@@ -41,7 +42,7 @@ from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, SwarmError,
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.session import AwayNotice, ReportVolumes, UpdateTaskStatus, UpdateVolumes
-from swarmbus.kit.model.ids import NodeId, SessionId, TaskId
+from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
 from swarmbus.kit.model.objects import Cluster, Node, Task
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import NOT_BACK, STOPPED, expected_by, format_restarting_message
@@ -107,7 +108,7 @@ class LeaderTerm:
             release=self.agents.on_task_drained,
         )
         self.logs = LogStreams(state, runtime.ids, self.agents)
-        self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents)
+        self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
         self.images = ImageLookupBroker(state, runtime.ids, self.agents)
         self.volumes = VolumeOperationRunner(state, store, reads, volume_drivers, on_lost=self.fail)
         self.members = RaftMemberRemover(
@@ -252,6 +253,11 @@ class LeaderTerm:
         self.planning.enqueue_keys(pinning, pinning.apply_volume_report(node, request))
         self._wake.set()
         return Empty()
+
+    def _count_command(self, service_id: ServiceId, change: int) -> None:
+        cleanup = self.planning.loop(OneOffCleanupLoop)
+        self.planning.enqueue_keys(cleanup, cleanup.count_command(self.state, service_id, change))
+        self._wake.set()
 
     # -- callbacks for agent streams
 

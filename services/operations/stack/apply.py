@@ -19,6 +19,7 @@ from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, select_fingerprint_labels
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, is_unscheduled_job
@@ -210,8 +211,10 @@ async def _update_service(context: Context, step: ServiceStep) -> Service:
     return await context.client.services.update(step.service_id, replace_spec_if_unchanged)
 
 
-async def list_stack_services(context: Context, stack: str) -> tuple[Service, ...]:
-    return await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
+async def list_stack_services(context: Context, stack: str, *, with_one_off: bool = False) -> tuple[Service, ...]:
+    """Return a stack's services, by default without the temporary services of ``swarmctl run``."""
+    services = await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
+    return tuple(each for each in services if with_one_off or not is_one_off(each.spec))
 
 
 async def get_manager_address(context: Context) -> str:
