@@ -8,9 +8,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from swarmbus.alerts.core.notifications import AlertNotification
+from swarmbus.alerts.shell.alert_delivery import NotificationTransport
+from swarmbus.alerts.shell.failures import PartlyDelivered
+from swarmbus.kit.model.cluster_specs import MailConfig
+from swarmbus.kit.model.status.alerts import AlertFormat
+from swarmbus.kit.model.status.issues import Need
+from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.pki import web_certificate
 from tests.support.ports import free_port
+from tests.support.running import run_async
 from tests.support.servers import fetch_text, running
 from tests.support.swarm import Swarm
 from tests.support.waiting import wait_until
@@ -117,3 +126,62 @@ def test_alertmanager_receives_alert_with_labels(tmp_path: Path) -> None:
         (alert,) = known()
         assert "web" in json.dumps(alert["labels"])
         assert "no FLAG is set" in json.dumps(alert["annotations"])
+
+
+OUTAGE = AlertNotification(
+    firing=tuple(
+        Need(kind="service", id=f"s{n}", name=f"s{n}", severity="bad", text=f"s{n} 失败", words="无法连接到数据库" * 40)
+        for n in range(9)
+    )
+)
+
+
+def send(kind: AlertFormat, address: str, message: AlertNotification, mail_server: str = "") -> None:
+    mail = MailConfig(server=mail_server, sender="swarm@example.org")
+    run_async(NotificationTransport(SystemClock()).send(kind, address, message, "default", mail, ""))
+
+
+@pytest.mark.parametrize(("limit", "expected"), [("4096", "s8"), ("1024", "run `swarmctl why`")])
+def test_ntfy_accepts_large_outage_with_multibyte_output(tmp_path: Path, limit: str, expected: str) -> None:
+    """A server with a lower limit than the default gets the short form."""
+    address = f"{HOST}:{free_port()}"
+    options = ("--config", "/dev/null", "--listen-http", address, "--message-size-limit", limit)
+    with running(tmp_path, "ntfy", "serve", *options, "--visitor-request-limit-exempt-hosts", HOST):
+        wait_until(lambda: fetch_text(f"http://{address}/v1/health"), "ntfy responds")
+        send(AlertFormat.NTFY, f"http://{address}/site", OUTAGE)
+        received = json.loads(wait_until(lambda: fetch_text(f"http://{address}/site/json?poll=1"), "ntfy lists it"))
+    assert received["title"] == "s0 失败, and 8 more"
+    assert expected in received["message"]
+
+
+@pytest.mark.parametrize(("scheme", "option"), [("smtp", "--smtp-require-starttls"), ("smtps", "--smtp-require-tls")])
+def test_local_mail_relay_with_self_signed_certificate_gets_alert(tmp_path: Path, scheme: str, option: str) -> None:
+    address, smtp_address = f"{HOST}:{free_port()}", f"{HOST}:{free_port()}"
+    certificate = tmp_path / "mail.pem"
+    certificate.write_bytes(web_certificate("relay.example.org"))
+    options = ("--listen", address, "--smtp", smtp_address, "--disable-version-check", "--smtp-disable-rdns", option)
+    tls = ("--smtp-tls-cert", str(certificate), "--smtp-tls-key", str(certificate))
+    with running(tmp_path, "mailpit", *options, *tls, "--smtp-allowed-recipients", "^ops@"):
+        wait_until(lambda: fetch_text(f"http://{address}/api/v1/info"), "the mail server responds")
+        with pytest.raises(PartlyDelivered, match="for gone@example"):
+            send(AlertFormat.MAIL, "mailto:ops@example.org,gone@example.org", OUTAGE, f"{scheme}://{smtp_address}")
+        received = json.loads(wait_until(lambda: fetch_text(f"http://{address}/api/v1/message/latest"), "it is listed"))
+    assert received["Subject"] == "s0 失败, and 8 more"
+    assert "无法连接到数据库" in received["Text"]
+
+
+def test_alertmanager_keeps_no_stale_warning_after_issue_becomes_critical(tmp_path: Path) -> None:
+    address = f"{HOST}:{free_port()}"
+    (tmp_path / "config").write_text("route: {receiver: nobody}\nreceivers: [{name: nobody}]\n")
+    options = (f"--config.file={tmp_path}/config", f"--storage.path={tmp_path}/data", f"--web.listen-address={address}")
+    url, critical = f"http://{address}/api/v2/alerts", OUTAGE.firing[0]
+    warning = replace(critical, severity="warn")
+    with running(tmp_path, "prometheus-alertmanager", *options, "--cluster.listen-address="):
+        wait_until(lambda: fetch_text(f"http://{address}/-/ready"), "Alertmanager responds")
+        for message, active in (
+            (AlertNotification(firing=(warning,)), ["warning"]),
+            (AlertNotification(firing=(critical,), superseded=(warning,)), ["critical"]),
+            (AlertNotification(over=(critical,)), []),
+        ):
+            send(AlertFormat.ALERTMANAGER_API, url, message)
+            assert [each["labels"]["severity"] for each in json.loads(fetch_text(url) or "")] == active

@@ -97,6 +97,9 @@ class _Leader:
         """There are no gateways."""
         return {}
 
+    def traffic(self) -> None:
+        """There are no gateways."""
+
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return no rejections, because the store accepts every write."""
         return {}

@@ -14,6 +14,7 @@ from swarmbus.kit.messages.diagnosis import Finding, WhyReply
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.model.languages.time_format import format_age
 from swarmbus.kit.model.status.display_text import format_status_message
+from swarmbus.kit.model.status.issues import order_by_cause
 
 
 def _add_arguments(parser: CommandParser) -> None:
@@ -49,12 +50,13 @@ async def _explain_object_or_list_issues(context: Context, flags: argparse.Names
 def format_issues(issues: Sequence[Need], now: float) -> Iterator[str]:
     if not issues:
         yield "no issues"
-    for issue in issues:
+    for issue, is_effect in order_by_cause(issues):
         since = f", for {format_age(max(0.0, now - issue.since))}" if issue.since else ""
-        yield f"{format_status_message(issue.text)}{since}"
-        yield from (f"  last log line of {issue.task}: {line}" for line in issue.words.splitlines())
+        prefix, indent = ("  as a result: ", "    ") if is_effect else ("", "  ")
+        yield f"{prefix}{format_status_message(issue.text)}{since}"
+        yield from (f"{indent}last log line of {issue.task}: {line}" for line in issue.words.splitlines())
         if issue.mend:
-            yield f"  to fix: {issue.mend}"
+            yield f"{indent}to fix: {issue.mend}"
 
 
 def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:

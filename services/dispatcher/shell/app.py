@@ -27,6 +27,7 @@ from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.sessions.leadership import DispatcherLeadership
+from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.alerts import AlertsBridge
 from swarmbus.dispatcher.shell.audit import AuditReader
 from swarmbus.dispatcher.shell.control import ControlApi
@@ -124,6 +125,7 @@ class DispatcherApp:
         table.on_call(session.UPDATE_VOLUMES, by(lambda term: term.handle_volumes_unpublished))
         table.on_feed(routes.WATCH, by_next(lambda term: term.routing.watch_routes))
         table.on_call(routes.ACK, by(lambda term: term.routing.acknowledge_routes))
+        table.on_call(routes.REPORT, by(lambda term: term.routing.record_traffic))
         table.on_feed(overlay.WATCH, by_next(lambda term: term.routing.watch_overlays))
         table.on_call(overlay.ACK, by(lambda term: term.routing.acknowledge_overlays))
         table.on_feed(logs.SUBSCRIBE, by(lambda term: term.logs.subscribe))
@@ -207,6 +209,10 @@ class DispatcherApp:
     def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems that gateways reported. Only the leader has them."""
         return {} if self._term is None else self._term.routing.get_port_problems(self._runtime.node.facts.node_id)
+
+    def traffic(self) -> TrafficHistory | None:
+        """Return the services' recent HTTP responses. Only the leader has them."""
+        return None if self._term is None else self._term.routing.traffic
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

@@ -442,7 +442,8 @@ class ControlApi:
             return diagnosis.WhyReply(noun=TABLE_OF[type(obj)].value, name=name, findings=(safe_mode.as_finding(),))
         view, scheduler = self._requests.leader.planner_state()
         leader = self._requests.leader
-        return why(view, request.ref, self._requests.now(), scheduler, leader.port_problems(), leader.rejected_writes())
+        gateways, rejections = leader.port_problems(), leader.rejected_writes()
+        return why(view, request.ref, self._requests.now(), scheduler, gateways, rejections, traffic=leader.traffic())
 
     def _list_issues(self, request: issues.NeedsRequest) -> Iterator[issues.NeedsReply]:
         leader = self._requests.leader
@@ -458,6 +459,8 @@ class ControlApi:
                 gateways=leader.port_problems(),
                 rejections=leader.rejected_writes(),
                 disks=leader.disks(),
+                traffic=leader.traffic(),
+                raft=leader.raft,
             )
         )
 

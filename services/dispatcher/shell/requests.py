@@ -26,6 +26,7 @@ from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite, why_too_large
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.kit.bus.api import Caller, Context
 from swarmbus.kit.bus.rpc import Table
@@ -95,6 +96,9 @@ class LeaderStateProvider(Protocol):
 
     def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems that gateways reported. Only the leader has them."""
+
+    def traffic(self) -> TrafficHistory | None:
+        """Return the services' recent HTTP responses. Only the leader has them."""
 
     def rejected_writes(self) -> Mapping[Key, RejectedWrite]:
         """Return the writes that the store rejected, with the reasons. Only the leader has them."""

@@ -18,13 +18,21 @@ from msgspec import Struct, field
 from swarmbus.dispatcher.core.sessions.connection_draining import ConnectionDraining
 from swarmbus.dispatcher.core.sessions.overlay_table import OverlayTableBuilder
 from swarmbus.dispatcher.core.sessions.routes import RouteTableBuilder, filter_table_for_node, split_large_routes
+from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.overlay import AckOverlays, OverlayTable, WatchOverlays
-from swarmbus.kit.messages.routes import AckRoutes, PortProblem, RouteTable, WatchRoutes
-from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
+from swarmbus.kit.messages.routes import (
+    AckRoutes,
+    PortProblem,
+    RouteTable,
+    TrafficReport,
+    TrafficReportReply,
+    WatchRoutes,
+)
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Object, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.clock import Clock
@@ -57,6 +65,7 @@ class RoutingTablePublisher:
         self._release = release
         self._routes = _RouteStreams(RouteTableBuilder(state), interval_s)
         self._overlays = _OverlayStreams(OverlayTableBuilder(state), interval_s)
+        self.traffic = TrafficHistory()
         self._gateways = ConnectionDraining()
         self._overlay_nodes = ConnectionDraining()
         self._gateway_waiters: dict[TaskId, asyncio.Event] = {}
@@ -79,6 +88,8 @@ class RoutingTablePublisher:
             self.defer_task_shutdown(event.old, event.new)
         elif event.table is Table.NODE and event.new is None:
             self.remove_node(NodeId(event.object.id))
+        elif event.table is Table.SERVICE and event.new is None:
+            self.traffic.remove_service(ServiceId(event.object.id))
         self._routes.builder.on_store_event(self._state, event)
         self._overlays.builder.on_store_event(event)
 
@@ -178,6 +189,10 @@ class RoutingTablePublisher:
         self._gateways.record_route_table_ack(NodeId(context.caller.node_id), ack)
         self._wake()
         return Empty()
+
+    async def record_traffic(self, context: Context, report: TrafficReport) -> TrafficReportReply:
+        self.traffic.record_report(self._state, report, self._clock.wall())
+        return TrafficReportReply()
 
     # -- nodes with overlay networks
 

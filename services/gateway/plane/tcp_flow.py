@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import select
 import socket
 
 from swarmbus.gateway.core import proxy_protocol
@@ -20,7 +21,7 @@ from swarmbus.gateway.core.proxy_protocol import Address, InvalidHeader
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.dialer import BackendDialer
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, Timer
+from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, READ, Timer
 from swarmbus.gateway.plane.mesh import ACCEPTED, REJECTED
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.relay import RelayEndpoint
@@ -173,11 +174,34 @@ class TcpProxyFlow(BackendDialer):
             client_side.queue_initial_bytes(header_bytes)
         if self._only is not None:
             upstream_side.queue_initial_bytes(ACCEPTED)
-        connections.loop.set_handler(upstream.fileno(), upstream_side.on_event)
+        # On an HTTP port, this is a relayed connection, and the gateway that relayed it counts every response.
+        is_sampled = isinstance(upstream, socket.socket) and not self.published.settings.http_head_bytes_max
+        on_upstream_event = self._sample_first_response if is_sampled else upstream_side.on_event
+        connections.loop.set_handler(upstream.fileno(), on_upstream_event)
         connections.loop.watch_fd(client.fileno(), client_side.on_event, BOTH_ON_EDGE)
-        upstream_side.on_event(events)
+        on_upstream_event(events)
         if not is_raw:
             client_side.forward_to_peer()  # Read now, because data already buffered by TLS triggers no epoll event.
+
+    def _sample_first_response(self, events: int) -> None:
+        """Count the task's first bytes if they are an HTTP status line, because many TCP ports carry HTTP."""
+        upstream, side = self._upstream, self.upstream_side
+        if side is None or not isinstance(upstream, socket.socket):
+            return
+        if events & READ:
+            self._connections.loop.set_handler(upstream.fileno(), side.on_event)
+            # Don't peek after an error, because that would clear the error before the relay can propagate it.
+            if not events & select.EPOLLERR and side.bytes_transferred <= 0:
+                self._count_status_line(upstream)
+        side.on_event(events)
+
+    def _count_status_line(self, upstream: socket.socket) -> None:
+        try:
+            start = upstream.recv(len(b"HTTP/1.1 5"), socket.MSG_PEEK)
+        except OSError:
+            return
+        if start.startswith(b"HTTP/1."):
+            self.published.pool.count_response(start.endswith(b" 5"))
 
     @property
     def _original_destination(self) -> Address:

@@ -94,6 +94,7 @@ class DataPlaneWorkerPool:
         mesh_port: int = 0,
         reserved_ports: frozenset[str] = frozenset(),
         on_problems_changed: Callable[[], None] = lambda: None,
+        on_response_counts: Callable[[dict[str, list[int]]], None] = lambda _: None,
         silent_s: float = SILENT_S,
         access_log: Path | None = None,
     ) -> None:
@@ -102,6 +103,7 @@ class DataPlaneWorkerPool:
         - ``confirmed`` is called when every worker has applied a route table update, and when the connection counts of
           draining tasks change.
         - ``on_problems_changed`` is called when ``problems`` changes.
+        - ``on_response_counts`` is called with the ``responses`` of each health report.
         - A worker that doesn't respond for ``silent_s`` is replaced.
         - ``host`` is the address or hostname to bind for ports that specify no addresses.
         - ``access_log`` defaults to a file in ``run_dir``.
@@ -119,7 +121,7 @@ class DataPlaneWorkerPool:
         self._links = [
             WorkerLink(run_dir, number, self, orphan_s=orphan_s, silent_s=silent_s) for number in range(workers)
         ]
-        self._confirmed = confirmed
+        self._confirmed, self._on_response_counts = confirmed, on_response_counts
         self._listeners: dict[tuple[str, int], socket.socket] = {}
         self.listeners_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         """Half of the open file limit. The rest is reserved for API connections, so that the node stays reachable."""
@@ -302,6 +304,7 @@ class DataPlaneWorkerPool:
                 if future is not None and not future.done():
                     future.set_result(message)
             case WorkerHealthReport():
+                self._on_response_counts(message.responses)
                 if faults := self.problems.apply(number, message):
                     log_lines = data_plane_process.last_log_lines(self._links[number].path)
                     self._log.error(

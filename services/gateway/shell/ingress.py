@@ -22,6 +22,7 @@ import msgspec
 from swarmbus.gateway.core.latency import BOUNDS_S, LatencyHistogram
 from swarmbus.gateway.core.route_table import MissedRouteUpdate, RouteTableChange, RouteTableReplica
 from swarmbus.gateway.plane.messages import WorkerCounters
+from swarmbus.gateway.shell.traffic_reports import TrafficReporter
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, send_on_change
 from swarmbus.kit.bus.session import ManagerLink
@@ -95,6 +96,7 @@ class IngressController:
         self._health = health
         self._mesh_port = mesh_port
         self.table = RouteTableReplica()
+        self.traffic = TrafficReporter(self.table)
         self._revoked = revoked
         self._plane: DataPlaneInterface | None = None
         self._confirmed: AckRoutes | None = None
@@ -144,7 +146,8 @@ class IngressController:
             confirm = owner.spawn(
                 "confirm", send_on_change(self._changed, partial(self._send_acks_to_leader, connection))
             )
-            done, _ = await asyncio.wait((watch, confirm), return_when=asyncio.FIRST_COMPLETED)
+            report = owner.spawn("report", self.traffic.run(connection))
+            done, _ = await asyncio.wait((watch, confirm, report), return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 await task
 

@@ -17,7 +17,7 @@ class NeedsRequest(Value, frozen=True, kw_only=True):
 
 
 class NeedsReply(Value, frozen=True, kw_only=True):
-    """The issues, sorted by severity and then by age, oldest first."""
+    """The root causes by severity, with nodes first and then the oldest first. Each is followed by its effects."""
 
     needs: tuple[Need, ...] = ()
 

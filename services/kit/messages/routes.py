@@ -22,6 +22,8 @@ from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.value import Value
 
 PROBLEMS_MAX = 64
+REPORT_ROWS_MAX = 4000
+REPORT_INTERVAL_S = 10.0
 CAUSE_CHARACTERS_MAX = 300
 TASK_PORTS = range(20000, 30000)
 """The ports that agents assign to tasks on the host network.
@@ -170,6 +172,41 @@ class AckRoutes(Value, frozen=True, kw_only=True):
     """All current problems, up to ``PROBLEMS_MAX``."""
 
 
+class RouteTraffic(Value, frozen=True, kw_only=True):
+    """The HTTP responses of one route since the gateway's previous report."""
+
+    service_id: ServiceId
+    port: str = ""
+    """The published port, as ``port/protocol``."""
+    responses: int = 0
+    """The number of responses. On a port that the gateway forwards as TCP, only each connection's first one counts."""
+    errors: int = 0
+    """The number of responses with a 5xx status, including those that the gateway itself sent."""
+
+
+class TrafficReport(Value, frozen=True, kw_only=True):
+    """A gateway's traffic since its previous report. The leader keeps it in memory and never stores it."""
+
+    rows: tuple[RouteTraffic, ...] = ()
+    """One row for each route that had traffic, up to ``REPORT_ROWS_MAX``."""
+
+
+class TrafficReportReply(Value, frozen=True, kw_only=True):
+    """The leader's instructions for the next traffic report."""
+
+    interval_s: float = REPORT_INTERVAL_S
+    """The minimum time until the gateway's next report."""
+
+
+REPORT = Call(
+    name="routes.report",
+    request=TrafficReport,
+    reply=TrafficReportReply,
+    owner=Owner.DISPATCHER,
+    roles=NODES,
+    leader=True,
+)
+"""This call isn't idempotent, because a repeated report would be counted twice."""
 WATCH = declare_leader_stream("routes.watch", WatchRoutes, RouteTable, NODES)
 ACK = declare_node_report("routes.ack", AckRoutes, Empty)
 

@@ -86,7 +86,7 @@ def test_failing_service_issue_has_start_time_and_failed_task() -> None:
     assert issue.text == "service web runs 1 of 2 tasks: failed 3 times: exit code 3"
     assert issue.since == pytest.approx(first_failed_at, abs=1)
     assert issue.task == failed.id
-    assert f"swarmctl logs {failed.id}" in issue.mend
+    assert "`swarmctl logs --tail 50 web`" in issue.mend
     swarm.advance_time(60)
     assert issues(swarm) == (), "no log lines are expected once the task runs again"
 

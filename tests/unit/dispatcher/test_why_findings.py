@@ -40,7 +40,7 @@ from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from tests.support.convergence import Swarm, a_service_spec
 from tests.unit.dispatcher.test_volume_pinning import DATA, a_database, drain, with_volume
 
-MOVE_REMEDY = "run `swarmctl volume mv data NODE` to move db to another node"
+MOVE_REMEDY = "run `swarmctl volume mv data n2` to move db to another node"
 
 
 def findings(swarm: Swarm, ref: str = "web") -> tuple[Finding, ...]:
@@ -163,8 +163,8 @@ def test_finding_reports_starting_task() -> None:
     [
         ({"error": "never healthy: no answer"}, "allow more time for startup with --health-start-period"),
         ({"exit_code": 127}, "use an absolute path or set --workdir"),
-        ({"exit_code": 127, "container_id": "c"}, "check `swarmctl logs {id}`"),
-        ({"exit_code": 1}, "check `swarmctl logs {id}`"),
+        ({"exit_code": 127, "container_id": "c"}, "check `swarmctl logs --tail 50 web`"),
+        ({"exit_code": 1}, "check `swarmctl logs --tail 50 web`"),
     ],
 )
 def test_remedy_hints_at_common_cause_of_failure(status: dict[str, object], remedy: str) -> None:
@@ -174,7 +174,7 @@ def test_remedy_hints_at_common_cause_of_failure(status: dict[str, object], reme
     task = swarm.running()[0]
     swarm.end_task(task, TaskState.FAILED, **status)
     swarm.advance_time(10)
-    assert only_finding(swarm).mend.endswith(remedy.format(id=task.id))
+    assert only_finding(swarm).mend.endswith(remedy)
 
 
 def test_repeated_exit_code_zero_suggests_running_in_foreground() -> None:

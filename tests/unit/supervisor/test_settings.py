@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.agent.config import AgentSettings
+from swarmbus.alerts.config import AlertsSettings
 from swarmbus.cli.node.secret_arguments import remove_flags
 from swarmbus.cli.supervisor import build_argument_parser
 from swarmbus.gateway.config import GatewaySettings
@@ -252,3 +253,13 @@ def test_child_environment_excludes_supervisor_secrets(monkeypatch: pytest.Monke
 )
 def test_removing_secret_flags_preserves_other_arguments(given: tuple[str, ...], expected: tuple[str, ...]) -> None:
     assert remove_flags(given, ("join_token", "unlock_key")) == expected
+
+
+def test_proxy_variables_reach_only_alert_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("https_proxy", raising=False)
+    monkeypatch.setenv("HTTPS_PROXY", "http://proxy:3128")
+    monkeypatch.setenv("no_proxy", "[::1],.example.org")
+    environment = child_environment(children_settings(load_node_settings({"state_dir": str(tmp_path)}, None)))
+    settings = load_settings(AlertsSettings, environment)
+    assert (settings.https_proxy, settings.no_proxy) == ("http://proxy:3128", "[::1],.example.org")
+    assert "HTTPS_PROXY" not in environment

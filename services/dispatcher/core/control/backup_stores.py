@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Availability, NodeState
@@ -88,7 +88,7 @@ def find_store_node_outage(view: StoreView, service: Service, store: BackupStore
     abandon = f"run {remove}, then choose a new destination with {relocate}" if volume else f"run {remove}"
     if node is None:
         return Outage(cause="its node was removed from the cluster", remedy=abandon, is_permanent=True)
-    name, is_drained = node.name or node.id, node.spec.availability is Availability.DRAIN
+    name, is_drained = format_node_reference(view, node.id), node.spec.availability is Availability.DRAIN
     activate = f"run `swarmctl node activate {name}`"
     if node.status.state is NodeState.DOWN:
         start = f"start {name} again" + (f", then {activate}" if is_drained else "")

@@ -10,6 +10,7 @@ from swarmbus.dispatcher.core.control.backup_status import (
     find_worst_backup_problem,
     latest_backup_time,
 )
+from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.kit.messages.volumes import BACKUP_LOST
 from swarmbus.kit.model.languages.value_parsing import size
 from swarmbus.kit.model.objects import LocalVolume
@@ -29,12 +30,12 @@ def describe_duplicates(view: StoreView, user: str, copies: Sequence[LocalVolume
 
 
 def format_volume_pin_command(view: StoreView, copies: Sequence[LocalVolume]) -> str:
-    return f"`swarmctl volume pin {copies[0].name} {get_node_name(view, copies[0].node_id)}`"
+    return f"`swarmctl volume pin {copies[0].name} {format_node_reference(view, copies[0].node_id)}`"
 
 
 def stale_copy_remedy(view: StoreView, old: LocalVolume) -> str:
     """Return the user's options when only a stale copy of a volume remains."""
-    node = get_node_name(view, old.node_id)
+    node = format_node_reference(view, old.node_id)
     job = backup_jobs_by_volume(view).get(get_volume_key(old.held))
     problem = None if job is None else find_worst_backup_problem(view, *job)
     has_backup = (

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import TypeVar, cast
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
@@ -59,6 +61,16 @@ def find_by_id_or_name(
     check_reference_length(object_type, ref)
     found = objects.get(cast("KeyT", ref)) or find_by_name(objects.values() if current is None else current, ref)
     return found if found is not None else _find_by_id_prefix(object_type, objects, ref, lambda each: each.name)
+
+
+def format_node_reference(view: StoreView, node_id: NodeId) -> str:
+    """Return a node's name for use in a command, or its ID if the name is ambiguous or would need quoting."""
+    node = view.nodes.get(node_id)
+    if node is not None and re.fullmatch(r"\w[\w.-]*", node.name):
+        with suppress(NotFound, FailedPrecondition):
+            if find_node(view, node.name).id == node_id:
+                return node.name
+    return node_id
 
 
 def find_node(view: StoreView, ref: str) -> Node:

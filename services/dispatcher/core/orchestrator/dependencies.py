@@ -31,6 +31,10 @@ def describe_unmet_dependencies(view: StoreView, service: Service) -> list[str]:
     return [reason for each in service.spec.depends_on if (reason := _describe_unmet_dependency(view, each))]
 
 
+def list_unmet_dependencies(view: StoreView, service: Service) -> list[Dependency]:
+    return [each for each in service.spec.depends_on if _describe_unmet_dependency(view, each)]
+
+
 def find_dependency_cycle(view: StoreView, spec: ServiceSpec) -> tuple[str, ...]:
     """Return the services in a dependency cycle that this spec would create, if any."""
     start = spec.annotations.name.lower()

@@ -52,6 +52,8 @@ class PlacementResult(Struct, frozen=True, kw_only=True):
     nearest: NearestMiss | None = None
     eligible_count: int = 0
     """The number of nodes that can run the task now."""
+    unavailable_matches: tuple[NodeId, ...] = ()
+    """If no node is eligible, the nodes that would be if they were ready and active."""
 
 
 class PlacementAnalyzer:
@@ -101,8 +103,14 @@ class PlacementAnalyzer:
             for reason in ranked
         )
         eligible_count = rows.bit_count() - sum(counts.values())
-        nearest = None if eligible_count else self._find_closest_matching_node(fleet, group, rows)
-        return PlacementResult(rejections=rejections, nearest=nearest, eligible_count=eligible_count)
+        if eligible_count:
+            return PlacementResult(rejections=rejections, eligible_count=eligible_count)
+        nearest = self._find_closest_matching_node(fleet, group, rows)
+        for reason in REASONS:
+            if reason.passes is not filters.filter_ready_nodes:
+                rows &= reason.passes(fleet, group)
+        matches = tuple(sorted(each for each, row in fleet.row_of.items() if rows >> row & 1))
+        return PlacementResult(rejections=rejections, nearest=nearest, unavailable_matches=matches)
 
     def _find_closest_matching_node(self, fleet: NodeIndex, group: SchedulingGroup, rows: int) -> NearestMiss | None:
         """Return the node that fails the fewest filters.

@@ -17,7 +17,7 @@ from swarmbus.kit.state.tables import Table
 
 _SHORTEN_SPEC_REMEDY = "shorten the labels, environment variables, and hostnames, or move them to configs"
 _REMEDIES: Mapping[Table | None, str] = {
-    Table.CLUSTER: "shorten the labels and options in the cluster settings (`swarmctl cluster update`)",
+    Table.CLUSTER: "shorten the labels and options in the cluster settings, which `swarmctl cluster inspect` shows",
     Table.SERVICE: _SHORTEN_SPEC_REMEDY,
     Table.SPEC: _SHORTEN_SPEC_REMEDY,
 }

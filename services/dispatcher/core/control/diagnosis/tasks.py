@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import find_backup_store_outage
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer
+from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.volumes import diagnose_volume_wait
-from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
-from swarmbus.dispatcher.core.orchestrator.dependencies import WAITING, describe_unmet_dependencies
+from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name, format_node_reference
+from swarmbus.dispatcher.core.orchestrator.dependencies import (
+    WAITING,
+    describe_unmet_dependencies,
+    list_unmet_dependencies,
+)
 from swarmbus.dispatcher.core.orchestrator.exit_reason import describe_exit
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import ORPHAN_AFTER_S
@@ -20,6 +26,7 @@ from swarmbus.dispatcher.core.tasks import (
     get_restart_policy,
     get_virtual_ip_networks,
     is_endpoint_allocated,
+    is_job,
     is_standalone_container_task,
     is_task_active,
     may_restart,
@@ -27,8 +34,10 @@ from swarmbus.dispatcher.core.tasks import (
 )
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.diagnosis import Finding
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.states import NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.specs import Dependency
+from swarmbus.kit.model.states import Availability, DependencyCondition, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 
 EXITED_WITH_ZERO = "exited with code 0"
@@ -81,7 +90,7 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
         return replace(found, is_idle=True, needs_user=outage.is_permanent)
     if state is TaskState.PENDING:
         return _diagnose_pending_task(view, task, placements)
-    return _diagnose_assigned_task(view, task, now)
+    return _diagnose_assigned_task(view, service, task, now)
 
 
 def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Finding:
@@ -95,13 +104,26 @@ def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Findi
         return _build_task_finding(view, task, wanted, since=since, remedy=remedy)
     reasons = describe_unmet_dependencies(view, service)
     if reasons:
-        return _build_task_finding(
-            view, task, "; ".join(reasons), since=since, remedy="run `swarmctl why` on its dependencies"
-        )
+        remedy = _suggest_dependency_fix(view, service, list_unmet_dependencies(view, service)[0])
+        return _build_task_finding(view, task, "; ".join(reasons), since=since, remedy=remedy)
     if task.status.message.startswith(WAITING):
         remedy = "use a network with a larger subnet" if "address" in task.status.message else ""
         return _build_task_finding(view, task, task.status.message.removeprefix(WAITING), since=since, remedy=remedy)
     return _build_task_finding(view, task, "the allocator to process the task", since=since)
+
+
+def _suggest_dependency_fix(view: PlannerView, service: Service, dependency: Dependency) -> str:
+    awaited = view.find_service_by_name(dependency.service)
+    remove = f"remove the dependency with `swarmctl service update --depends-on-rm {dependency.service} {service.name}`"
+    if awaited is None:
+        return f"create service {dependency.service}, or {remove}"
+    return f"run `swarmctl why {awaited.name}`" if can_dependency_be_met(view, dependency) else remove
+
+
+def can_dependency_be_met(view: PlannerView, dependency: Dependency) -> bool:
+    """Return whether the service that a dependency names exists, and is a job if it must complete."""
+    awaited = view.find_service_by_name(dependency.service)
+    return awaited is not None and (dependency.condition is not DependencyCondition.COMPLETED or is_job(awaited.spec))
 
 
 def _format_network_names(view: PlannerView, service: Service) -> str:
@@ -120,14 +142,28 @@ def _diagnose_pending_task(view: PlannerView, task: Task, placements: PlacementA
     if not placement.rejections:
         where = "the cluster has no nodes" if task.node_id is None else f"{task.node_id} was removed"
         return _build_task_finding(view, task, f"a node: {where}", since=since, remedy="add nodes to the cluster")
-    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=placement.rejections[0].mend)
+    remedy = _suggest_node_return(view, placement.unavailable_matches) or placement.rejections[0].mend
+    found = _build_task_finding(view, task, "a suitable node", since=since, remedy=remedy)
     return replace(found, refusals=placement.rejections, nearest=placement.nearest, is_idle=True)
+
+
+def _suggest_node_return(view: PlannerView, node_ids: Iterable[NodeId]) -> str:
+    """Return how to make one of these nodes available again, preferring one that is running."""
+    nodes = [node for node in map(view.nodes.get, node_ids) if node is not None and not node.status.archived]
+    if not nodes:
+        return ""
+    node = min(nodes, key=lambda each: each.status.state is not NodeState.READY)
+    name = format_node_reference(view, node.id)
+    steps = [] if node.status.state is NodeState.READY else [f"start {name} again"]
+    if node.spec.availability is not Availability.ACTIVE:
+        steps.append(f"run `swarmctl node activate {name}`")
+    return f"{', then '.join(steps)}, or add another suitable node" if steps else ""
 
 
 _RESTART_NODE_REMEDY: Final = "restart the node; remove it only if the node and its data are permanently lost"
 
 
-def _diagnose_assigned_task(view: PlannerView, task: Task, now: float) -> Finding | None:
+def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now: float) -> Finding | None:
     state, since = task.status.state, task.status.applied_at or task.status.timestamp
     node = None if task.node_id is None else view.nodes.get(task.node_id)
     if node is None or node.status.state is not NodeState.READY:
@@ -136,7 +172,7 @@ def _diagnose_assigned_task(view: PlannerView, task: Task, now: float) -> Findin
             message += f"; a replacement starts from scratch in {until - now:.0f} s"
         return _build_task_finding(view, task, message, since=since, remedy=_RESTART_NODE_REMEDY)
     if task.desired_state is TaskState.READY and state <= TaskState.READY:
-        return _why_start_delayed(view, task, now)
+        return _why_start_delayed(view, service, task, now)
     if state is TaskState.RUNNING:
         if task.attempt < CRASH_LOOP_ATTEMPTS_MIN or now - since > EARLY_EXIT_S:
             return None
@@ -162,7 +198,7 @@ def last_failed_predecessor(view: PlannerView, task: Task) -> Task | None:
     return next((each for each in reversed(slot) if each.status.state is TaskState.FAILED), None)
 
 
-def _why_start_delayed(view: PlannerView, task: Task, now: float) -> Finding:
+def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: float) -> Finding:
     """Explain why a replacement task can't start yet."""
     before = [other for other in view.get_slot_tasks(task.service_id, get_slot_key(task)) if other.id != task.id]
     stopping = [other for other in before if TaskState.ASSIGNED <= other.status.state <= TaskState.RUNNING]
@@ -177,7 +213,7 @@ def _why_start_delayed(view: PlannerView, task: Task, now: float) -> Finding:
             return _build_task_finding(
                 view, task, f"{left}: the previous task exited while node {node.name} was down", since=since
             )
-        remedy = f"fix the cause of the failure; check `swarmctl logs {last.id}`{_common_cause_hint(last)}"
+        remedy = f"fix the cause of the failure; check {format_logs_command(service)}{_common_cause_hint(last)}"
         message = ", ".join(filter(None, (f"{left}: the task failed{times}", describe_exit(last))))
         return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=last)
     if before and before[-1].status.state is TaskState.COMPLETE:
@@ -248,12 +284,12 @@ def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, n
         )
     if may_restart(view, task, siblings, now):
         return _build_task_finding(view, task, f"{ended}; it is about to be replaced", since=since)
-    message, remedy = f"{ended}; {_explain_no_restart(view, service, task)}", _suggest_restart_fix(view, task)
+    message, remedy = f"{ended}; {_explain_no_restart(view, service, task)}", _suggest_restart_fix(service, task)
     if (node := _node_down_at_exit(view, task)) is not None:
         message = (
             f"nothing: the task exited while node {node.name} was down; {_explain_no_restart(view, service, task)}"
         )
-        remedy = f"run `swarmctl service update --force {service.name}` to restart it"
+        remedy = f"run {format_restart_command(service)} to restart it"
     return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=task)
 
 
@@ -266,10 +302,10 @@ def _explain_no_restart(view: PlannerView, service: Service, task: Task) -> str:
     return f"all {policy.max_attempts} restart attempts have been used"
 
 
-def _suggest_restart_fix(view: PlannerView, task: Task) -> str:
+def _suggest_restart_fix(service: Service, task: Task) -> str:
     if task.status.state is TaskState.COMPLETE:
         return ""
-    return "fix the cause, then update the service (a forced update is enough)"
+    return f"fix the cause, then run {format_restart_command(service)}"
 
 
 def _describe_node_wait(node: Node | None, task: Task) -> str:

@@ -21,7 +21,8 @@ from swarmbus.dispatcher.core.control.duplicate_volumes import (
     list_volume_copies,
     stale_copy_remedy,
 )
-from swarmbus.dispatcher.core.control.object_lookup import format_name_list
+from swarmbus.dispatcher.core.control.object_lookup import format_name_list, format_node_reference
+from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks import is_global, is_task_active
 from swarmbus.dispatcher.core.volume_affinity import (
@@ -37,6 +38,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 PROBLEMS_MAX = 100
@@ -208,7 +210,7 @@ def _find_stale_volume_copy(view: StoreView, service: Service, task: Task) -> Lo
 def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVolume]) -> str:
     """Return the remedy for a volume problem."""
     pinned = volumes[0]
-    node, name = view.nodes.get(pinned.node_id), get_node_name(view, pinned.node_id)
+    node, name = view.nodes.get(pinned.node_id), format_node_reference(view, pinned.node_id)
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)
     if other is not None:
         return f"run `swarmctl volume mv {other.name} {name}`; if a volume is a cache, set volume-pin=no on its mount"
@@ -223,10 +225,11 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
     if pinned.move is not None:
         return "wait for the remaining data to be copied"
     if node is not None and node.status.state is not NodeState.DOWN:
-        return (
-            f"run {activate}, or run `swarmctl volume mv {pinned.name} NODE` to move {service or 'the volume'} to "
-            "another node"
-        )
+        if node.spec.availability is Availability.ACTIVE:
+            return f"wait for {name} to reconnect"
+        target = _find_move_target(view, service)
+        move = f", or run `swarmctl volume mv {pinned.name} {target}` to move {service or 'the volume'} to another node"
+        return f"run {activate}{move if target else ''}"
     start = f"start {name} again" + (f", then {activate}" if is_drained else "")
     subject = service or "its tasks"
     found = backup_jobs_by_volume(view).get(get_volume_key(pinned.held))
@@ -242,3 +245,11 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
         return restore
     gone = f"`swarmctl volume rm --force --node {name} {pinned.name}`"
     return f"{start}. If it is permanently lost, run {gone} to start {subject} on another node with an empty volume"
+
+
+def _find_move_target(view: StoreView, service_name: str) -> str:
+    """Return a node that satisfies a service's constraints, for a command, or an empty string if there is none."""
+    service = view.find_service_by_name(service_name)
+    constraints = () if service is None else parse_constraints(service.spec.task.placement.constraints)
+    target = min((node.id for node in view.nodes.values() if is_node_eligible(node, constraints)), default=None)
+    return "" if target is None else format_node_reference(view, target)

@@ -7,6 +7,7 @@ merged.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
@@ -22,6 +23,8 @@ from swarmbus.dispatcher.core.control.backup_stores import (
 from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
+from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
+from swarmbus.dispatcher.core.control.diagnosis.responses import diagnose_responses
 from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
 from swarmbus.dispatcher.core.control.diagnosis.volumes import tasks_waiting_for_node
 from swarmbus.dispatcher.core.control.object_lookup import (
@@ -30,6 +33,7 @@ from swarmbus.dispatcher.core.control.object_lookup import (
     find_task,
     format_full_task_name,
     format_name_list,
+    format_node_reference,
 )
 from swarmbus.dispatcher.core.orchestrator.global_mode import is_node_eligible, is_slot_eligible
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
@@ -38,6 +42,7 @@ from swarmbus.dispatcher.core.planning.control_loop import Key, PlannerView, can
 from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
+from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
 from swarmbus.dispatcher.core.tasks import get_job_iteration, is_job, is_standalone_container_task, is_task_active
 from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError
 from swarmbus.kit.messages.diagnosis import Finding, WhyReply
@@ -47,7 +52,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global, GlobalJob
-from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
+from swarmbus.kit.model.states import Availability, NodeState, Overlap, TaskState, UpdateState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images
@@ -57,6 +62,8 @@ from swarmbus.kit.state.view import StoreView
 _FAILED_TASK_PATTERN = re.compile(r"termination of task (\w+)")
 """Matches the task ID in the status message of a failed update (``orchestrator/rolling_update.py``)."""
 _UPDATE_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
+OVERRUN_MIN_S, OVERRUN_MAX_S = 600.0, 3600.0
+"""A run is overdue when it has blocked two runs, or one for the maximum time. It always gets the minimum time."""
 FINDINGS_MAX = 20
 """The maximum number of findings in a reply."""
 
@@ -82,6 +89,8 @@ def why(
     scheduler: SchedulerState | None = None,
     gateways: Mapping[NodeId, Sequence[PortProblem]] = {},
     rejections: Mapping[Key, RejectedWrite] = {},
+    *,
+    traffic: TrafficHistory | None = None,
 ) -> WhyReply:
     """Explain why an object has not reached its desired state.
 
@@ -97,6 +106,7 @@ def why(
                 *diagnose_service(view, obj, placements, now),
                 *diagnose_certificates(view, obj, now),
                 *diagnose_published_ports(view, obj, gateways),
+                *diagnose_responses(obj, traffic, now),
             ]
             return WhyReply(noun="service", name=obj.name, findings=tuple(found[:FINDINGS_MAX]))
         case Node():
@@ -140,13 +150,14 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
         )
     if node.spec.availability is Availability.DRAIN and tasks:
         waits_for = f"{len(tasks)} tasks to move off the node"
-        yield Finding(about=name, state=state, waits_for=waits_for, mend="run `swarmctl why` on the remaining tasks")
+        remedy = f"run `swarmctl node ps {format_node_reference(view, node.id)}` to see the remaining tasks"
+        yield Finding(about=name, state=state, waits_for=waits_for, mend=remedy)
     elif node.spec.availability is not Availability.ACTIVE:
         yield Finding(
             about=name,
             state=state,
             waits_for=f"user action: the node accepts no tasks because it is {_availability_label(node.spec.availability)}",
-            mend="set its availability to active",
+            mend=f"run `swarmctl node activate {format_node_reference(view, node.id)}`",
         )
     for task in () if can_node_keep_tasks(node) else tasks_waiting_for_node(view, node.id):
         finding = diagnose_task(view, task, placements, now)
@@ -186,7 +197,7 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
         return
     if WAITING in status.message:
         placement = placements.analyze_next_task(service) or PlacementResult()
-        remedies = (*(rejection.mend for rejection in placement.rejections[:1]), "roll back")
+        remedies = (*(rejection.mend for rejection in placement.rejections[:1]), *_suggest_rollback(service))
         yield Finding(
             about=name,
             state=status.state.value,
@@ -199,14 +210,27 @@ def diagnose_update(service: Service, name: str, placements: PlacementAnalyzer) 
         )
         return
     paused = status.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
+    remedies = (
+        f"resume it with `swarmctl service resume {service.name}`",
+        "change the spec",
+        *_suggest_rollback(service),
+    )
     yield Finding(
         about=name,
         state=status.state.value,
         waits_for=("user action: " if paused else "the update to complete: ") + status.message,
-        since=status.started_at,
-        mend="resume the update, change the spec again, or roll back" if paused else "",
+        since=max(status.started_at, service.meta.updated_at) if paused else status.started_at,
+        mend=", or ".join(remedies) if paused else "",
         failed_task="" if failed is None else failed[1],
     )
+
+
+def _suggest_rollback(service: Service) -> tuple[str, ...]:
+    """Return the remedy of a rollback, or nothing if there is no earlier spec or a rollback is what has stalled."""
+    state = None if service.update_status is None else service.update_status.state
+    if service.previous_spec is None or state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
+        return ()
+    return (f"roll back with `swarmctl service rollback {service.name}`",)
 
 
 def why_no_eligible_node(
@@ -251,8 +275,8 @@ def _why_mixed_images(view: PlannerView, service: Service, name: str) -> Iterato
             about=name,
             state="runs different images",
             waits_for=f"all tasks to run the same image: {images}",
-            mend="set the image again (`service update --image` or `stack deploy`) so that it is resolved once for "
-            "all tasks",
+            mend="set the image again so that it is resolved once for all tasks: redeploy its stack, or run "
+            f"`swarmctl service update --image {shlex.quote(service.spec.task.container.image)} {service.name}`",
         )
 
 
@@ -290,7 +314,10 @@ def _build_port_finding(about: str, port: str, where: str, cause: str) -> Findin
 
 def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now: float) -> Iterator[Finding]:
     schedule = get_cron_schedule(service)
-    if schedule is None or run_to_completion(is_job_run_active(view, service, now)):
+    if schedule is None:
+        return
+    if run_to_completion(is_job_run_active(view, service, now)):
+        yield from diagnose_overrunning_job(view, service, now)
         return
     if schedule.suspended:
         yield Finding(about=name, state="suspended", waits_for="user action", mend="resume the schedule")
@@ -301,6 +328,33 @@ def _diagnose_cron_schedule(view: PlannerView, service: Service, name: str, now:
     at = "" if due is None else datetime.fromtimestamp(due, zone).replace(tzinfo=None).isoformat(" ", precision)
     message = f"its next run, at {at} {schedule.time_zone}" if at else "nothing: the schedule has no future runs"
     yield Finding(about=name, state=f"run {get_job_iteration(service)} finished", waits_for=message)
+
+
+def diagnose_overrunning_job(view: PlannerView, service: Service, now: float) -> Iterator[Finding]:
+    """Yield a finding if a run of a scheduled job has lasted so long that it blocks several later runs."""
+    schedule, run = get_cron_schedule(service), service.job_status
+    if schedule is None or run is None or schedule.suspended or schedule.overlap is not Overlap.FORBID:
+        return
+    tasks = (task for task in _get_service_tasks(view, service) if task.job_iteration == run.iteration)
+    running = [task for task in tasks if is_task_active(task) and task.status.state is TaskState.RUNNING]
+    if not running:
+        return
+    cron, zone = parse_cron(schedule.cron), parse_zone(schedule.time_zone)
+    started_at = min(task.status.applied_at or task.meta.created_at for task in running)
+    first = cron.next_due_time(started_at, zone)
+    second = None if first is None else cron.next_due_time(first, zone)
+    if first is None or second is None:
+        return
+    overdue_at = max(started_at + OVERRUN_MIN_S, min(second, first + OVERRUN_MAX_S))
+    if now > overdue_at:
+        yield Finding(
+            about=f"service {service.name}",
+            state="skips its scheduled runs",
+            waits_for=f"run {run.iteration} to finish, which blocks the following scheduled runs",
+            since=overdue_at,
+            mend=f"check {format_logs_command(service)}; if the run is stuck, replace it with "
+            f"{format_restart_command(service)}",
+        )
 
 
 class _FindingGroup(Struct):

@@ -4,6 +4,7 @@ Invariants:
 
 - A problem is listed as an issue only if waiting doesn't resolve it.
 - Each problem produces one issue, whose kind and ID stay the same for as long as the problem lasts.
+- A root cause comes before its effects.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_problems
+from swarmbus.dispatcher.core.control.issues.causes import link_and_sort_issues
 from swarmbus.dispatcher.core.control.issues.certificates import find_certificate_issues
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.nodes import find_disk_space_issues, find_node_issues
+from swarmbus.dispatcher.core.control.issues.quorum import find_quorum_issues
 from swarmbus.dispatcher.core.control.issues.services import find_service_issues
 from swarmbus.dispatcher.core.control.issues.volumes import find_backup_issues, find_volume_issues
 from swarmbus.kit.messages.issues import Need, NeedsReply
-from swarmbus.kit.model.status.health_summary import RANKS
 
 
 def list_issues(context: IssueContext) -> Iterator[NeedsReply]:
@@ -26,11 +28,11 @@ def list_issues(context: IssueContext) -> Iterator[NeedsReply]:
     The earlier replies are empty. They let the caller pause and run other work.
     """
     yield NeedsReply()
-    found: dict[tuple[str, str], Need] = {}
+    found: dict[str, Need] = {}
 
     def add_unique_issues(issues: Iterable[Need]) -> None:
         for issue in issues:
-            found.setdefault((issue.kind, issue.id), issue)
+            found.setdefault(issue.key, issue)
 
     problems = find_volume_problems(context.view)
     without_data = {problem.service: problem for problem in reversed(problems) if problem.tasks}
@@ -44,8 +46,5 @@ def list_issues(context: IssueContext) -> Iterator[NeedsReply]:
         add_unique_issues(find_disk_space_issues(context, node))
     add_unique_issues(find_backup_issues(context))
     add_unique_issues(find_volume_issues(context, problems))
-    yield NeedsReply(needs=tuple(sorted(found.values(), key=_issue_sort_key)))
-
-
-def _issue_sort_key(issue: Need) -> tuple[object, ...]:
-    return RANKS[issue.severity], not issue.since, issue.since, issue.name, issue.kind, issue.id
+    add_unique_issues(find_quorum_issues(context))
+    yield NeedsReply(needs=link_and_sort_issues(found))

@@ -9,13 +9,18 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.backup_stores import iter_backup_stores
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
+from swarmbus.dispatcher.core.control.local_volumes import describe_volumes_lost_with_node
+from swarmbus.dispatcher.core.control.nodes import find_raft_member
+from swarmbus.dispatcher.core.control.object_lookup import format_node_reference
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
 from swarmbus.kit.model.status.health_summary import compute_node_health as standing_of
-from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, has_duplicate_identity
+from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, expected_by, has_duplicate_identity
 
 GIB = 1 << 30
 LOW_SPACE_FRACTION, LOW_SPACE_BYTES = 0.1, 20 * GIB
@@ -24,6 +29,7 @@ FULL_FRACTION, FULL_BYTES = 0.02, 2 * GIB
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
+    member = find_raft_member(context.raft, node.id)
     if has_duplicate_identity(node):
         yield _build_node_issue(
             "node",
@@ -35,11 +41,16 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
         )
     elif standing_of(node) == BAD:
         message = f" ({node.status.message})" if node.status.message else ""
-        remedy = f"restart the node, or run `swarmctl node rm {_node_display_name(node)}` if it is permanently lost"
+        remedy = _suggest_down_node_fix(context, node)
         state = node.status.state.name.lower()
         yield _build_node_issue(
             "node", node, BAD, node.status.since, f"node {_node_display_name(node)} is {state}{message}", remedy
         )
+    elif member is not None and member.reachability is Reachability.UNREACHABLE and not expected_by(node):
+        # Raft detects a dead manager before its heartbeat expires. This is the same issue as the node being down.
+        text = f"node {_node_display_name(node)} is unreachable for the other managers"
+        remedy = f"check that the node is running, and that the other managers can connect to {member.raft_addr}"
+        yield _build_node_issue("node", node, BAD, 0.0, text, remedy)
     elif is_cert_renewal_overdue(node, context.now) and not node.status.archived:
         expires_at = node.certificate.not_after
         text = f"the certificate of node {_node_display_name(node)} {describe_expiry(expires_at, context.now)}, and the node has not renewed it"
@@ -52,6 +63,25 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Need]:
             yield _build_node_issue("node", node, BAD, finding.since, format_finding(finding), finding.mend)
 
 
+def _suggest_down_node_fix(context: IssueContext, node: Node) -> str:
+    """Return the remedy for a node that is down. The conditions mirror those of ``remove_node``."""
+    view, member = context.view, find_raft_member(context.raft, node.id)
+    name = format_node_reference(view, node.id)
+    if member is not None and member.reachability is Reachability.REACHABLE:
+        return (
+            f"its manager still responds, but its agent does not: run `supervisor doctor` on {name} to find the cause"
+        )
+    start = f"start {name} again. If it is permanently lost, "
+    volumes = describe_volumes_lost_with_node(view, node.id)
+    losses = [f"the last copy of {volumes}"] if volumes else []
+    if any(store.node_id == node.id for _, store in iter_backup_stores(view)):
+        losses.append("the backups that it stores")
+    if not losses:
+        return f"{start}run `swarmctl node rm {'' if member is None else '--force '}{name}`"
+    first = "restore its volumes from their backups first, if they have any. Then " if volumes else ""
+    return f"{start}{first}run `swarmctl node rm --force {name}`, which abandons {' and '.join(losses)}"
+
+
 def find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Need]:
     for disk in context.disks.get(node.id, ()):
         if disk.free_bytes >= min(LOW_SPACE_FRACTION * disk.size_bytes, LOW_SPACE_BYTES):
@@ -59,8 +89,8 @@ def find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Need]:
         severity = BAD if disk.free_bytes < min(FULL_FRACTION * disk.size_bytes, FULL_BYTES) else WARN
         free_space = f"{disk.free_bytes / GIB:.1f} of {disk.size_bytes / GIB:.1f} GiB are free at {disk.path}"
         remedy = (
-            "free up disk space on the node: `swarmctl volume ls` shows volume sizes, and `docker system df` "
-            "shows the engine's usage"
+            "free up disk space on the node: `swarmctl volume ls` shows volume sizes; if the node runs Docker, "
+            "`docker system df` shows the engine's usage"
         )
         issue = _build_node_issue(
             "disk", node, severity, 0.0, f"node {_node_display_name(node)} is low on disk space: {free_space}", remedy

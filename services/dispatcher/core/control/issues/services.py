@@ -1,4 +1,4 @@
-"""Detects service problems: failing tasks, rolled-back or stalled updates, and ports that don't respond."""
+"""Detects service problems: failing tasks, stuck jobs, failed updates, unresponsive ports, and 5xx responses."""
 
 from __future__ import annotations
 
@@ -10,31 +10,52 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import Outage, find_store_node_outage, list_volumes_in_store
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task, last_failed_predecessor
+from swarmbus.dispatcher.core.control.diagnosis.responses import FIX_NEEDED, diagnose_responses
+from swarmbus.dispatcher.core.control.diagnosis.tasks import (
+    can_dependency_be_met,
+    diagnose_task,
+    last_failed_predecessor,
+)
 from swarmbus.dispatcher.core.control.diagnosis.why import (
+    diagnose_overrunning_job,
     diagnose_published_ports,
     diagnose_update,
     why_no_eligible_node,
 )
-from swarmbus.dispatcher.core.control.issues.context import IssueContext, format_finding
+from swarmbus.dispatcher.core.control.issues.context import (
+    STARTUP_OVERDUE_S,
+    IssueContext,
+    find_unavailable_node_key,
+    format_finding,
+    get_node_issue_key,
+    get_service_issue_key,
+)
+from swarmbus.dispatcher.core.control.issues.volumes import find_volume_node_key
 from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.control.services import compute_service_status
+from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
-from swarmbus.dispatcher.core.tasks import is_job
+from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, is_job
+from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.messages.volumes import VolumeProblem
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status import health_summary
 from swarmbus.kit.model.status.health_summary import BAD, GOOD, WAIT, WARN, Stand
 from swarmbus.kit.model.workloads.system_tasks import BackupStore, classify_system_task
 
+DEPENDENCIES_MAX = 20
+"""The maximum number of services to inspect in a chain of dependencies."""
 INSPECTED_TASKS_MAX = 100
 """The maximum number of tasks to inspect per service. If more tasks are affected, they are assumed to share a cause."""
-STARTUP_OVERDUE_S = 600.0
-"""A task that hasn't started within this many seconds is reported as an issue."""
+BLOCKED_S = 15.0
+"""The same, for a task that waits for something that won't happen on its own. A deployment needs some of this time."""
+RECOVERED_S = 60.0
+"""A task that ran for this long ended a series of failures, even if the restart delay still counts them."""
 _STOPPED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED})
 
 
@@ -52,7 +73,10 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
         yield from _find_backup_store_issues(context, service, store, outage)
     elif without_data is not None:
         text, remedy, since = without_data.what, without_data.mend, without_data.since
-        yield replace(_build_service_issue("service", service, BAD), text=text, mend=remedy, since=since)
+        cause = find_volume_node_key(context, without_data)
+        yield replace(
+            _build_service_issue("service", service, BAD), text=text, mend=remedy, since=since, caused_by=cause
+        )
     else:
         yield from _find_task_issues(context, service)
     update = service.update_status
@@ -63,10 +87,23 @@ def find_service_issues(context: IssueContext, service: Service, without_data: V
             yield replace(_build_service_issue("update", service, WARN, finding), text=text)
     for finding in why_no_eligible_node(view, service, about, context.placements):
         yield _build_service_issue("service", service, WARN, finding)
-    for finding in diagnose_published_ports(view, service, context.gateways):
-        remedy = "run `supervisor doctor` on that node to see which process uses the port"
+    for finding in diagnose_overrunning_job(view, service, context.now):
+        yield _build_service_issue("service", service, WARN, finding)
+    yield from _find_traffic_issues(context, service)
+
+
+def _find_traffic_issues(context: IssueContext, service: Service) -> Iterator[Need]:
+    """Yield the issues that clients notice. If the service's tasks have an issue too, that is the cause."""
+    cause = get_service_issue_key(service)
+    for finding in diagnose_published_ports(context.view, service, context.gateways):
+        issue = _build_service_issue("port", service, WARN, finding)
+        remedy = "if its tasks are running, run `supervisor doctor` on that node to check the port"
+        yield replace(issue, id=f"{service.id}:{finding.port}", mend=remedy, caused_by=cause)
+    for finding in diagnose_responses(service, context.traffic, context.now):
+        issue = _build_service_issue("service", service, BAD, finding)
+        text = f"{finding.about} {finding.state}: {finding.waits_for.removeprefix(FIX_NEEDED)}"
         yield replace(
-            _build_service_issue("port", service, WARN, finding), id=f"{service.id}:{finding.port}", mend=remedy
+            issue, id=f"{service.id}:5xx", text=text, caused_by=_find_dependency_cause(context, service) or cause
         )
 
 
@@ -76,7 +113,8 @@ def _find_backup_store_issues(
     # If backup jobs use the store, ``find_backup_issues`` reports the outage for each of their volumes instead.
     if not list_volumes_in_store(context.view, service, store):
         text = f"service {service.name} cannot serve the backups in {store.path}: {outage.cause}"
-        yield replace(_build_service_issue("service", service, WARN), text=text, mend=outage.remedy, since=outage.since)
+        issue, cause = _build_service_issue("service", service, WARN), get_node_issue_key(NodeId(store.node_id))
+        yield replace(issue, text=text, mend=outage.remedy, since=outage.since, caused_by=cause)
 
 
 class _TaskSummary(Struct, frozen=True, kw_only=True):
@@ -96,7 +134,8 @@ def _summarize_tasks(context: IssueContext, service: Service) -> _TaskSummary:
     unsettled: tuple[Task, ...] = ()
     ended: Iterator[Task] = iter(())
     if settled < len(wanted):
-        unsettled = tuple(islice(tasks.filter_by_template(_is_desired_but_unstable), INSPECTED_TASKS_MAX))
+        unstable = islice(tasks.filter_by_template(_is_desired_but_unstable), INSPECTED_TASKS_MAX)
+        unsettled = tuple(_without_past_failures(context, task) for task in unstable)
         ended = chain.from_iterable(context.view.get_slot_tasks(service.id, get_slot_key(task)) for task in unsettled)
     elif not wanted:
         ended = islice(tasks.filter_by_template(lambda task: bool(task.status.error)), INSPECTED_TASKS_MAX)
@@ -116,6 +155,18 @@ def _summarize_tasks(context: IssueContext, service: Service) -> _TaskSummary:
     )
 
 
+def _list_predecessors(context: IssueContext, task: Task) -> list[Task]:
+    """Return the earlier tasks in a task's slot that the store still has, the newest first."""
+    slot = context.view.get_slot_tasks(task.service_id, get_slot_key(task))
+    return [each for each in reversed(slot) if each.id != task.id]
+
+
+def _without_past_failures(context: IssueContext, task: Task) -> Task:
+    """Reset the failure count of a task whose predecessor didn't fail but was moved, for example off a dead node."""
+    before = _list_predecessors(context, task) if task.attempt else []
+    return replace(task, attempt=0) if before and not exited_on_its_own(before[0]) else task
+
+
 def _is_running_normally(outline: Task) -> bool:
     """Return whether a task is running and isn't a restart of a failed task."""
     return outline.status.state is TaskState.RUNNING and not outline.attempt
@@ -133,11 +184,11 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Need]
         replace(service, update_status=None), seen.status, seen.task_health, seen.errors
     )
     task = next((task for task, health in judged if health.standing == BAD), None)
-    if severity == WAIT and seen.status.running < seen.status.desired:
-        late = (task for task in seen.unsettled if task.status.state < TaskState.RUNNING)
-        task = next((task for task in late if now - task.meta.created_at > STARTUP_OVERDUE_S), None)
+    if severity == WAIT:
+        task = next((task for task in seen.unsettled if _is_start_overdue(context, service, task)), None)
         severity = WAIT if task is None else WARN
     if severity not in {BAD, WARN}:
+        yield from _find_abandoned_job_issues(context, service, seen)
         return
     finding = None if task is None else diagnose_task(context.view, task, context.placements, now)
     if task is not None and finding is not None and not why:
@@ -145,7 +196,7 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Need]
     unsteady = sum(health.standing == BAD and task.status.state is TaskState.RUNNING for task, health in judged)
     running = max(0, seen.status.running - unsteady)
     how = (
-        "fails"
+        ("fails" if task is None or task.attempt or task.status.state.terminal else "is stuck")
         if is_job(service.spec)
         else f"runs {running} of {health_summary.format_count(seen.status.desired, 'task')}"
     )
@@ -156,7 +207,66 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Need]
         since=_last_exit_time(context, service) if task is None else _find_failure_streak_start(context, service, task),
         text=f"service {service.name} {how}: {why}",
         task=issue.task or ("" if failed is None else failed.id),
+        caused_by="" if task is None else _find_task_cause(context, service, task),
     )
+
+
+def _is_start_overdue(context: IssueContext, service: Service, task: Task) -> bool:
+    waited_s = context.now - task.meta.created_at
+    if task.status.state >= TaskState.RUNNING or waited_s <= BLOCKED_S:
+        return False
+    return waited_s > STARTUP_OVERDUE_S or (task.status.state is TaskState.NEW and _is_blocked(context, service))
+
+
+def _is_blocked(context: IssueContext, service: Service) -> bool:
+    """Return whether a service depends, directly or not, on a service that is missing, failing, or unschedulable."""
+    view, waiting = context.view, [service]
+    for each in islice(waiting, DEPENDENCIES_MAX):  # The loop appends to ``waiting``.
+        for dependency in list_unmet_dependencies(view, each):
+            awaited = view.find_service_by_name(dependency.service)
+            if awaited is None or not can_dependency_be_met(view, dependency):
+                return True
+            seen = _summarize_tasks(context, awaited)
+            severity, _ = health_summary.compute_service_health(
+                replace(awaited, update_status=None), seen.status, seen.task_health, seen.errors
+            )
+            if severity in {BAD, WARN} or any(is_waiting_for_pinned_node(view, task) for task in seen.unsettled):
+                return True
+            waiting.append(awaited)
+    return False
+
+
+def _find_abandoned_job_issues(context: IssueContext, service: Service, seen: _TaskSummary) -> Iterator[Need]:
+    """Yield an issue if a job has completed some of its tasks, and others have failed and aren't retried."""
+    if not is_job(service.spec) or seen.unsettled or seen.status.running or not seen.errors:
+        return
+    view, iteration = context.view, get_job_iteration(service)
+    for slot in view.get_tasks_by_slot(service.id).values():
+        tasks = [task for task in slot.values() if task.job_iteration == iteration]
+        if tasks and all(task.status.state in {TaskState.FAILED, TaskState.REJECTED} for task in tasks):
+            finding = diagnose_task(view, tasks[-1], context.placements, context.now)
+            if finding is not None and finding.mend:
+                issue = _build_service_issue("service", service, BAD, finding)
+                yield replace(issue, text=f"service {service.name} fails: {issue.text}")
+                return
+
+
+def _find_task_cause(context: IssueContext, service: Service, task: Task) -> str:
+    """Return the key of the issue that would explain why a task isn't running, or an empty string."""
+    placement = context.placements.of(task) if task.status.state is TaskState.PENDING else None
+    if placement is not None:
+        return find_unavailable_node_key(context, placement.unavailable_matches)
+    return find_unavailable_node_key(context, (task.node_id,)) or _find_dependency_cause(context, service)
+
+
+def _find_dependency_cause(context: IssueContext, service: Service) -> str:
+    """Return the issue key of a service's first dependency that isn't met or is on an unresponsive node."""
+    unmet = list_unmet_dependencies(context.view, service)
+    for dependency in service.spec.depends_on:
+        awaited = context.view.find_service_by_name(dependency.service)
+        if awaited is not None and (dependency in unmet or compute_service_status(context.state, awaited).unknown):
+            return get_service_issue_key(awaited)
+    return ""
 
 
 def _find_failure_streak_start(context: IssueContext, service: Service, task: Task) -> float:
@@ -165,9 +275,13 @@ def _find_failure_streak_start(context: IssueContext, service: Service, task: Ta
     The store retains only the most recent failed tasks. This estimate assumes that earlier tasks failed at the same
     rate.
     """
-    slot = context.view.get_slot_tasks(task.service_id, get_slot_key(task))
-    failed = [each.status.timestamp for each in slot if each.id != task.id and each.status.state.terminal]
-    failed = failed[-task.attempt :] if task.attempt else []
+    failed: list[float] = []
+    for earlier in _list_predecessors(context, task)[: task.attempt]:
+        if not exited_on_its_own(earlier):
+            return min(failed, default=task.meta.created_at)
+        failed.append(earlier.status.timestamp)
+        if earlier.status.ran_s >= RECOVERED_S:
+            return earlier.status.timestamp
     if not failed:
         return task.meta.created_at
     pruned, known = task.attempt - len(failed), max(1, len(failed) - 1)
@@ -190,6 +304,6 @@ def _build_service_issue(kind: str, service: Service, severity: str, finding: Fi
         severity=severity,
         since=found.since,
         text=format_finding(found),
-        mend=found.mend or f"`swarmctl why {service.name}`",
+        mend=found.mend or f"run `swarmctl why {service.name}`",
         task=found.failed_task,
     )

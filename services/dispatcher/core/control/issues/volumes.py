@@ -8,14 +8,19 @@ from datetime import UTC, datetime
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_status import find_worst_backup_problem, latest_backup_time
-from swarmbus.dispatcher.core.control.backup_stores import iter_backup_jobs
-from swarmbus.dispatcher.core.control.issues.context import IssueContext
+from swarmbus.dispatcher.core.control.backup_stores import backup_uses_store, iter_backup_jobs, iter_backup_stores
+from swarmbus.dispatcher.core.control.diagnosis.tasks import diagnose_task
+from swarmbus.dispatcher.core.control.issues.context import STARTUP_OVERDUE_S, IssueContext, find_unavailable_node_key
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
+from swarmbus.dispatcher.core.tasks import is_task_active
 from swarmbus.kit.messages.issues import Need
-from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_WARNING, VolumeProblem
+from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_UNREACHABLE, BACKUP_WARNING, VolumeProblem
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.languages.cron import parse_cron, parse_zone
-from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects import Service, Task, get_stack_name
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
+from swarmbus.kit.model.workloads.system_tasks import Backup
 
 BACKUP_OVERDUE_S = 86400.0
 """A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
@@ -24,10 +29,14 @@ BACKUP_OVERDUE_S = 86400.0
 def find_backup_issues(context: IssueContext) -> Iterator[Need]:
     for job, backup in iter_backup_jobs(context.view):
         key, problem = backup.volume, find_worst_backup_problem(context.view, job, backup)
-        due_at = _missed_backup_time(job, context.now)
+        due_at, cause = _missed_backup_time(job, context.now), _find_backup_outage_cause(context, backup)
         if problem is not None and not (due_at and problem.backup_state == BACKUP_WARNING):
             issue = _build_backup_issue(job, key.name, problem.since, problem.what, problem.mend)
-            yield replace(issue, severity=BAD) if problem.backup_state == BACKUP_LOST else issue
+            yield replace(
+                issue,
+                severity=BAD if problem.backup_state == BACKUP_LOST else WARN,
+                caused_by=cause if problem.backup_state == BACKUP_UNREACHABLE else "",
+            )
         elif due_at:
             last = latest_backup_time(job)
             last_backup = (
@@ -35,13 +44,40 @@ def find_backup_issues(context: IssueContext) -> Iterator[Need]:
                 if last
                 else "no backup exists yet"
             )
-            yield _build_backup_issue(
-                job,
-                key.name,
-                due_at,
-                f"the backup of {key.name} is overdue: {last_backup}",
-                f"`swarmctl why {job.name}`",
-            )
+            text = f"the backup of {key.name} is overdue: {last_backup}"
+            issue = _build_backup_issue(job, key.name, due_at, text, f"run `swarmctl why {job.name}`")
+            yield replace(issue, caused_by=cause)
+        elif stalled := _find_stalled_task(context, job):
+            finding = diagnose_task(context.view, stalled, context.placements, context.now)
+            if finding is not None:
+                text = f"the backup of {key.name} has not started: it waits for {finding.waits_for}"
+                remedy = finding.mend or f"run `swarmctl why {job.name}`"
+                yield replace(
+                    _build_backup_issue(job, key.name, stalled.meta.created_at, text, remedy), caused_by=cause
+                )
+
+
+def _find_backup_outage_cause(context: IssueContext, backup: Backup) -> str:
+    """Return the issue of the node that stores a backup or its volume, if that node is down."""
+    stores = (each for service, each in iter_backup_stores(context.view) if backup_uses_store(backup, service, each))
+    pinned = context.view.find_pinned_volume(backup.volume)
+    return find_unavailable_node_key(
+        context, (*(NodeId(each.node_id) for each in stores), pinned.node_id if pinned else None)
+    )
+
+
+def _find_stalled_task(context: IssueContext, job: Service) -> Task | None:
+    """Return a backup task that should have reached its node long ago."""
+    tasks = context.view.tasks_of_service(job.id).values()
+    waiting = (task for task in tasks if is_task_active(task) and task.status.state <= TaskState.ASSIGNED)
+    return next((task for task in waiting if context.now - task.meta.created_at > STARTUP_OVERDUE_S), None)
+
+
+def find_volume_node_key(context: IssueContext, problem: VolumeProblem) -> str:
+    """Return the issue of the node that stores a problem's volumes, if that node is down."""
+    names = problem.volume.split(", ")
+    volumes = (each for each in context.view.local_volumes.values() if each.kept and each.name in names)
+    return find_unavailable_node_key(context, (each.node_id for each in volumes)) if problem.since else ""
 
 
 def _missed_backup_time(job: Service, now: float) -> float:
@@ -68,6 +104,7 @@ def find_volume_issues(context: IssueContext, problems: Iterable[VolumeProblem])
                 since=each.since,
                 text=each.what,
                 mend=each.mend,
+                caused_by=find_volume_node_key(context, each),
             )
 
 

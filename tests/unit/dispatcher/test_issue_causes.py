@@ -1,0 +1,287 @@
+"""Tests for stuck jobs, server errors, quorum warnings, and the order of root causes and their effects."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.cli.subcommands.why import format_issues
+from swarmbus.dispatcher.core.control.diagnosis.why import why
+from swarmbus.dispatcher.core.sessions.traffic import TrafficHistory
+from swarmbus.kit.messages.routes import PortProblem, RouteTraffic, TrafficReport
+from swarmbus.kit.messages.store import Member, RaftStatus
+from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.objects import NodeStatus
+from swarmbus.kit.model.specs import CronSchedule, Dependency, Placement, ReplicatedJob, RestartPolicy, TaskSpec
+from swarmbus.kit.model.states import DependencyCondition, NodeState, Reachability, RestartCondition, TaskState
+from swarmbus.kit.model.status.node_status_messages import format_restarting_message
+from tests.support.convergence import Swarm, a_service_spec
+from tests.unit.dispatcher.test_backup_state import Cluster
+from tests.unit.dispatcher.test_issues import issues, only_issue
+from tests.unit.dispatcher.test_volume_pinning import a_database
+
+NEVER = RestartPolicy(condition=RestartCondition.NONE)
+CRASH = "task: non-zero exit (1)"
+
+
+def constrained_task(constraint: str) -> TaskSpec:
+    return TaskSpec(driver="fake", placement=Placement(constraints=(constraint,)))
+
+
+def list_causes(swarm: Swarm, **overrides: object) -> list[tuple[str, str]]:
+    return [(issue.name, issue.caused_by) for issue in issues(swarm, **overrides)]
+
+
+# -- jobs
+
+
+@pytest.mark.parametrize(
+    "dependency", [Dependency(service="absent"), Dependency(service="web", condition=DependencyCondition.COMPLETED)]
+)
+def test_job_with_impossible_dependency_is_reported_as_stuck(dependency: Dependency) -> None:
+    swarm = Swarm(1)
+    swarm.create_service()
+    swarm.create_service(a_service_spec("release", mode=ReplicatedJob(), depends_on=(dependency,)))
+    swarm.advance_time(5)
+    assert issues(swarm) == ()
+    swarm.advance_time(15)
+    assert only_issue(swarm).text.startswith("service release is stuck: ")
+
+
+def test_service_that_waits_for_running_job_is_not_reported() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(a_service_spec("release", mode=ReplicatedJob()))
+    swarm.create_service(depends_on=(Dependency(service="release", condition=DependencyCondition.COMPLETED),))
+    swarm.advance_time(300)
+    assert issues(swarm) == ()
+
+
+def test_job_is_reported_when_only_some_completions_succeed() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(mode=ReplicatedJob(max_concurrent=2, total_completions=2), restart=NEVER)
+    swarm.settle()
+    first, second = swarm.tasks()
+    swarm.end_task(first, TaskState.COMPLETE)
+    swarm.end_task(second, TaskState.FAILED, error=CRASH)
+    swarm.advance_time(5)
+    assert only_issue(swarm).text.startswith("service web fails: ")
+
+
+def test_scheduled_job_is_reported_when_its_run_blocks_later_runs() -> None:
+    swarm = Swarm(1)
+    swarm.create_service(mode=ReplicatedJob(schedule=CronSchedule(cron="*/2 * * * *")))
+    for _ in range(10):
+        swarm.advance_time(60)
+    assert issues(swarm) == ()
+    swarm.advance_time(300)
+    assert "blocks the following scheduled runs" in only_issue(swarm).text
+    swarm.end_task(swarm.tasks()[0], TaskState.COMPLETE)
+    swarm.advance_time(5)
+    assert issues(swarm) == ()
+
+
+def test_failing_backup_hook_is_reported_while_job_is_retried() -> None:
+    cluster = Cluster()
+    cluster.run_again()
+    cluster.finish(TaskState.FAILED, error="before: exited with code 1")
+    assert only_issue(cluster.swarm).text == "the last backup of data failed: before: exited with code 1"
+
+
+# -- start time
+
+
+def fail_repeatedly(swarm: Swarm) -> None:
+    swarm.create_service(restart=RestartPolicy(delay_s=1))
+    swarm.settle()
+    for _ in range(4):
+        swarm.end_task(swarm.running()[0], TaskState.FAILED, error=CRASH)
+        swarm.advance_time(20)
+    swarm.advance_time(100)
+    assert issues(swarm) == ()
+
+
+def test_earlier_failures_do_not_count_after_task_has_recovered() -> None:
+    swarm = Swarm(1)
+    fail_repeatedly(swarm)
+    swarm.end_task(swarm.running()[0], TaskState.FAILED, error=CRASH, timestamp=swarm.now)
+    swarm.settle()
+    assert only_issue(swarm).since == pytest.approx(swarm.now, abs=1)
+
+
+def test_earlier_failures_do_not_count_when_task_moves_off_dead_node() -> None:
+    swarm = Swarm(2)
+    fail_repeatedly(swarm)
+    dead = str(swarm.running()[0].node_id)
+    swarm.lose_node(dead)
+    for _ in range(5):
+        swarm.advance_time(3)
+        assert list_causes(swarm) == [(dead, "")]
+
+
+# -- root causes
+
+
+def test_dead_node_comes_first_with_its_effects_below() -> None:
+    swarm, dead = a_database()
+    swarm.create_service(a_service_spec("unrelated", task=constrained_task("node.labels.gpu==yes")))
+    swarm.advance_time(100)
+    swarm.lose_node(dead)
+    swarm.create_service(a_service_spec("cache", task=constrained_task(f"node.id=={dead}")))
+    swarm.create_service(a_service_spec("api", depends_on=(Dependency(service="cache"),)))
+    swarm.advance_time(30)
+    problem = PortProblem(service_id=swarm.service("db").id, port="5432/tcp", cause="no task responds")
+    found = issues(swarm, gateways={NodeId("n2"): (problem,)})
+    effects = [(name, f"node:{dead}") for name in ("cache", "db", "api", "db")]
+    assert [(each.name, each.caused_by) for each in found] == [(dead, ""), *effects, ("unrelated", "")]
+    assert found[1].mend.startswith(f"start {dead} again")
+    lines = list(format_issues(found, swarm.now))
+    assert lines[0].startswith(f"node {dead} is down")
+    assert lines[2].startswith("  as a result: service cache runs 0 of 1 task")
+    assert lines[3].startswith("    to fix: ")
+    assert next(format_issues(found[1:], swarm.now)).startswith("service cache"), "a stack's user sees no node issue"
+
+
+def test_unreachable_backups_are_effect_of_their_dead_node() -> None:
+    cluster = Cluster()
+    cluster.swarm.lose_node(cluster.node)
+    cluster.swarm.advance_time(30)
+    assert list_causes(cluster.swarm) == [(cluster.node, ""), ("data", f"node:{cluster.node}")]
+
+
+# -- quorum
+
+
+def build_raft_status(managers: int, unreachable: int = 0) -> RaftStatus:
+    members = tuple(
+        Member(
+            node_id=NodeId(f"n{number}"),
+            raft_addr=f"10.0.0.{number}:4244",
+            leader=number == 1,
+            reachability=Reachability.UNREACHABLE if number > managers - unreachable else Reachability.REACHABLE,
+        )
+        for number in range(1, managers + 1)
+    )
+    return RaftStatus(
+        node_id=NodeId("n1"),
+        state="leader",
+        term=1,
+        commit_index=1,
+        applied_index=1,
+        version=1,
+        leader=NodeId("n1"),
+        members=members,
+    )
+
+
+@pytest.mark.parametrize(
+    ("managers", "down", "is_at_risk"),
+    [
+        (1, 0, False),
+        (2, 0, True),
+        (3, 0, False),
+        (3, 1, True),
+        (4, 0, False),
+        (4, 1, True),
+        (5, 1, False),
+        (5, 2, True),
+    ],
+)
+def test_quorum_is_reported_when_one_more_failure_loses_it(managers: int, down: int, is_at_risk: bool) -> None:
+    swarm = Swarm(managers)
+    for number in range(managers - down, managers):
+        swarm.lose_node(f"n{number + 1}")
+    found = issues(swarm, raft=build_raft_status(managers, down))
+    assert [bool(each.caused_by) for each in found if each.id == "quorum"] == [down > 0] * is_at_risk
+    assert all("node rm --force" in each.mend for each in found if each.id != "quorum")
+
+
+def test_unreachable_manager_is_root_cause_before_its_heartbeat_expires() -> None:
+    assert list_causes(Swarm(3), raft=build_raft_status(3, 1)) == [("n3", ""), ("quorum", "node:n3")]
+
+
+def test_announced_manager_restart_is_not_reported() -> None:
+    swarm = Swarm(3)
+    message = format_restarting_message(swarm.now + 300)
+    swarm.change_node("n3", status=NodeStatus(state=NodeState.DISCONNECTED, message=message))
+    assert issues(swarm, raft=build_raft_status(3, 1)) == ()
+
+
+# -- server errors
+
+
+class Website:
+    def __init__(self) -> None:
+        self.swarm, self.traffic = Swarm(1), TrafficHistory()
+        self.swarm.create_service()
+        self.swarm.settle()
+
+    def serve(self, responses: int, errors: int, *, seconds: int = 10) -> None:
+        """Report these counts every ten seconds."""
+        row = RouteTraffic(service_id=self.swarm.service().id, responses=responses, errors=errors)
+        for _ in range(0, seconds, 10):
+            self.swarm.advance_time(10)
+            self.traffic.record_report(self.swarm.state, TrafficReport(rows=(row,)), self.swarm.now)
+
+    def is_failing(self) -> bool:
+        found = issues(self.swarm, traffic=self.traffic)
+        assert len(why(self.swarm.planning.pending, "web", self.swarm.now, traffic=self.traffic).findings) == len(found)
+        return bool(found)
+
+
+@pytest.mark.parametrize(
+    ("responses", "errors", "is_failing"),
+    [(100, 51, True), (100, 50, False), (5, 5, True), (4, 4, False), (1, 9, False)],
+)
+def test_service_is_reported_when_most_responses_are_server_errors(
+    responses: int, errors: int, is_failing: bool
+) -> None:
+    website = Website()
+    website.serve(responses, errors)
+    assert website.is_failing() is is_failing
+
+
+def test_server_error_issue_starts_and_ends_promptly_on_busy_service() -> None:
+    website = Website()
+    website.serve(1000, 0, seconds=600)
+    website.serve(1000, 1000, seconds=30)
+    started_at = website.swarm.now
+    website.serve(1000, 1000, seconds=600)
+    issue = only_issue(website.swarm, traffic=website.traffic)
+    assert (issue.kind, issue.severity, issue.since) == ("service", "bad", started_at)
+    assert issue.text == "service web returns mostly 5xx responses: 4000 of its last 4000 responses were server errors"
+    website.serve(1000, 0, seconds=20)
+    assert not website.is_failing()
+    website.serve(1000, 1000, seconds=20)
+    website.serve(1000, 1000)
+    assert only_issue(website.swarm, traffic=website.traffic).since >= website.swarm.now - 10
+
+
+def test_server_errors_of_quiet_service_add_up_and_expire() -> None:
+    website = Website()
+    for _ in range(5):
+        website.swarm.advance_time(40)
+        website.serve(1, 1)
+    assert website.is_failing()
+    website.swarm.advance_time(300)
+    assert not website.is_failing()
+
+
+def test_server_errors_before_update_or_of_stopped_service_are_ignored() -> None:
+    website = Website()
+    website.serve(10, 10)
+    website.swarm.advance_time(1)
+    website.swarm.set_image("web", "v2")
+    website.swarm.advance_time(60)
+    assert not website.is_failing()
+    website.serve(10, 10)
+    assert "`swarmctl service rollback web`" in only_issue(website.swarm, traffic=website.traffic).mend
+    website.swarm.scale("web", 0)
+    website.swarm.advance_time(30)
+    assert not website.is_failing()
+
+
+def test_traffic_of_unknown_service_is_not_kept() -> None:
+    website, unknown = Website(), ServiceId("unknown")
+    report = TrafficReport(rows=(RouteTraffic(service_id=unknown, responses=9, errors=9),))
+    website.traffic.record_report(website.swarm.state, report, website.swarm.now)
+    assert website.traffic.find_server_errors(replace(website.swarm.service(), id=unknown), website.swarm.now) is None
