@@ -6,6 +6,7 @@ agents or Raft.
 
 from __future__ import annotations
 
+import ast
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,8 +15,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.cli.framework.command_registry import GROUPS, build_command_parser
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.blocking import LoopThread
+from swarmbus.dispatcher.core.control.diagnosis import why
 from swarmbus.kit.bus.zmq import ZmqBus
 from swarmbus.kit.model.specs import CronSchedule, Dependency, ReplicatedJob, UpdateConfig
 from swarmbus.kit.model.states import Availability, FailureAction, TaskState
@@ -169,3 +172,28 @@ def test_suggested_commands_succeed_and_change_diagnosis(
                 swarmctl(*command, *(["--detach"] if command[1] in {"update", "rollback"} else []))
                 if command == expected.split():
                     assert command not in list_suggested_commands(swarmctl("why"))
+
+
+def list_commands_in_source() -> list[list[str]]:
+    """Return the commands in the strings of the diagnosis code, with a sample for each inserted value."""
+    root, texts = Path(why.__file__).parent.parent, set()
+    for path in (*root.glob("diagnosis/*.py"), *root.glob("issues/*.py"), *root.glob("backup_*.py")):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.JoinedStr):
+                texts.add("".join(str(each.value) if isinstance(each, ast.Constant) else "x" for each in node.values))
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str) and "``" not in node.value:
+                texts.add(node.value)
+    return list_suggested_commands("\n".join(sorted(text for text in texts if text.count("`") % 2 == 0)))
+
+
+def test_every_command_in_remedies_is_accepted_by_parser() -> None:
+    parsers = {
+        tuple(parser.prog.split()[1:]): parser
+        for group in GROUPS
+        for parser in (build_command_parser(group, command) for command in group.load_commands())
+    }
+    commands = list_commands_in_source()
+    assert len(commands) > 20
+    for command in commands:
+        length = 2 if tuple(command[:2]) in parsers else 1
+        parsers[tuple(command[:length])].parse_args(command[length:])
