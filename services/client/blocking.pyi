@@ -26,7 +26,7 @@ from swarmbus.kit.messages import (
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk
-from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.messages.images import RegistryImage, StackStore
 from swarmbus.kit.messages.issues import Need
 from swarmbus.kit.messages.logs import LogBatch, LogLine
 from swarmbus.kit.model.cluster_specs import ClusterSpec, ExternalCa
@@ -105,6 +105,7 @@ class BlockingResources:
 
 class BlockingImages:
     def resolve(self, image: str, registry_auth: str = "") -> RegistryImage: ...
+    def open_stack_store(self) -> StackStore: ...
     def pin(self, spec: ServiceSpec) -> ServiceSpec: ...
 
 class BlockingExecSession:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
-from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
+from swarmbus.kit.messages.images import OPEN_STACK_STORE, RESOLVE, RegistryImage, ResolveImage, StackStore
+from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.languages.image_names import is_immutable_reference, with_digest
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 
@@ -32,6 +33,10 @@ class Images:
         or the lookup fails.
         """
         return await self._connection.call(RESOLVE, ResolveImage(image=image, registry_auth=registry_auth))
+
+    async def open_stack_store(self) -> StackStore:
+        """Return the tasks of the service that stores the images of stacks. The service is created if it doesn't exist."""
+        return await self._connection.call(OPEN_STACK_STORE, Empty())
 
     async def pin(self, spec: ServiceSpec) -> ServiceSpec:
         """Return a service spec with its image pinned to a digest, so that all its tasks run the same image.

@@ -13,6 +13,7 @@ from swarmbus.kit.errors import InvalidArgument, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.clock import Clock, SystemClock
@@ -104,6 +105,13 @@ class Context:
             return (await self.client.whoami()).stacks
         except Unimplemented:  # An older manager doesn't support limiting users to stacks.
             return ()
+
+    async def is_operator(self) -> bool:
+        """Return whether the user has the operator role."""
+        try:
+            return (await self.client.whoami()).role is UserRole.OPERATOR
+        except Unimplemented:  # An older manager doesn't report roles.
+            return False
 
 
 class Workflow(Generic[P, R]):

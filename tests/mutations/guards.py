@@ -160,7 +160,7 @@ GUARDS = (
     _guard(
         "kit/model/workloads/isolation.py",
         "a new native process is not isolated by default",
-        "    if not _has_unset_isolation(spec) or (before",
+        "    if not has_unset_isolation(spec) or (before",
         "    if True or (before",
         "unit/dispatcher/test_default_process_isolation.py",
     ),

@@ -368,6 +368,7 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     idempotency.OUTCOME.name: lambda _: [
         idempotency.OutcomeRequest(order_id=idempotency.OrderId(client="x", sequence=1), within_s=1)
     ],
+    images.OPEN_STACK_STORE.name: lambda _: [],  # has no arguments; see test_operator_deployments.py
     images.RESOLVE.name: lambda _: [],  # queries a registry, which has no cluster data
     routes.STATUS.name: lambda _: [Empty()],
     backup.BACKUP.name: lambda _: [backup.BackupRequest()],

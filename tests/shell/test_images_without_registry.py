@@ -305,7 +305,9 @@ def test_upload_rejects_forged_digest_from_node() -> None:
         task = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1)
         named = archive({"manifest.json": contents(f"blobs/sha256/{own.removeprefix('sha256:')}")}).getvalue()
         source = push.ImageUploadSource(image_id, lambda: nullcontext(io.BytesIO(named)))
-        return asyncio.run(push._upload_to_task(context, source, task, None, lambda _: None))
+        return asyncio.run(
+            push._upload_to_task(context, source, push._UploadTarget((task,), 4250), task, None, lambda _: None)
+        )
 
     own, other = digest_of(b"own"), digest_of(b"other")
     good, bad = (json.dumps({"config": {"digest": each}}).encode() for each in (own, other))

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmbus.agent.drivers.process_task import PreparedTaskRecord
+from swarmbus.agent.drivers.prepared_record import PreparedTaskRecord
 from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
 from swarmbus.cli.backup.content import assemble_backup_content
 from swarmbus.cli.backup.file import decrypt_backup

@@ -132,6 +132,7 @@ class Leader:
         replies = {
             control.GET_CLUSTER.name: lambda: control.ClusterReply(cluster=cluster),
             control.LIST_SERVICES.name: lambda: control.ServiceList(services=self._all(Service)),
+            control.LIST_TASKS.name: control.TaskList,
             control.GET_TASK.name: lambda: self._task(request),
             secrets_configs.LIST_SECRETS.name: lambda: secrets_configs.SecretList(secrets=self._all(Secret)),
             secrets_configs.GET_SECRET.name: lambda: secrets_configs.SecretReply(secret=self._one(Secret, request)),

@@ -33,8 +33,8 @@ class ImageNode:
         self.store = BlobStore(directory, share=1.0)
         self.store.open()
         self.downloads = PeerBlobDownloader(self.store, others, clock, Random(1))
-        self.for_engine = ImageServer(0, self.store, self.downloads, for_nodes=False)
-        self.for_nodes = ImageServer(0, self.store, self.downloads, for_nodes=True)
+        self.for_engine = ImageServer(0, lambda _: self.downloads, clock, for_nodes=False)
+        self.for_nodes = ImageServer(0, lambda _: self.downloads, clock, for_nodes=True)
 
     def get(self, path: str, headers: Mapping[str, str] = {}) -> tuple[HTTPResponse, bytes]:
         """Send a GET request as an engine does."""

@@ -24,7 +24,7 @@ def drivers_page() -> str:
     parts = [
         "# Driver options",
         f"{RENDERED} To choose a driver, see [Task drivers](../concepts/drivers.md).",
-        "The `fake` driver accepts and ignores every field. `process sandbox` is the `process` driver with `isolation: sandbox`.",
+        "The `fake` driver accepts and ignores every field. `process sandbox` and `process confined` are the `process` driver with that `isolation`.",
     ]
     header = ("Field", *SUPPORTED_FIELDS)
     for title, spec, supported in GROUPS:

@@ -22,6 +22,7 @@ from typing import IO, Final
 from swarmbus.addons.images.store import DIGEST, BlobStore
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.files import read_chunks
+from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members
 
 MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _CONFIG: Final = "application/vnd.oci.image.config.v1+json"
@@ -45,8 +46,8 @@ def load_archive(store: BlobStore, stream: IO[bytes], now: float) -> str:
     digests: dict[str, str] = {}
     contents = b""
     try:
-        with tarfile.open(fileobj=stream, mode="r|*") as archive:
-            for count, member in enumerate(archive):
+        with tarfile.open(fileobj=stream, mode="r|*", tarinfo=LimitedTarInfo) as archive:
+            for count, member in enumerate(iter_members(archive)):
                 if count >= MEMBERS_MAX:
                     raise _invalid_archive_error(f"the image archive has more than {MEMBERS_MAX} files")
                 if member.issym() and DIGEST.fullmatch(member.linkname):
@@ -60,18 +61,17 @@ def load_archive(store: BlobStore, stream: IO[bytes], now: float) -> str:
                     if member.name == _CONTENTS:
                         contents = file.read(_CONTENTS_BYTES_MAX)
                         continue
-                    store.evict_to_free_space(member.size, since=now)
-                    digests[member.name] = store.put(read_chunks(file))
+                    digests[member.name] = store.put(read_chunks(file), member.size, since=now)
     except tarfile.TarError as error:
         raise _invalid_archive_error(str(error)) from error
     try:
         images = json.loads(contents)
         parts = [(digests[image["Config"]], [digests[name] for name in image["Layers"]]) for image in images]
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise _invalid_archive_error(f"the {_CONTENTS} file does not describe an image in the archive") from error
     if len(parts) != 1:
         raise _invalid_archive_error(f"the archive has {len(parts)} images; save a single image by its tag")
-    return _store_manifest(store, *parts[0])
+    return _store_manifest(store, *parts[0], since=now)
 
 
 def read_layer_sizes(archive: IO[bytes]) -> dict[str, int]:
@@ -98,7 +98,7 @@ def find_image(store: BlobStore, image_id: str) -> str:
         return ""
     try:
         return _store_manifest(store, image_id, json.loads(path.read_bytes())["rootfs"]["diff_ids"])
-    except (ValueError, KeyError, TypeError, InvalidArgument):
+    except (ValueError, KeyError, TypeError, RecursionError, InvalidArgument):
         return ""
 
 
@@ -179,14 +179,18 @@ def _encode_tar_symlink(name: str, target: str) -> bytes:
     return link.tobuf()
 
 
-def _store_manifest(store: BlobStore, config: str, layers: list[str]) -> str:
+def _store_manifest(store: BlobStore, config: str, layers: list[str], since: float | None = None) -> str:
+    """Store an image's manifest. If ``since`` is given, reserve space for it as for the image's other blobs."""
+    if len(layers) > MEMBERS_MAX:
+        raise _invalid_archive_error(f"the image has more than {MEMBERS_MAX} layers")
     manifest = {
         "schemaVersion": 2,
         "mediaType": MANIFEST,
         "config": _build_blob_descriptor(store, config, _CONFIG),
         "layers": [_build_blob_descriptor(store, layer, _LAYER) for layer in layers],
     }
-    return store.put([json.dumps(manifest, separators=(",", ":")).encode()])
+    encoded = json.dumps(manifest, separators=(",", ":")).encode()
+    return store.put([encoded]) if since is None else store.put([encoded], len(encoded), since=since)
 
 
 def _build_blob_descriptor(store: BlobStore, digest: str, media_type: str) -> dict[str, str | int]:

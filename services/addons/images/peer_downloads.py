@@ -120,12 +120,13 @@ class BlobDownload:
 class PeerBlobDownloader:
     """Tracks a node's blob downloads."""
 
-    def __init__(self, store: BlobStore, nodes: int, clock: Clock, rng: Random) -> None:
+    def __init__(self, store: BlobStore, nodes: int, clock: Clock, rng: Random, repository: str = "images") -> None:
         """``nodes`` is a local port.
 
         The gateway forwards each connection on it to the image registry of one of the nodes.
         """
-        self._store = store
+        self.store = store
+        self._repository = repository
         self._nodes = nodes
         self.clock = clock
         self._rng = rng
@@ -150,7 +151,7 @@ class PeerBlobDownloader:
                     f"{DOWNLOADS_MAX} image blobs are already being downloaded, "
                     "which is the limit on concurrent downloads"
                 )
-            download = self._active[digest] = BlobDownload(self._store.create_temp_file())
+            download = self._active[digest] = BlobDownload(self.store.create_temp_file())
         threading.Thread(target=self._download_and_store_blob, args=(digest, download), daemon=True).start()
         return download
 
@@ -160,16 +161,16 @@ class PeerBlobDownloader:
         parts = dict.fromkeys(part["digest"] for part in (manifest["config"], *manifest["layers"]))
         with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:
             list(pool.map(self._ensure_blob, parts))
-        if not all(map(self._store.find_blob_path, parts)):
+        if not all(map(self.store.find_blob_path, parts)):
             raise StoreFull(f"not enough disk space for all blobs of image {digest}")
 
     def _ensure_blob(self, digest: str) -> Path:
         if not DIGEST.fullmatch(digest):
             raise InvalidArgument.at("image", "must reference each blob by its digest", digest)
-        path = self._store.find_blob_path(digest)
+        path = self.store.find_blob_path(digest)
         if path is None:
             self.get_or_start(digest).wait(whole=True)
-            path = self._store.find_blob_path(digest)
+            path = self.store.find_blob_path(digest)
         if path is None:
             raise ResourceExhausted(f"image blob {digest} was just evicted to free disk space")
         return path
@@ -178,7 +179,7 @@ class PeerBlobDownloader:
         started_at = self.clock.monotonic()
         try:
             self._fetch_and_verify_blob(digest, download)
-            self._store.commit_blob(download.path, digest)
+            self.store.commit_blob(download.path, digest)
             download.update_progress(is_stored=True)
             print(
                 f"downloaded {digest}: {download.bytes_received} bytes in {self.clock.monotonic() - started_at:.1f} s",
@@ -226,14 +227,14 @@ class PeerBlobDownloader:
         connection = HTTPConnection(LOOPBACK, self._nodes, timeout=READ_TIMEOUT_S)
         try:
             headers = {"Range": f"bytes={download.bytes_received}-", FAILED_ATTEMPTS_HEADER: str(failed_attempts)}
-            connection.request("GET", f"/v2/images/blobs/{digest}", headers=headers)
+            connection.request("GET", f"/v2/{self._repository}/blobs/{digest}", headers=headers)
             response = connection.getresponse()
             content_range = _RANGE.fullmatch(response.getheader("Content-Range", ""))
             if content_range is None or int(content_range[1]) != download.bytes_received:
                 return response.status == 503
             size = int(content_range[2])
             if download.size is None:
-                self._store.evict_to_free_space(size)
+                self.store.reserve_space(download.path, size)
                 download.update_progress(size=size)
             elif size != download.size:
                 return False

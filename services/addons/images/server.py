@@ -1,7 +1,8 @@
 """A read-only image registry on each node, which serves the local Docker Engine and other nodes by digest only.
 
-The registry runs as a task of the ``images`` service. Its ports listen only on 127.0.0.1, and the gateways forward them
-between nodes. Docker Engine uses it like any other registry, through the OCI distribution specification.
+The registry runs as a task of the ``images`` service, or of the ``stack-images`` service, where the first component of
+a repository's name selects a stack's blobs. Its ports listen only on 127.0.0.1, and the gateways forward them between
+nodes. Docker Engine uses it like any other registry, through the OCI distribution specification.
 
 Invariant: requests from other nodes are served only from local data, so requests can't loop.
 """
@@ -14,19 +15,24 @@ import re
 import socket
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from json import dumps
+from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from swarmbus.addons.images.archive import MANIFEST
 from swarmbus.addons.images.peer_downloads import FAILED_ATTEMPTS_HEADER, BlobDownload, PeerBlobDownloader
+from swarmbus.addons.images.stack_store import StackBlobStore, open_directory, read_configured_limit
 from swarmbus.addons.images.store import DIGEST, BlobStore, StoreFull
 from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError, Unavailable
+from swarmbus.kit.model.languages.image_names import decode_stack_name
+from swarmbus.kit.model.workloads.stack_image_store import PEERS_PORT
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES, read_chunks
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
@@ -63,13 +69,38 @@ class ServableBlob(NamedTuple):
     """The download that is still receiving the blob, or None if the blob is already in the store."""
 
 
+FindRepository = Callable[[str], PeerBlobDownloader]
+"""Returns the downloads and the store for a repository's name. Raises NotFound."""
+
+
+class StackRepositories:
+    """Maps each repository to the blobs of the stack that its name starts with."""
+
+    def __init__(self, root: Path, others: int, clock: Clock) -> None:
+        self._root = root
+        self._others = others
+        self._clock = clock
+        self._in_use: WeakValueDictionary[str, PeerBlobDownloader] = WeakValueDictionary()
+        self._lock = threading.Lock()
+
+    def __call__(self, repository: str) -> PeerBlobDownloader:
+        component = repository.partition("/")[0]
+        if not (stack := decode_stack_name(component)):
+            raise NotFound("the name of a stack's image must start with the stack")
+        store = StackBlobStore(self._root, stack, limit_bytes=read_configured_limit())
+        with self._lock:
+            return self._in_use.setdefault(
+                stack, PeerBlobDownloader(store, self._others, self._clock, Random(), component)
+            )
+
+
 class ImageServer(LoopbackServer):
-    def __init__(self, port: int, store: BlobStore, downloads: PeerBlobDownloader, *, for_nodes: bool) -> None:
+    def __init__(self, port: int, find_repository: FindRepository, clock: Clock, *, for_nodes: bool) -> None:
         """If ``for_nodes`` is true, the server handles requests from other nodes instead of the local engine."""
         super().__init__(port, _RegistryRequestHandler)
         self.for_nodes = for_nodes
-        self.store = store
-        self.downloads = downloads
+        self.find_repository = find_repository
+        self._clock = clock
         self._uploads: Counter[str] = Counter()
         self._cooldown_until: dict[str, float] = {}
         """For each recently sent blob, the time until which this node rejects requests for it so that other nodes serve
@@ -83,7 +114,7 @@ class ImageServer(LoopbackServer):
 
         ``failed_attempts`` is the number of the peer's previous failed attempts.
         """
-        limit, clock = 1 if content.source is None else 2, self.downloads.clock
+        limit, clock = 1 if content.source is None else 2, self._clock
         with self._lock:
             in_cooldown = self._cooldown_until.get(digest, 0.0) > clock.monotonic()
             if in_cooldown and failed_attempts >= FAILED_ATTEMPTS_MAX:
@@ -123,9 +154,19 @@ def serve(store: BlobStore, clock: Clock, *, engines: int, nodes: int, others: i
             os.chown(path, USER, USER)
     store = BlobStore(drop_privileges(store.directory), store.share)
     downloads = PeerBlobDownloader(store, others, clock, Random())
+    _serve_forever(lambda _: downloads, clock, engines=engines, nodes=nodes)
+
+
+def serve_stacks(root: Path, clock: Clock, *, engines: int, nodes: int) -> None:
+    """Run a node's registry for the images of stacks, like ``serve``."""
+    open_directory(root)
+    _serve_forever(StackRepositories(drop_privileges(root), PEERS_PORT, clock), clock, engines=engines, nodes=nodes)
+
+
+def _serve_forever(find_repository: FindRepository, clock: Clock, *, engines: int, nodes: int) -> None:
     with (
-        ImageServer(nodes, store, downloads, for_nodes=True) as for_nodes,
-        ImageServer(engines, store, downloads, for_nodes=False) as for_engine,
+        ImageServer(nodes, find_repository, clock, for_nodes=True) as for_nodes,
+        ImageServer(engines, find_repository, clock, for_nodes=False) as for_engine,
     ):
         threading.Thread(target=for_nodes.serve_forever, daemon=True).start()
         for_engine.serve_forever()
@@ -134,6 +175,8 @@ def serve(store: BlobStore, clock: Clock, *, engines: int, nodes: int, others: i
 class _RegistryRequestHandler(RangeRequestHandler):
     server: ImageServer
     timeout = IDLE_S
+    _downloads: PeerBlobDownloader
+    """The downloads and the store of the current request's repository."""
 
     def handle(self) -> None:
         """Handle a connection.
@@ -156,6 +199,7 @@ class _RegistryRequestHandler(RangeRequestHandler):
         try:
             if path_match is None or not DIGEST.fullmatch(path_match[3]):
                 raise NotFound(DIGEST_REQUIRED_MESSAGE)
+            self._downloads = self.server.find_repository(path_match[1])
             if self.headers.get("Cache-Control") == "only-if-cached":
                 self._get_local_blob(path_match[3])
             if self.server.for_nodes:
@@ -178,7 +222,9 @@ class _RegistryRequestHandler(RangeRequestHandler):
         if content.bytes_available <= start:
             raise NotFound(f"this node doesn't have the requested byte range of image blob {digest}")
         with self.server.reserve_upload_slot(
-            digest, content, _parse_failed_attempts(self.headers.get(FAILED_ATTEMPTS_HEADER, ""))
+            str(self._downloads.store.directory / digest),
+            content,
+            _parse_failed_attempts(self.headers.get(FAILED_ATTEMPTS_HEADER, "")),
         ):
             self._send_blob(digest, content)
         if content.size > SMALL_BYTES:
@@ -186,19 +232,19 @@ class _RegistryRequestHandler(RangeRequestHandler):
 
     def _serve_manifest(self, digest: str) -> None:
         self._get_or_download(digest, whole=True)
-        path = self.server.store.find_blob_path(digest)
+        path = self._downloads.store.find_blob_path(digest)
         if path is None or path.stat().st_size > MANIFEST_BYTES_MAX:
             raise NotFound(f"{digest} is not an image manifest")
         manifest = path.read_bytes()
         if f"sha256:{hashlib.sha256(manifest).hexdigest()}" != digest:
-            self.server.store.remove_corrupt_blob(path)
+            self._downloads.store.remove_corrupt_blob(path)
             raise Unavailable(f"image blob {digest} is corrupt on this node")
         self.reply(HTTPStatus.OK, manifest, {"Content-Type": MANIFEST, "Docker-Content-Digest": digest})
 
     def _get_local_blob(self, digest: str) -> ServableBlob:
         """Return the blob's local content. Raises NotFound if there is none."""
-        download = self.server.downloads.find_active_download(digest)
-        path = self.server.store.find_blob_path(digest)
+        download = self._downloads.find_active_download(digest)
+        path = self._downloads.store.find_blob_path(digest)
         if path is not None:
             size = path.stat().st_size
             return ServableBlob(size, size, None)
@@ -211,7 +257,7 @@ class _RegistryRequestHandler(RangeRequestHandler):
         try:
             content = self._get_local_blob(digest)
         except NotFound:
-            download = self.server.downloads.get_or_start(digest)
+            download = self._downloads.get_or_start(digest)
             content = ServableBlob(download.wait(whole=whole), 0, download)
         if whole and content.source is not None:
             content.source.wait(whole=True)
@@ -231,7 +277,7 @@ class _RegistryRequestHandler(RangeRequestHandler):
         if content.source is not None:
             yield from content.source.stream_range(start, end)
             return
-        path = self.server.store.find_blob_path(digest)
+        path = self._downloads.store.find_blob_path(digest)
         if path is None:
             raise Unavailable(f"image blob {digest} was just evicted to free disk space")
         found, is_whole = hashlib.sha256(), start == 0 and end == content.size
@@ -241,7 +287,7 @@ class _RegistryRequestHandler(RangeRequestHandler):
                 start += len(chunk)
                 found.update(chunk)
                 if start >= end and is_whole and f"sha256:{found.hexdigest()}" != digest:
-                    self.server.store.remove_corrupt_blob(path)
+                    self._downloads.store.remove_corrupt_blob(path)
                     raise Unavailable(f"image blob {digest} is corrupt on this node")
                 yield chunk
 

@@ -87,7 +87,7 @@ class BlobStore:
 
     def list_digests(self) -> list[str]:
         """Return the digests of the stored blobs, most recently used first."""
-        newest = sorted(self._list_file_sizes(), key=lambda each: each[0], reverse=True)
+        newest = sorted(self.list_file_sizes(), key=lambda each: each[0], reverse=True)
         return [path.name for _, _, path in newest if DIGEST.fullmatch(path.name)][:HELD_MAX]
 
     def create_temp_file(self) -> Path:
@@ -107,19 +107,26 @@ class BlobStore:
         temp_file.replace(self.directory / digest)
         sync_directory(self.directory)
 
-    def put(self, chunks: Iterable[bytes]) -> str:
-        """Store a blob and return its digest."""
+    def put(self, chunks: Iterable[bytes], size: int | None = None, *, since: float = _NOW) -> str:
+        """Store a blob and return its digest. If ``size`` is given, call ``reserve_space`` first."""
         temp_file, content = self.create_temp_file(), hashlib.sha256()
         try:
-            with temp_file.open("wb") as file:
+            if size is not None:
+                self.reserve_space(temp_file, size, since=since)
+            with temp_file.open("r+b") as file:
                 for chunk in chunks:
                     content.update(chunk)
                     file.write(chunk)
+                file.truncate()
             digest = f"sha256:{content.hexdigest()}"
             self.commit_blob(temp_file, digest)
         finally:
             temp_file.unlink(missing_ok=True)
         return digest
+
+    def reserve_space(self, temp_file: Path, size: int, *, since: float = _NOW) -> None:
+        """Make room for a blob of this size that is about to be written to ``temp_file``. Raises StoreFull."""
+        self.evict_to_free_space(size, since=since)
 
     def evict_to_free_space(self, size: int, *, since: float = _NOW) -> None:
         """Evict blobs until ``size`` more bytes fit, except those used at or after ``since``.
@@ -128,25 +135,18 @@ class BlobStore:
         message.
         """
         self.remove_stale_temp_files()
-        entries = sorted((self._list_file_sizes()), key=lambda each: each[0])
+        entries = self.list_file_sizes()
         used = sum(each[1] for each in entries)
         disk = os.statvfs(self.directory)
         limit = int((disk.f_bavail * disk.f_frsize + used) * self.share)
-        needed = sum(each[1] for each in entries if each[0] >= since or each[0] == _NOW)
-        # Check that the blob can fit before evicting anything. Sizes come from other nodes, and a blob that can never
-        # fit must not cause evictions.
-        if needed + size > limit:
+        if not evict_least_recently_used(entries, size, limit, since):
             raise StoreFull(
                 f"no room for {size / 1e6:.0f} MB more in {os.path.abspath(self.directory)}: images are limited "
                 f"to {limit / 1e6:.0f} MB, which is {self.share:.0%} of the available space"
             )
-        for _, entry_size, path in entries:
-            if used + size <= limit:
-                break
-            path.unlink(missing_ok=True)
-            used -= entry_size
 
-    def _list_file_sizes(self) -> list[tuple[float, int, Path]]:
+    def list_file_sizes(self) -> list[tuple[float, int, Path]]:
+        """Return the time of last use, the size, and the path of each blob, including those being written."""
         found = []
         for path in self.directory.iterdir():
             if not DIGEST.fullmatch(path.name) and not path.name.startswith(_TEMP_PREFIX):
@@ -159,6 +159,21 @@ class BlobStore:
                 continue
             found.append((_NOW if path.name.startswith(_TEMP_PREFIX) else status.st_mtime, status.st_size, path))
         return found
+
+
+def evict_least_recently_used(blobs: list[tuple[float, int, Path]], size: int, limit: int, since: float) -> bool:
+    """Remove blobs that were last used before ``since`` until ``size`` more bytes fit, and return whether they do."""
+    # Check that the blob can fit before evicting anything. Sizes come from other nodes, and a blob that can never fit
+    # must not cause evictions.
+    if sum(each[1] for each in blobs if each[0] >= since) + size > limit:
+        return False
+    used = sum(each[1] for each in blobs)
+    for _, blob_size, path in sorted(blobs):
+        if used + size <= limit:
+            break
+        path.unlink(missing_ok=True)
+        used -= blob_size
+    return True
 
 
 def store_for_task(work_dir: Path) -> BlobStore:

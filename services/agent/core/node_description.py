@@ -14,6 +14,7 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
 from swarmbus.kit.model.storage.volumes import VolumeDriverNode
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 
 BUILTIN_ENGINE = EngineDescription(name="swarmbus", version=VERSION)
 """The engine that is reported for a node without a container engine."""
@@ -33,6 +34,8 @@ class DriverFacts(Struct, frozen=True, kw_only=True):
     generic: tuple[GenericResource, ...] = ()
     unenforced: tuple[str, ...] = ()
     engine: EngineDescription | None = None
+    can_confine: bool = False
+    """Whether the driver can run confined native processes, if the node supports overlay networks."""
 
 
 def get_host_platform(host: HostFacts) -> Platform:
@@ -51,6 +54,10 @@ def describe_node(
     """Return the node's description. ``drivers`` has all loaded drivers by name. The result is deterministic."""
     ordered = sorted(drivers.items())
     engines = [facts.engine for _, facts in ordered if facts.engine is not None]
+    engine = engines[0] if engines else BUILTIN_ENGINE
+    plugins = [OVERLAY_PLUGIN] if has_overlay else []
+    if has_overlay and any(facts.can_confine for _, facts in ordered):
+        plugins.append(CONFINEMENT_PLUGIN)
     return NodeDescription(
         hostname=host.hostname,
         platform=get_host_platform(host),
@@ -59,16 +66,11 @@ def describe_node(
             memory_bytes=host.memory_bytes,
             generic=_merge_resources((generic, *(facts.generic for _, facts in ordered))),
         ),
-        engine=_add_overlay_plugin(engines[0] if engines else BUILTIN_ENGINE, has_overlay=has_overlay),
+        engine=replace(engine, plugins=(*engine.plugins, *plugins)),
         drivers=tuple(name for name, facts in ordered if facts.is_available),
         unenforced=tuple(f"{name}.{limit}" for name, facts in ordered for limit in sorted(facts.unenforced)),
         volume_drivers=volume_drivers,
     )
-
-
-def _add_overlay_plugin(engine: EngineDescription, *, has_overlay: bool) -> EngineDescription:
-    """Add the overlay network plugin to the engine description if the node supports overlay networks."""
-    return replace(engine, plugins=(*engine.plugins, OVERLAY_PLUGIN)) if has_overlay else engine
 
 
 def parse_generic_resources(entries: Iterable[str]) -> tuple[GenericResource, ...]:

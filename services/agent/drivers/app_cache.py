@@ -16,6 +16,7 @@ Invariants:
 
 - A directory that has its final name is complete, even if a process crashed while creating it.
 - No path or link in a layer points outside the layer's directory.
+- A layer from a stack's image is cached for that stack only, so its digest gives no other stack access to it.
 - A task's writes change neither the cached files nor another task's files.
 """
 
@@ -51,14 +52,20 @@ from swarmbus.agent.drivers.app_unpack_checks import (
     check_unpacked_directory,
 )
 from swarmbus.agent.taskd.records import User
-from swarmbus.kit.model.languages.image_names import split_image
+from swarmbus.kit.model.languages.image_names import find_image_stack, split_image
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, remove_atomically, sync_directory
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
+from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members
 
 UNUSED_S: Final = 7 * 86400.0
 """How long an application stays cached after its last task is gone, in case it is needed again."""
+STACK_UNUSED_S: Final = 3600.0
+"""Like ``UNUSED_S``, for an application from a stack's part of the image store."""
+RESERVED_SHARE: Final = 0.05
+"""An application from a stack's part of the image store isn't unpacked into this last fraction of the disk."""
+_STACK_TREE_PREFIX: Final = "stack-"
 DOWNLOAD_TIMEOUT_S: Final = 330.0
 """Timeout for a download from the node's registry, which can spend up to five minutes finding a blob on other nodes."""
 DESCRIPTION_BYTES_MAX: Final = 4 << 20
@@ -124,7 +131,7 @@ class AppCache:
         self._known: dict[str, CachedAppDirectories] = {}
         """The trees of each application that has been resolved.
 
-        The key is the image digest, so entries never become stale.
+        The key is the image's digest and stack, so entries never become stale.
         """
         self._locks: weakref.WeakValueDictionary[str, threading.Lock] = weakref.WeakValueDictionary()
         """One lock per tree, held while the tree is built and freed when it is no longer referenced."""
@@ -143,10 +150,10 @@ class AppCache:
         If the application is already being downloaded, wait for that download.
         """
         name, _, digest = split_image(image)
-        if (known := self._known.get(digest)) is not None and self._touch_if_all_cached(known):
-            return known
         host, _, repository = name.partition("/")
         source = _RegistryRepository(host, repository, image)
+        if (known := self._known.get(source.get_cache_key(digest))) is not None and self._touch_if_all_cached(known):
+            return known
         parts, defaults = source.fetch_description(digest, self._architecture)
         app, *runtime = (
             self._ensure_layers_extracted(layers, source, on_progress, limits)
@@ -156,7 +163,7 @@ class AppCache:
         for interpreter in _INTERPRETERS if trees.python else ():
             if (executable := self._trees / trees.python / "bin" / interpreter).is_file():
                 self._check_executable(executable, source)
-        self._known[digest] = trees
+        self._known[source.get_cache_key(digest)] = trees
         return trees
 
     def _check_executable(self, program: Path, source: _RegistryRepository) -> None:
@@ -191,7 +198,8 @@ class AppCache:
     def _ensure_layers_extracted(
         self, layers: list[str], source: _RegistryRepository, on_progress: ProgressCallback, limits: Limits
     ) -> str:
-        tree = hashlib.sha256(" ".join(layers).encode()).hexdigest()
+        tree = hashlib.sha256(" ".join(map(source.get_cache_key, layers)).encode()).hexdigest()
+        tree = f"{_STACK_TREE_PREFIX}{tree}" if source.stack else tree
         with self._guard:
             lock = self._locks.setdefault(tree, threading.Lock())
         with lock:
@@ -241,7 +249,7 @@ class AppCache:
                 self._remove_unused_entries()
 
     def _remove_unused_entries(self) -> None:
-        in_use, since = set(self._used()), self._clock.wall() - UNUSED_S
+        in_use, now = set(self._used()), self._clock.wall()
         for leftover in (*self._layers_dir.glob(f"{_PARTIAL_PREFIX}*"), *self._trees.glob(f"{_PARTIAL_PREFIX}*")):
             _remove_directory(leftover)
         used_layers: set[str] = set()
@@ -249,7 +257,8 @@ class AppCache:
             if tree.suffix:
                 continue
             parts = tree.with_suffix(".json")
-            if tree.name in in_use or tree.stat().st_mtime > since:
+            unused_s = STACK_UNUSED_S if tree.name.startswith(_STACK_TREE_PREFIX) else UNUSED_S
+            if tree.name in in_use or tree.stat().st_mtime > now - unused_s:
                 used_layers.update(json.loads(parts.read_bytes()))
                 continue
             remove_atomically(tree)
@@ -266,10 +275,11 @@ class AppCache:
             # Let other users traverse this directory, because their tasks run the Python interpreter that is stored in
             # it.
             make_directory(self._trees, mode=0o711)
-            missing = [each for each in dict.fromkeys(layers) if not self._layer_path(each).exists()]
+            missing = [each for each in dict.fromkeys(layers) if not self._layer_path(each, source).exists()]
             total = sum(source.sizes[each] for each in missing)
             temp_bytes = sum(sorted((source.sizes[each] for each in missing), reverse=True)[:PARALLEL_LAYERS])
-            if (free := shutil.disk_usage(self._layers_dir).free) < total + temp_bytes:
+            disk = shutil.disk_usage(self._layers_dir)
+            if (free := max(0, disk.free - (disk.total * RESERVED_SHARE if source.stack else 0))) < total + temp_bytes:
                 space = f"{total / MEGABYTE:.0f} MB in {self._layers_dir.parent}, but only {free / MEGABYTE:.0f} MB are free"
                 raise NoSpace(f"not enough disk space on this node for {source.display_name}: it needs {space}")
             downloaded_bytes = 0
@@ -291,16 +301,16 @@ class AppCache:
                     downloaded_bytes += source.sizes[digest]
             partial_dir = self._create_partial_dir(self._trees)
             for digest in layers:
-                _reject_symlinked_directories(self._layer_path(digest), partial_dir, source.display_name)
+                _reject_symlinked_directories(self._layer_path(digest, source), partial_dir, source.display_name)
                 shutil.copytree(
-                    self._layer_path(digest),
+                    self._layer_path(digest, source),
                     partial_dir,
                     symlinks=True,
                     dirs_exist_ok=True,
                     copy_function=_create_hard_link,
                 )
             check_unpacked_directory(partial_dir, limits, source.display_name)
-            (self._trees / tree).with_suffix(".json").write_text(json.dumps(layers))
+            (self._trees / tree).with_suffix(".json").write_text(json.dumps(list(map(source.get_cache_key, layers))))
             # Flush before the rename, so that a tree with its final name is complete even after a power failure.
             os.sync()
             partial_dir.rename(self._trees / tree)
@@ -314,27 +324,30 @@ class AppCache:
     def _download_and_unpack_layer(self, digest: str, source: _RegistryRepository, budget: UnpackLimitTracker) -> None:
         partial_dir = self._create_partial_dir(self._layers_dir)
         with TemporaryFile(dir=self._layers_dir) as packed:
-            source.download_and_verify("blobs", digest, packed)
+            source.download_and_verify("blobs", digest, packed, source.sizes[digest] if source.stack else None)
             packed.seek(0)
             try:
-                with tarfile.open(fileobj=packed, mode="r|*") as archive:
-                    for member in archive:
+                # A stack's layer must be uncompressed, so that the store's limit also limits the unpacked size.
+                with tarfile.open(
+                    fileobj=packed, mode="r|" if source.stack else "r|*", tarinfo=LimitedTarInfo
+                ) as archive:
+                    for member in iter_members(archive):
                         budget.add(member.name, member.size)
-                        _extract_tar_member(archive, member, partial_dir)
+                        _extract_tar_member(archive, member, partial_dir, budget)
             except tarfile.TarError as error:
                 raise Rejected(f"{source.display_name} is not a valid application: {error}") from error
         try:
             # The layer isn't flushed before this rename. At node startup, a layer that belongs to no tree is treated as
             # incomplete.
-            partial_dir.rename(self._layer_path(digest))
+            partial_dir.rename(self._layer_path(digest, source))
         except OSError:
-            if not self._layer_path(digest).exists():
+            if not self._layer_path(digest, source).exists():
                 raise
             # Discard this copy, because another application's download stored the same layer in the meantime.
             _remove_directory(partial_dir)
 
-    def _layer_path(self, digest: str) -> Path:
-        return self._layers_dir / digest.removeprefix("sha256:")
+    def _layer_path(self, digest: str, source: _RegistryRepository) -> Path:
+        return self._layers_dir / source.get_cache_key(digest).removeprefix("sha256:")
 
     def _create_partial_dir(self, folder: Path) -> Path:
         partial_dir = folder / f"{_PARTIAL_PREFIX}{os.getpid()}-{threading.get_ident()}"
@@ -351,6 +364,11 @@ class _RegistryRepository:
         self._repository = repository
         self.display_name = image.partition("@")[0].partition("/")[2] or image
         self.sizes: dict[str, int] = {}
+        self.stack = find_image_stack(image)
+
+    def get_cache_key(self, digest: str) -> str:
+        """Return the name under which a node caches a blob. It has the form of a digest, and differs between stacks."""
+        return f"sha256:{hashlib.sha256(f'{self.stack} {digest}'.encode()).hexdigest()}" if self.stack else digest
 
     def architecture_error(self, architectures: str, own: str) -> Rejected:
         """Return the error for a node with a different architecture."""
@@ -402,7 +420,7 @@ class _RegistryRepository:
                 size += len(data)
                 if max_bytes is not None and size > max_bytes:
                     raise Rejected(
-                        f"{self.display_name} is not a valid application: its metadata exceeds {max_bytes} bytes"
+                        f"{self.display_name} is not a valid application: {'a layer' if digest in self.sizes else 'its metadata'} exceeds {max_bytes} bytes"
                     )
                 content.update(data)
                 target.write(data)
@@ -421,7 +439,7 @@ class _RegistryRepository:
             file.seek(0)
             try:
                 return json.load(file)
-            except ValueError:
+            except (ValueError, RecursionError):
                 return None
 
 
@@ -440,7 +458,9 @@ def _detect_host_libc() -> str:
         return "musl"
 
 
-def _extract_tar_member(archive: tarfile.TarFile, member: tarfile.TarInfo, folder: Path) -> None:
+def _extract_tar_member(
+    archive: tarfile.TarFile, member: tarfile.TarInfo, folder: Path, budget: UnpackLimitTracker
+) -> None:
     """Extract a file or link that stays inside the directory. Raises Rejected for anything else."""
     path = PurePosixPath(member.name)
     if path.is_absolute() or ".." in path.parts or not path.parts:
@@ -449,7 +469,9 @@ def _extract_tar_member(archive: tarfile.TarFile, member: tarfile.TarInfo, folde
     for parent in reversed(target.relative_to(folder).parents[:-1]):
         if (folder / parent).is_symlink():
             raise Rejected(f"an application file is below a symbolic link: {member.name}")
-        (folder / parent).mkdir(mode=0o755, exist_ok=True)
+        if not (folder / parent).is_dir():
+            budget.add_directory()
+            (folder / parent).mkdir(mode=0o755)
     if member.issym():
         link = PurePosixPath(member.linkname)
         if link.is_absolute() or os.path.normpath(path.parent / link).startswith(".."):

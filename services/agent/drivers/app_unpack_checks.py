@@ -37,8 +37,15 @@ class UnpackLimitTracker:
     def __init__(self, limits: Limits, name: str) -> None:
         self._limits = limits
         self._name = name
-        self._size_bytes = self._files = 0
+        self._size_bytes = self._files = self._directories = 0
         self._lock = threading.Lock()
+
+    def add_directory(self) -> None:
+        """Count a directory before it is created. Raises Rejected if there are more than the limit for files."""
+        with self._lock:
+            self._directories += 1
+            if self._directories > max(self._limits.files, DEPTH_MAX):
+                raise Rejected(f"cannot unpack {self._name}: it has more than {self._limits.files} directories")
 
     def add(self, path: str, size_bytes: int) -> None:
         """Count a file or link before it is written. Raises Rejected if that exceeds a limit."""

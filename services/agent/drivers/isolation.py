@@ -26,6 +26,7 @@ from swarmbus.agent.taskd.launch import find_setpriv
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
@@ -58,6 +59,8 @@ def choose_isolation(bundle: TaskBundle, no_sandbox: str, path: str) -> Isolatio
     ``no_sandbox`` is nonempty if this node can't create sandboxes. ``path`` is the executable search path.
     """
     container = bundle.container
+    if container.isolation == CONFINED:
+        return IsolationSettings(sandboxed=True, uid=owner_of_data(bundle))
     if not wants_default_isolation(container) or (can_switch_users() and find_setpriv() is None):
         # In this case, sandbox the task only if it has mounts, because a sandbox could hide paths that the task's own
         # files reference. If no sandbox is available, mounts that require a sandbox have already been rejected.

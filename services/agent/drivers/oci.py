@@ -56,10 +56,11 @@ from swarmbus.agent.drivers.oci_spec import (
     find_user,
     secret_or_config_mount_path,
 )
+from swarmbus.agent.drivers.prepared_record import PreparedTaskRecord, read_prepared_record
 from swarmbus.agent.drivers.process import ProcessDriver
 from swarmbus.agent.drivers.process_exec import exec_in_running_task
 from swarmbus.agent.drivers.process_spec import DEFAULT_PATH, parse_log_limits, parse_stop_signal
-from swarmbus.agent.drivers.process_task import PreparedTaskRecord, ProcessController, read_prepared_record
+from swarmbus.agent.drivers.process_task import ProcessController
 from swarmbus.agent.drivers.task_files import files_by_index
 from swarmbus.agent.drivers.task_logs import LogReader
 from swarmbus.agent.drivers.task_ports import ChosenPort, port_numbers_by_name

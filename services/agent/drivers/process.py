@@ -33,15 +33,15 @@ from swarmbus.agent.drivers.api import (
     TaskBundle,
 )
 from swarmbus.agent.drivers.app_cache import AppCache
+from swarmbus.agent.drivers.confinement import find_missing_requirement
+from swarmbus.agent.drivers.prepared_record import read_prepared_record, trees_in_use
 from swarmbus.agent.drivers.process_spec import OPTIONS
 from swarmbus.agent.drivers.process_task import (
     ProcessController,
     SharedDriverState,
     build_task_handle,
     make_traversable,
-    read_prepared_record,
     translate_to_temporary_errors,
-    trees_in_use,
 )
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
@@ -180,6 +180,7 @@ class ProcessDriver:
                 "process.kill_by": version.kill_by,
                 "process.secrets_in": "memory" if state.files.in_memory else "disk",
                 "process.sandbox": state.no_sandbox or "yes",
+                "process.confinement": find_missing_requirement(state.no_sandbox) or "yes",
                 "process.users": "any" if can_switch_users() else "own",
             },
             unenforced=version.unenforced,

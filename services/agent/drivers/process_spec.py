@@ -27,6 +27,7 @@ from swarmbus.agent.drivers.argument_paths import (
     references_user_directory,
     search_path_directories,
 )
+from swarmbus.agent.drivers.confinement import build_confined_sandbox_command, check_confined_task, confine_launch
 from swarmbus.agent.drivers.dynamic_users import get_volumes_group_id
 from swarmbus.agent.drivers.isolation import IsolationSettings
 from swarmbus.agent.drivers.options import read_options
@@ -49,6 +50,8 @@ from swarmbus.agent.taskd.launch import find_prlimit, find_setpriv
 from swarmbus.agent.taskd.records import LOG_BYTES_MAX, LOG_FILES_MAX, TaskSpec, User
 from swarmbus.kit.model.languages.image_names import split_image
 from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Ulimit
+from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
+from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_problems, is_confined
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 
@@ -136,7 +139,11 @@ def check_task_supported(bundle: TaskBundle, no_sandbox: str) -> None:
     parse_log_limits(task.driver_options)
     if not (*container.command, *container.args):
         raise Rejected("the process driver needs a command")
-    if is_sandboxed(container):
+    for problem in find_confinement_problems(task):
+        raise Rejected(f"{problem.path}: {problem.reason}")
+    if is_confined(task):
+        check_confined_task(bundle, no_sandbox)
+    elif is_sandboxed(container):
         if no_sandbox:
             raise Rejected(f"container.isolation: this node cannot create a sandbox: {no_sandbox}")
         check_sandbox(container)
@@ -187,7 +194,8 @@ def _check_working_directory(container: ContainerSpec) -> None:
     if not directory.is_absolute():
         raise Rejected(f"container.dir: {container.dir!r} is not absolute")
     mounted = any(Path(mount.target) in {directory, *directory.parents} for mount in container.mounts)
-    if not directory.is_dir() and not mounted:
+    # A confined task has its own directories, and its error must not reveal which ones exist on the node.
+    if container.isolation != CONFINED and not directory.is_dir() and not mounted:
         raise Rejected(f"container.dir: there is no directory {container.dir} on this node")
 
 
@@ -199,7 +207,17 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
     bytes_max, files_max = parse_log_limits(task.driver_options)
     path = get_executable_search_path(container)
     sandbox_args: tuple[str, ...] = ()
-    if runs_in_sandbox(container, context.isolation):
+    visible = (*map(Path, context.files.values()), *([context.python] if context.python is not None else []))
+    if is_confined(task):
+        sandbox_args = build_confined_sandbox_command(
+            bundle,
+            container,
+            work_dir=context.work_dir,
+            hidden=context.hidden,
+            visible=visible,
+            volumes=context.volumes,
+        )
+    elif runs_in_sandbox(container, context.isolation):
         own_hosts = (build_hosts_file_mount(context.work_dir.parent),) if container.hosts else ()
         sandbox_args = build_sandbox_command(
             bundle,
@@ -207,7 +225,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
             user=user,
             work_dir=context.work_dir,
             hidden=context.hidden,
-            visible=(*map(Path, context.files.values()), *([context.python] if context.python is not None else [])),
+            visible=visible,
             volumes=context.volumes,
             referenced=None
             if is_sandboxed(container)
@@ -218,7 +236,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
         )
     elif user is not None and any(container.mounts[index].source for index in context.volumes):
         user = user._replace(groups=(*user.groups, get_volumes_group_id()))
-    return TaskSpec(
+    spec = TaskSpec(
         id=bundle.id,
         command=(*container.command, *container.args),
         env=_build_environment(bundle, container, ports, context),
@@ -242,6 +260,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
         network=context.network.command if context.network is not None else (),
         environment=context.environment,
     )
+    return confine_launch(spec, find_secret_env_templates(task)) if is_confined(task) else spec
 
 
 def get_executable_search_path(container: ContainerSpec) -> str:
@@ -331,7 +350,7 @@ def _build_environment(
         # Set USER and HOME explicitly, because a dynamically allocated user ID has no passwd entry. Many applications
         # look up their user name and write to their home directory.
         variables["USER"] = "nobody"
-        if not references_user_directory(container):
+        if container.isolation == CONFINED or not references_user_directory(container):
             variables["HOME"] = str(context.work_dir)
     variables |= build_port_env_vars(ports)
     variables |= build_volume_env_vars(bundle)

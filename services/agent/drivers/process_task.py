@@ -41,9 +41,11 @@ from swarmbus.agent.drivers.api import (
     Temporary,
 )
 from swarmbus.agent.drivers.app_cache import AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.confinement import confine_exec_command, rename_secret_variables, write_system_files
 from swarmbus.agent.drivers.isolation import IsolationSettings, choose_isolation, wants_default_isolation
 from swarmbus.agent.drivers.linux_capabilities import effective_capabilities
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
+from swarmbus.agent.drivers.prepared_record import PreparedTaskRecord, read_prepared_record
 from swarmbus.agent.drivers.process_exec import exec_before_task_start, exec_in_running_task
 from swarmbus.agent.drivers.process_hosts import write_hosts_file
 from swarmbus.agent.drivers.process_spec import (
@@ -70,7 +72,7 @@ from swarmbus.agent.drivers.task_logs import (
     LogTailBuffer,
     find_log_end_position,
 )
-from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, get_task_network_namespace
+from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.drivers.task_ports import (
     FIRST_PORT,
     ChosenPort,
@@ -87,7 +89,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.threads import await_completion
@@ -95,25 +97,6 @@ from swarmbus.kit.runtime.threads import await_completion
 NOT_FOUND: Final = 127
 """The exit code with which a shell, including taskd's, reports that a command wasn't found."""
 _PIPES: Final = ("stdout.fifo", "stderr.fifo")
-
-
-class PreparedTaskRecord(Value, frozen=True, kw_only=True):
-    """The ports, files, and isolation that ``prepare`` chose for a task. Stored on disk in ``prepared.json``."""
-
-    ports: tuple[ChosenPort, ...] = ()
-    files: dict[str, str] = {}
-    isolation: IsolationSettings | None = msgspec.field(default=None, name="apart")
-    """The user and sandbox that the driver chose for the task by default, as opposed to those that the spec requests."""
-    network: TaskNetworkNamespace | None = None
-    """The task's network namespace if it is attached to overlay networks, and otherwise None."""
-    program: str = ""
-    """The name of the directory in the application cache that contains the application's files."""
-    python: str = ""
-    """The name of the directory in the application cache that contains the application's bundled Python."""
-    app_env: tuple[tuple[str, str], ...] = ()
-    """The default variables from the application's image."""
-    app_path: tuple[str, ...] = ()
-    """Directories of the application, as relative paths, to put on the task's PATH."""
 
 
 class SharedDriverState(Struct, frozen=True, kw_only=True):
@@ -303,7 +286,10 @@ class ProcessController:
         if (await self._fetch_task_info()).exit is not None:
             raise TaskGone("the task has exited")
         capabilities = effective_capabilities(self._require_bundle().container)
-        return await exec_in_running_task(self._build_taskd_spec(prepared), self._task_dir, command, capabilities)
+        spec = self._build_taskd_spec(prepared)
+        if is_confined(self._require_bundle().spec.task):
+            command = confine_exec_command(spec, command)
+        return await exec_in_running_task(spec, self._task_dir, command, capabilities)
 
     async def start_preflight_command(self, *arguments: str) -> ExecSession:
         """Run a prepared task's command with additional arguments as a preliminary check, without starting the task."""
@@ -334,7 +320,9 @@ class ProcessController:
             check_volume_ownership(bundle, isolation.uid, volumes)
         if volumes and user is not None and not runs_in_sandbox(bundle.container, isolation):
             grant_group_access_to_volumes(self._state.volumes_dir)
-        if bundle.container.hosts:
+        if user is not None and is_confined(bundle.spec.task):
+            write_system_files(self._directory, bundle, user)
+        elif bundle.container.hosts:
             self._write_hosts_file(bundle, isolation)
         if user is not None:
             os.chown(work_dir, user.uid, user.gid)
@@ -451,7 +439,9 @@ class ProcessController:
             files = files_by_name(bundle, numbers)
             # Files without an explicit owner belong to the task's user.
             given = (file.with_default_owner(owner) for file in files) if isolation and owner else files
-            self._files.write(self._id, given, owner, encode_secret_env_vars(bundle, numbers))
+            variables = encode_secret_env_vars(bundle, numbers)
+            variables = rename_secret_variables(variables) if is_confined(bundle.spec.task) else variables
+            self._files.write(self._id, given, owner, variables)
         except OSError as error:
             raise Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.get_task_directory(self._id)
@@ -588,18 +578,3 @@ def exit_status(info: TaskInfo) -> Exit:
     elif end.code == NOT_FOUND:
         message = f"task: non-zero exit ({NOT_FOUND}), which usually means that a command was not found; check its log"
     return exit_from_code(end.code, oom_killed=end.oom, finished_at=end.at, message=message)
-
-
-def read_prepared_record(directory: Path) -> PreparedTaskRecord | None:
-    try:
-        return msgspec.json.decode((directory / "prepared.json").read_bytes(), type=PreparedTaskRecord)
-    except FileNotFoundError:
-        return None
-
-
-def trees_in_use(directory: Path) -> Iterator[str]:
-    """Yield the names of the application cache directories that are used by the tasks in a driver's directory."""
-    for each in directory.glob("*"):
-        prepared = read_prepared_record(each)
-        if prepared is not None:
-            yield from filter(None, (prepared.program, prepared.python))

@@ -29,7 +29,7 @@ from swarmbus.agent.taskd.processes import filter_descendants, sandbox_main_pid
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId
-from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
+from swarmbus.kit.model.languages.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Platform, TaskSpec
 from swarmbus.kit.model.states import MountType
@@ -143,7 +143,7 @@ def may_read_keys(container: ContainerSpec) -> bool:
     """Return whether a task that runs as root could read a local manager's keys. swarmbus's own tasks are exempt."""
     args = (*container.command, *container.args)
     return not is_sandboxed(container) and not any(
-        args[: len(each)] == each for each in (SERVE_IMAGES, *INTERNAL_COMMANDS)
+        args[: len(each)] == each for each in (SERVE_IMAGES, SERVE_STACK_IMAGES, *INTERNAL_COMMANDS)
     )
 
 
@@ -198,16 +198,13 @@ def build_sandbox_command(
     - ``referenced`` is set for a task that didn't request a sandbox, and lists the host paths that its command references.
       Such a task sees those paths, the node's host name, and the devices that every user can access.
     """
-    program = _find_executable("bwrap")
-    if program is None:
-        raise Rejected("cannot create the task's sandbox: bubblewrap was uninstalled from this node")
     expanded = _directories_to_expand(container.mounts)
     covered = [str(path) for path in dict.fromkeys(hidden)]
-    args = [program, "--unshare-pid", "--unshare-ipc"]
+    args = [_require_bubblewrap(), "--unshare-pid", "--unshare-ipc"]
     args += ["--unshare-uts", "--hostname", container.hostname or bundle.id] if referenced is None else []
     args += _build_capability_args(container, user)
     args += _bind_directory_entries(Path("/"), expanded)
-    args += ["--proc", "/proc", *_protect_kernel_args(), "--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm"]  # noqa: S108 - this path is inside the sandbox, not on the host
+    args += _build_kernel_directory_args()
     args += ["--perms", "1777", "--tmpfs", "/tmp", "--tmpfs", "/run"]  # noqa: S108 - this path is inside the sandbox, not on the host
     args += _build_resolv_conf_args()
     if referenced is not None:
@@ -233,6 +230,24 @@ def build_sandbox_command(
     for path in ("/", *covered, *(["/tmp"] if container.read_only else [])):  # noqa: S108 - this path is inside the sandbox, not on the host
         args += ["--remount-ro", path]
     return (*args, "--chdir", container.dir or str(work_dir), "--")
+
+
+def build_private_root_args(hostname: str) -> Iterator[str]:
+    """Yield the start of a command that creates a sandbox without any of the node's files, for a task with its own user."""
+    yield from (_require_bubblewrap(), "--unshare-pid", "--unshare-ipc", "--unshare-cgroup-try")
+    yield from ("--unshare-uts", "--hostname", hostname, "--cap-drop", "ALL")
+    yield from ("--cap-add", "CAP_SETGID", "--cap-add", "CAP_SETUID", *_build_kernel_directory_args())
+
+
+def _require_bubblewrap() -> str:
+    program = _find_executable("bwrap")
+    if program is None:
+        raise Rejected("cannot create the task's sandbox: bubblewrap was uninstalled from this node")
+    return program
+
+
+def _build_kernel_directory_args() -> tuple[str, ...]:
+    return "--proc", "/proc", *_protect_kernel_args(), "--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm"  # noqa: S108 - this path is inside the sandbox, not on the host
 
 
 def build_enter_sandbox_command(
@@ -357,7 +372,11 @@ def _build_mount_args(mount: Mount, volume: Path | None) -> Iterator[str]:
         )
     if mount.type is not MountType.TMPFS:
         yield from ("--ro-bind" if mount.read_only else "--bind", str(volume or mount.source), target)
-        return
+    else:
+        yield from build_tmpfs_args(mount, target)
+
+
+def build_tmpfs_args(mount: Mount, target: str) -> Iterator[str]:
     yield from ("--perms", f"{mount.tmpfs_mode or 0o1777:o}")
     if mount.tmpfs_size_bytes:
         yield from ("--size", str(mount.tmpfs_size_bytes))

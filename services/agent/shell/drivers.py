@@ -121,6 +121,7 @@ class TaskDriverRegistry:
                 generic=loaded.last_healthy.resources.generic,
                 unenforced=loaded.last_healthy.unenforced,
                 engine=loaded.last_healthy.engine,
+                can_confine=loaded.last_healthy.attributes.get("process.confinement") == "yes",
             )
             for name, loaded in self._loaded.items()
         }

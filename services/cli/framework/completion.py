@@ -50,7 +50,7 @@ _FILE_METAVARS = frozenset({"FILE", "PATH"})
 _CHOICES: dict[str, Iterable[str]] = {
     "--mode": ("replicated", "global", "replicated-job", "global-job"),
     "--driver": ("docker", "process", "oci"),
-    "--isolation": ("default", "sandbox"),
+    "--isolation": ("default", "sandbox", "confined"),
     "--placement-strategy": PlacementStrategy,
     "--role": Role,
     "--restart-condition": RestartCondition,

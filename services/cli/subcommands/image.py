@@ -12,24 +12,37 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.kit.model.languages.image_names import with_digest
+from swarmbus.kit.model.workloads.stack_image_store import StoreOperation
 
 
 def _add_push_arguments(parser: CommandParser) -> None:
     parser.add_argument("image", metavar="IMAGE", help="name of an image in the local Docker engine")
+    parser.add_argument(
+        "--stack",
+        metavar="STACK",
+        help="store the image for this stack, so that the stack's users can run it (default for an operator: their "
+        "only stack, or the image's name if they aren't limited to stacks)",
+    )
 
 
 async def _push_image(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.images.push import push_image  # noqa: PLC0415 - image store tasks don't need it
+    from swarmbus.operations.images.push import choose_push_stack, push_image  # noqa: PLC0415 - image store tasks don't need it
 
-    (name,), found = await push_image(context, flags.image)
+    (name,), found = await push_image(
+        context, flags.image, stack=flags.stack or await choose_push_stack(context, flags.image)
+    )
     context.output.print_line(with_digest(name, found.digest))
 
 
-def _add_serve_arguments(parser: CommandParser) -> None:
+def _add_listening_ports(parser: CommandParser) -> None:
     parser.add_argument(
         "engines", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from the node's engine"
     )
     parser.add_argument("nodes", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from other nodes")
+
+
+def _add_serve_arguments(parser: CommandParser) -> None:
+    _add_listening_ports(parser)
     parser.add_argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes")
 
 
@@ -76,6 +89,28 @@ async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -
     PeerBlobDownloader(store, flags.others, context.clock, Random()).download_image(flags.digest)
 
 
+async def _serve_stack_images(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.addons.images import server, stack_store  # noqa: PLC0415 - loaded only for this subcommand
+
+    root = stack_store.locate_store()
+    server.serve_stacks(root, context.clock, engines=flags.engines, nodes=flags.nodes)
+
+
+def _add_stack_store_arguments(parser: CommandParser) -> None:
+    parser.add_argument("operation", metavar="OPERATION", help=f"one of {', '.join(StoreOperation)}")
+    parser.add_argument("stack", metavar="STACK", help="stack that the image belongs to")
+    parser.add_argument("digest", metavar="DIGEST", nargs="?", default="", help="image ID or digest of a manifest")
+    parser.add_argument("--shared-with", metavar="PATTERN", default="", help="stacks that share one size limit")
+
+
+async def _run_stack_store_operation(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.addons.images.stack_commands import run_store_operation  # noqa: PLC0415 - loaded only for this subcommand
+
+    sys.stdout.buffer.write(
+        run_store_operation(flags.operation, flags.stack, flags.digest, flags.shared_with, context.clock)
+    )
+
+
 COMMANDS = (
     Command(
         name="push",
@@ -109,6 +144,20 @@ COMMANDS = (
         summary="store an image that docker save writes to standard input (internal, used by push)",
         arguments=_add_no_arguments,
         run=_load_image_archive,
+        needs_node=False,
+    ),
+    Command(
+        name="serve-stacks",
+        summary="run a node's store for the images of stacks (internal, used by push)",
+        arguments=_add_listening_ports,
+        run=_serve_stack_images,
+        needs_node=False,
+    ),
+    Command(
+        name="stack-store",
+        summary="read or write a stack's images on this node (internal, used by push)",
+        arguments=_add_stack_store_arguments,
+        run=_run_stack_store_operation,
         needs_node=False,
     ),
 )

@@ -242,7 +242,11 @@ SCALARS = (
     ("-w --workdir", "PATH", "working directory of the command"),
     ("--stop-signal", "SIGNAL", "signal that stops a task (default SIGTERM)"),
     ("--stop-grace-period", "DURATION", "time to wait for a task to stop before killing it (default 10s)"),
-    ("--isolation", "MODE", "set to 'sandbox' to isolate native processes from the node and from each other"),
+    (
+        "--isolation",
+        "MODE",
+        "set to 'sandbox' to isolate native processes, or to 'confined' to isolate them like containers",
+    ),
     ("--limit-cpu", "NUMBER", "CPU limit, such as 0.5"),
     ("--limit-memory", "SIZE", "memory limit, such as 64m"),
     ("--limit-pids", "NUMBER", "maximum number of processes per task (default 0: no limit)"),

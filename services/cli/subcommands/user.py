@@ -30,7 +30,7 @@ def _add_create_arguments(parser: CommandParser) -> None:
         metavar="ROLE",
         choices=[role.value for role in UserRole],
         help="'viewer' has read-only access with sensitive values hidden, 'operator' can also deploy "
-        "containers and scale services, and 'admin' has full access",
+        "containers and confined processes and scale services, and 'admin' has full access",
     )
     add_repeatable_flag(
         parser,

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.control import (
     quotas,
     secrets_configs,
     services,
+    stack_images,
 )
 from swarmbus.dispatcher.core.control import volumes as volume_rules
 from swarmbus.dispatcher.core.control.backup_status import find_backup_problems, list_with_backups
@@ -38,7 +39,7 @@ from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerA
 from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, NotFound
-from swarmbus.kit.messages import backup, control, diagnosis, idempotency, issues, volumes
+from swarmbus.kit.messages import backup, control, diagnosis, idempotency, images, issues, volumes
 from swarmbus.kit.messages import extensions as extension_messages
 from swarmbus.kit.messages import networks as network_messages
 from swarmbus.kit.messages import quotas as quota_messages
@@ -158,6 +159,11 @@ class ControlApi:
         on.write(control.UPDATE_SERVICE, handle_update_service, build_service_reply)
         on.write(control.REMOVE_SERVICE, lambda request: services.remove_service(state, request), empty_reply)
         on.read(CHECK_DEPLOYMENT, lambda plan: deployments.check_deployment(state, plan, on.now(), on.leader.raft))
+        on.create(
+            images.OPEN_STACK_STORE,
+            lambda _, fresh: stack_images.ensure_stack_store(state, ServiceId(fresh), on.now()),
+            partial(stack_images.describe_stack_store, state),
+        )
         on.list(control.LIST_TASKS, partial(list_tasks, state))
         on.list(control.COUNT_TASKS, lambda request: count_tasks(state))
         on.read(control.GET_TASK, handle_get_task)

@@ -1,5 +1,5 @@
-"""Limits users with the operator role to containers that are isolated from their node, so that they can't gain admin
-privileges.
+"""Limits users with the operator role to containers and confined processes that are isolated from their node, so that
+they can't gain admin privileges.
 
 Running a command on a node, mounting a host directory, or accessing an admin's task would expose the cluster's keys. A
 service with more host access than an isolated container is therefore admin-only. So is a service that uses a system
@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from swarmbus.gateway.core.image_permissions import find_image_denial
 from swarmbus.gateway.core.reserved_labels import (
     LabeledObjectType,
     get_label_denial_reason,
@@ -54,6 +55,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.alerts import ADDRESS_OF, address_secret_name
 from swarmbus.kit.model.workloads.app_variables import is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, parse_expiry_record
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -92,10 +94,11 @@ def _check_spec(
     reject(port_limit_problems(spec))
     found = task_host_access(spec.task)
     if found:
+        remedy = f", unless it has isolation {CONFINED} and an overlay network" if found == "driver process" else ""
         raise _admin_required_error(
-            user, f"the service would have host access ({found}), which exposes the node's keys"
+            user, f"the service would have host access ({found}), which exposes the node's keys{remedy}"
         )
-    if denial := service_label_denial(spec, old):
+    if denial := service_label_denial(spec, old) or find_image_denial(spec, old, services):
         raise _admin_required_error(user, denial)
     # Checking the listed secrets by name is enough. Variables and templates can read only those secrets, and the leader
     # rejects a reference whose name doesn't match its ID.

@@ -37,6 +37,7 @@ from swarmbus.kit.model.status.alerts import ADDRESS_OF
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.storage.volume_backups import RESTORE_TEST_LABEL
 from swarmbus.kit.model.workloads.app_variables import ADMIN_RECORD_LABEL, VARIABLES_LABEL
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
@@ -48,6 +49,7 @@ from swarmbus.kit.model.workloads.stack_expiry import (
 )
 
 PREFIX: Final = "swarmbus."
+_VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
 
 
@@ -125,7 +127,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     INGRESS_PREFIX: _ON_SERVICES,  # These labels are checked later, as the port options that they set.
     "swarmbus.deployed": _ON_SERVICES,
     "swarmbus.program": _ON_SERVICES,
-    # An operator can't set swarmbus.versions, because an admin's rollback runs the listed versions as native processes.
+    # An operator can set these two labels only on a confined process, because a rollback runs the listed versions.
     "swarmbus.versions": _REMOVABLE,
     "swarmbus.platforms": _REMOVABLE,
     LEFT: _REMOVABLE,
@@ -166,8 +168,12 @@ def service_label_denial(new: ServiceSpec, old: ServiceSpec | None) -> str:
     """Like ``get_label_denial_reason``, for the labels of a service, its containers, and its mounts."""
     container = new.task.container
     old_mounts = {} if old is None else {mount.target: mount.labels for mount in old.task.container.mounts}
+    annotations = new.annotations
+    if is_confined(new.task):  # ``image_permissions`` checks the listed versions.
+        labels = {name: value for name, value in annotations.labels.items() if name not in _VERSION_LABELS}
+        annotations = Annotations(name=annotations.name, labels=labels)
     changes = (
-        (LabeledObjectType.SERVICE, new.annotations, {} if old is None else old.annotations.labels),
+        (LabeledObjectType.SERVICE, annotations, {} if old is None else old.annotations.labels),
         (
             LabeledObjectType.CONTAINER,
             Annotations(labels=container.labels),

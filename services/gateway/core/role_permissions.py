@@ -88,6 +88,7 @@ _OPERATOR_METHODS = (
     rebalance.REBALANCE,
     idempotency.OUTCOME,
     images.RESOLVE,
+    images.OPEN_STACK_STORE,
     EXEC_INPUT,
 )
 _ADMIN_METHODS = (
@@ -125,6 +126,7 @@ ROLE_IS_ENOUGH = frozenset(
         rebalance.REBALANCE.name,
         idempotency.OUTCOME.name,
         images.RESOLVE.name,
+        images.OPEN_STACK_STORE.name,  # The request has no fields, and the leader chooses the service's spec.
         EXEC_INPUT.name,  # The leader accepts exec input only from the user who opened the session.
         *FOR_OPERATORS,
     }

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from swarmbus.gateway.core.image_permissions import collect_images, find_foreign_images, list_service_images
 from swarmbus.gateway.core.network_names import find_dns_name_conflicts
 from swarmbus.gateway.core.stack_scope import Owned, StackScope
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
@@ -127,6 +128,7 @@ class _StackIsolationChecker:
 
     def find_problems(self) -> Iterator[Problem]:
         yield from self._check_secrets_and_configs()
+        yield from self._check_images()
         yield from self._check_networks()
         yield from self.check_volume_mounts()
         yield from self._check_port_conflicts()
@@ -160,6 +162,15 @@ class _StackIsolationChecker:
             for used, name in uses:
                 if used not in previous and (name not in usable or names.get(used) != name):
                     yield self._not_found_problem(f"task.container.{kind}s", kind, name)
+
+    def _check_images(self) -> Iterator[Problem]:
+        if self._spec.task.driver == "fake":
+            return  # The fake driver doesn't pull or run its image.
+        bounds = self._bounds
+        # Filter the services, because a previous spec may be from a time when the service belonged to another stack.
+        own = (each for each in map(bounds.filter_object, bounds.own_services.values()) if isinstance(each, Service))
+        new = sorted(set(list_service_images(self._spec)) - collect_images(own))
+        yield from find_foreign_images(bounds.user, new, bounds.inventory.services)
 
     def _check_networks(self) -> Iterator[Problem]:
         granted = self._get_previous_spec_values(lambda spec: [each.target for each in spec.task.networks])

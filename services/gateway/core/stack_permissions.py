@@ -19,6 +19,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmbus.gateway.core.image_permissions import find_foreign_images, is_store_command
 from swarmbus.gateway.core.operator_permissions import get_planned_service_specs, is_read_by
 from swarmbus.gateway.core.stack_admission import (
     check_expiry_volumes,
@@ -29,7 +30,7 @@ from swarmbus.gateway.core.stack_admission import (
     check_volume_ownership,
 )
 from swarmbus.gateway.core.stack_scope import StackScope, format_stacks
-from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
+from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.messages import (
     alerts,
     backup,
@@ -256,7 +257,14 @@ def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskReques
 
 
 def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
+    if is_store_command(request.act):
+        return request  # The operator checks allow this command only in the stack image store, for the user's stacks.
     return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
+
+
+def _authorize_image_lookup(bounds: StackScope, request: images.ResolveImage) -> images.ResolveImage:
+    reject(find_foreign_images(bounds.user, (request.image,), bounds.inventory.services))
+    return request
 
 
 def _authorize_create_object(bounds: StackScope, request: Any) -> Any:
@@ -423,7 +431,8 @@ RULES: dict[str, StackAccessRule | None] = {
     quotas.SET_QUOTA.name: None,
     quotas.REMOVE_QUOTA.name: None,
     # Rules for all other methods.
-    images.RESOLVE.name: _OPEN,
+    images.RESOLVE.name: StackAccessRule(check=_authorize_image_lookup, filter_reply=_pass_request_through),
+    images.OPEN_STACK_STORE.name: _OPEN,
     idempotency.OUTCOME.name: _OPEN,
     routes.STATUS.name: None,
     extensions.LIST_EXTENSIONS.name: None,

@@ -48,6 +48,7 @@ from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, NodeSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.states import MountType, Role
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 
 Owned = Service | Secret | Config | Network | Volume
 """The object types that have a label for the stack that owns them."""
@@ -309,7 +310,7 @@ def _strip_node_details(node: Node) -> Node:
     """
     is_manager = node.role is Role.MANAGER
     description, status = node.description, node.status
-    plugins = tuple(each for each in description.engine.plugins if each == OVERLAY_PLUGIN)
+    plugins = tuple(each for each in description.engine.plugins if each in {OVERLAY_PLUGIN, CONFINEMENT_PLUGIN})
     return Node(
         id=node.id,
         meta=node.meta,

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from swarmbus.gateway.core import operator_permissions
 from swarmbus.gateway.core.deployment_permissions import check_deployment_permissions
+from swarmbus.gateway.core.image_permissions import authorize_store_command, is_store_command
 from swarmbus.gateway.core.redaction import (
     may_have_fingerprints,
     needs_no_redaction,
@@ -34,7 +35,7 @@ from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
 from swarmbus.kit.bus.api import Meta
 from swarmbus.kit.bus.requests import may_lack_multipart
-from swarmbus.kit.errors import InvalidArgument, PermissionDenied
+from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages import control, diagnosis, networks, quotas, secrets_configs, volumes
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.exec import Measure, OpenExec
@@ -42,6 +43,7 @@ from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_system_task
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.chunking import encode_in_parts, join_parts
 from swarmbus.kit.wire.codec import decode, decode_strict, encode
@@ -233,9 +235,20 @@ class UserRequestHandler:
             operator_permissions.check_secret_or_config_rotation(user, stored.name, services, system)
         return replace(message, config_id=stored.id)
 
+    async def _authorize_store_request(self, message: OpenExec, request: ProxiedApiRequest, user: User) -> OpenExec:
+        """Check a command for the stack image store. The error is the same for any other task, whether it exists or not."""
+        act = authorize_store_command(user, message.act)
+        with suppress(NotFound, InvalidArgument):
+            found = await self.call_as_gateway(control.GET_TASK, control.GetRequest(ref=message.task_id), request)
+            if found.spec is not None and isinstance(classify_system_task(found.spec.task), StackImageStore):
+                return OpenExec(task_id=found.task.id, act=act)
+        raise NotFound("the stack image store has no such task: try again")
+
     async def _authorize_task_request(
         self, message: OpenExec | control.RemoveTaskRequest, request: ProxiedApiRequest, user: User
     ) -> Value:
+        if isinstance(message, OpenExec) and is_store_command(message.act):
+            return await self._authorize_store_request(message, request, user)
         found = await self.call_as_gateway(control.GET_TASK, control.GetRequest(ref=message.task_id), request)
         if isinstance(message, OpenExec):
             system = (

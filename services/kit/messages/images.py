@@ -3,12 +3,14 @@
 A user calls ``RESOLVE``. The leader's dispatcher has no Docker engine, so it sends an ``ImageQuestion`` on the session
 stream of a manager that has one. That engine queries the registry, using its configured mirrors, certificates, and
 hostnames, and the agent reports the result with ``REPORT_RESULT``.
+
+``OPEN_STACK_STORE`` creates the service that stores the images of stacks, unless it exists, and lists its tasks.
 """
 
 from __future__ import annotations
 
 from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call, declare_node_report
-from swarmbus.kit.model.ids import QuestionId
+from swarmbus.kit.model.ids import NodeId, QuestionId, TaskId
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.value import Value
 
@@ -51,5 +53,21 @@ class ImageResult(Value, frozen=True, kw_only=True):
     """The reason that the image wasn't found."""
 
 
+class StoreTask(Value, frozen=True, kw_only=True):
+    """A running task of an image store."""
+
+    id: TaskId
+    node_id: NodeId
+
+
+class StackStore(Value, frozen=True, kw_only=True):
+    """The service that stores the images of stacks. Users upload to its tasks through exec sessions."""
+
+    tasks: tuple[StoreTask, ...] = ()
+    starting: int = 0
+    """The number of tasks that aren't running yet."""
+
+
+OPEN_STACK_STORE = declare_leader_call("image.open_stack_store", Empty, StackStore, Owner.DISPATCHER, MANAGERS)
 RESOLVE = declare_leader_call("image.resolve", ResolveImage, RegistryImage, Owner.DISPATCHER, MANAGERS)
 REPORT_RESULT = declare_node_report("image.answer", ImageResult, Empty)

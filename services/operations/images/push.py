@@ -3,6 +3,9 @@
 The ``images`` service is created if it doesn't exist. If its task runs on this host and the task's directory is
 writable, the image is written directly to disk. Otherwise, the image is sent through an exec session, as with
 ``swarmctl exec``.
+
+An image that belongs to a stack is uploaded to the ``stack-images`` service instead, always through an exec session.
+That is the only store that operators can upload to.
 """
 
 from __future__ import annotations
@@ -28,15 +31,32 @@ from swarmbus.addons.images.archive import (
 from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, BlobStore, store_for_task
 from swarmbus.client.build import service_spec
 from swarmbus.client.task_exec import ExecSession
-from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, ResourceExhausted, SwarmError
+from swarmbus.kit.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    ResourceExhausted,
+    SwarmError,
+    Unimplemented,
+)
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
-from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.messages.images import RegistryImage, StoreTask
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.image_names import DEFAULT_TAG, SERVE_IMAGES, parse_registry_host, split_image
-from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.specs import IngressConfig, Platform, PortConfig, ServiceSpec
-from swarmbus.kit.model.states import BalanceAlgorithm, LogStream, TaskState
+from swarmbus.kit.model.languages.image_names import (
+    CLUSTER_IMAGES_PORT,
+    DEFAULT_TAG,
+    SERVE_IMAGES,
+    STACK_IMAGES_PORT,
+    encode_stack_name,
+    is_stack_name,
+    parse_registry_host,
+    split_image,
+)
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import Platform, PortConfig, ServiceSpec
+from swarmbus.kit.model.states import LogStream, TaskState
+from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation, build_store_ports
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -45,22 +65,10 @@ from swarmbus.operations.images.docker_command import ERROR_CHARACTERS_MAX, open
 from swarmbus.operations.volume_backups.jobs import choose_unused_service_name
 
 SERVICE: Final = "images"
-ENGINES: Final = PortConfig(
-    name="engines",
-    target_port=4250,
-    published_port=4250,
-    ingress=IngressConfig(addresses=(LOOPBACK,), local_first=True),
-)
-NODES: Final = PortConfig(
-    name="nodes",
-    target_port=4251,
-    published_port=4251,
-    ingress=IngressConfig(addresses=(LOOPBACK,), algorithm=BalanceAlgorithm.ROUND_ROBIN),
-)
-"""The port through which nodes fetch images from each other.
-
-It uses round robin, so that a node that keeps retrying eventually queries every node.
-"""
+ENGINES, NODES = build_store_ports(CLUSTER_IMAGES_PORT, CLUSTER_IMAGES_PORT + 1)
+POLL_INTERVAL_S: Final = 0.25
+OTHER_NODES_TIMEOUT_S: Final = 15.0
+"""How long to wait for a second task of a new stack image store, once one is running."""
 READY_TIMEOUT_S: Final = 60.0
 REPLICATION_TIMEOUT_S: Final = 300.0
 """Timeout for replicating an image to a second node."""
@@ -80,6 +88,25 @@ class UploadRejected(FailedPrecondition):
     """An image store task failed to store an upload."""
 
 
+class _UploadTarget(NamedTuple):
+    """The cluster's own image store, or one stack's part of the stack image store."""
+
+    tasks: Sequence[StoreTask]
+    port: int
+    """The port from which nodes pull images."""
+    peers_port: int = 0
+    stack: str = ""
+
+    def build_command(self, operation: StoreOperation, *digest: str) -> tuple[str, ...]:
+        """Return the command that runs an operation in one of the tasks."""
+        if self.stack:
+            return *STORE_COMMAND, operation.value, self.stack, *digest
+        if operation is StoreOperation.MANIFEST:
+            return "cat", f"{RELATIVE_PATH}/{digest[0]}"
+        port = (str(self.peers_port),) if operation is StoreOperation.FETCH else ()
+        return "swarmctl", "image", operation.value, *port, *digest
+
+
 def _ignore_notification(_: Container[str] | None) -> None:
     """The default ``notify`` callback, which does nothing."""
 
@@ -94,20 +121,36 @@ def build_image_store_spec(name: str = SERVICE) -> ServiceSpec:
     return replace(spec, task=replace(spec.task, container=container))
 
 
-async def push_image(context: Context, image: str, *names: str) -> tuple[tuple[str, ...], RegistryImage]:
+async def choose_push_stack(context: Context, image: str) -> str:
+    """Return the stack that an image belongs to if the user names none. It is empty for an admin."""
+    if not await context.is_operator():
+        return ""
+    permitted = await context.get_permitted_stacks()
+    names = list(filter(is_stack_name, permitted or (split_image(image)[0].rpartition("/")[2],)))
+    if len(names) != 1:
+        hint = f"choose one of your stacks: {', '.join(permitted)}" if permitted else ""
+        raise InvalidArgument.at("--stack", "is required, because an operator's image belongs to a stack", hint=hint)
+    return names[0]
+
+
+async def push_image(
+    context: Context, image: str, *names: str, stack: str = ""
+) -> tuple[tuple[str, ...], RegistryImage]:
     """Push an image to the cluster. Return the cluster's reference for each of its names, and the resolved image.
 
-    Raises a SwarmError.
+    If ``stack`` is given, the image belongs to that stack. Raises a SwarmError.
     """
     # Inspect the image first, so that a missing image doesn't create the service.
     described = await run_docker("image", "inspect", "--format", "{{.Id}} {{.Os}} {{.Architecture}}", image)
     image_id, os_name, architecture = described.split()
     image_id = f"sha256:{image_id.removeprefix('sha256:')}"
     port, digest = await upload_image(
-        context, ImageUploadSource(image_id, partial(open_saved_image, _get_single_image_reference(image, image_id)))
+        context,
+        ImageUploadSource(image_id, partial(open_saved_image, _get_single_image_reference(image, image_id))),
+        stack=stack,
     )
     found = RegistryImage(digest=digest, platforms=(Platform(os=os_name, architecture=architecture),))
-    return tuple(build_cluster_image_reference(each, port) for each in (image, *names)), found
+    return tuple(build_cluster_image_reference(each, port, stack) for each in (image, *names)), found
 
 
 async def upload_image(
@@ -115,48 +158,44 @@ async def upload_image(
     source: ImageUploadSource,
     *,
     notify: Callable[[Container[str] | None], None] = _ignore_notification,
+    stack: str = "",
 ) -> tuple[int, str]:
     """Upload an image to the cluster's image store. Return the port at which nodes pull it, and its digest.
 
     If there is a second node, the image is replicated to it, so that losing one node doesn't lose the image. Before the
     upload starts, ``notify`` is called with the layers that the first node already has, or with None if the node has
-    the whole image. Raises a SwarmError.
+    the whole image. If ``stack`` is given, the image is stored in that stack's part of the store. Raises a SwarmError.
     """
-    service, tasks = await _get_image_store_tasks(context)
-    port = _get_published_port(service, ENGINES)
-    local = _find_local_image_store(context.client.socket, tasks)
+    target = await (_open_stack_store(context, stack) if stack else _open_cluster_store(context))
+    local = None if stack else _find_local_image_store(context.client.socket, target.tasks)
     # Try the nodes in a stable order, local node first, because the nodes used last time have the unchanged layers.
-    candidates = sorted(tasks, key=lambda each: (local is None or each is not local[0], each.node_id or ""))
+    candidates = sorted(target.tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
     digest = None
     while digest is None:
         task, *candidates = candidates
         try:
             store = None if local is None or task is not local[0] else local[1]
-            digest = await _upload_to_task(context, source, task, store, notify)
+            digest = await _upload_to_task(context, source, target, task, store, notify)
         except (UploadRejected, ResourceExhausted) as error:
             if not candidates:
                 raise
             name = await _get_task_node_name(context, task)
             context.output.print_to_stderr(f"warning: upload to {name} failed, trying another node: {error}")
-    await _replicate_image(
-        context, source, candidates[:REPLICATION_ATTEMPTS_MAX], _get_published_port(service, NODES), digest
-    )
-    return port, digest
+    await _replicate_image(context, source, target._replace(tasks=candidates[:REPLICATION_ATTEMPTS_MAX]), digest)
+    return target.port, digest
 
 
-async def _replicate_image(
-    context: Context, source: ImageUploadSource, tasks: Sequence[Task], port: int, digest: str
-) -> None:
-    """Replicate an image to the first of these tasks that can store it. If none can, the first upload remains valid."""
-    failed: tuple[Task, str] | None = None
-    for task in tasks:
+async def _replicate_image(context: Context, source: ImageUploadSource, target: _UploadTarget, digest: str) -> None:
+    """Replicate an image to the first of the target's tasks that can store it. If none can, the first copy remains."""
+    failed: tuple[StoreTask, str] | None = None
+    for task in target.tasks:
         try:
             async with asyncio.timeout(REPLICATION_TIMEOUT_S):
-                fetch = ("swarmctl", "image", "fetch", str(port), digest)
+                fetch = target.build_command(StoreOperation.FETCH, digest)
                 code, _, _ = await context.client.exec.run(task.id, fetch)
                 # The fetch failed. In some clusters, nodes can't fetch from each other, so upload the image directly.
                 if code:
-                    await _upload_to_task(context, source, task, None, _ignore_notification)
+                    await _upload_to_task(context, source, target, task, None, _ignore_notification)
         except TimeoutError:
             failed = (task, "timed out")
             break  # Stop here, because the other nodes would time out too.
@@ -171,9 +210,9 @@ async def _replicate_image(
         )
 
 
-async def _get_task_node_name(context: Context, task: Task) -> str:
+async def _get_task_node_name(context: Context, task: StoreTask) -> str:
     """Return the display name of a task's node."""
-    return (await context.fetch_node_names()).get(task.node_id or NodeId(""), "a node")
+    return (await context.fetch_node_names()).get(task.node_id, "a node")
 
 
 def _get_single_image_reference(image: str, image_id: str) -> str:
@@ -182,24 +221,46 @@ def _get_single_image_reference(image: str, image_id: str) -> str:
     return image if tag or digest or image_id.startswith(f"sha256:{image}") else f"{image}:{DEFAULT_TAG}"
 
 
-def build_cluster_image_reference(image: str, port: int) -> str:
+def build_cluster_image_reference(image: str, port: int, stack: str = "") -> str:
     repository, tag, _ = split_image(image)
     repository = repository.removeprefix(f"{parse_registry_host(image)}/")
+    repository = f"{encode_stack_name(stack)}/{repository}" if stack else repository
     return f"{LOOPBACK}:{port}/{repository}:{tag or DEFAULT_TAG}"
 
 
-async def _get_image_store_tasks(context: Context) -> tuple[Service, Sequence[Task]]:
-    """Return the image store service and its running tasks."""
+async def _open_stack_store(context: Context, stack: str) -> _UploadTarget:
+    """Return a stack's part of the stack image store, which the leader creates if necessary."""
+    if not is_stack_name(stack):
+        raise InvalidArgument.at("stack", "is not a valid stack name", stack)
+    started_at = context.clock.monotonic()
+    while True:
+        try:
+            found = await context.client.images.open_stack_store()
+        except Unimplemented:
+            raise FailedPrecondition(
+                "cannot upload a stack's image, because a manager runs an older release: ask an admin to upgrade it"
+            ) from None
+        waited_s = context.clock.monotonic() - started_at
+        if len(found.tasks) > 1 or (found.tasks and (not found.starting or waited_s > OTHER_NODES_TIMEOUT_S)):
+            return _UploadTarget(found.tasks, STACK_IMAGES_PORT, stack=stack)
+        if waited_s > READY_TIMEOUT_S:
+            raise FailedPrecondition(
+                "the store for the images of stacks has no running task: ask an admin to run `swarmctl why stack-images`"
+            )
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _open_cluster_store(context: Context) -> _UploadTarget:
+    """Return the cluster's own image store, and create it if necessary."""
+    if await context.is_operator():
+        raise PermissionDenied(
+            "only admins can upload to the cluster's own image store, which a native process without isolation confined needs"
+        )
     services = context.client.services
     existing = await services.list()
     stores = (each for each in existing if isinstance(classify_system_task(each.spec), ImageStore))
     service = min(stores, key=lambda each: each.meta.created_at, default=None)
     if service is None:
-        if await context.get_permitted_stacks():
-            raise PermissionDenied(
-                "the cluster's image store is shared by all users, but your access is limited to specific "
-                "stacks: push your images to a registry instead"
-            )
         name = choose_unused_service_name(existing, SERVICE)
         context.output.print_to_stderr(f"creating service {name}, which stores images for all nodes")
         service = await services.create(build_image_store_spec(name))
@@ -208,13 +269,14 @@ async def _get_image_store_tasks(context: Context) -> tuple[Service, Sequence[Ta
         tasks = await _list_running_tasks(context, service)
     if not tasks:
         raise FailedPrecondition(f"service {service.name} has no running task")
-    return service, tasks
+    return _UploadTarget(tasks, _get_published_port(service, ENGINES), _get_published_port(service, NODES))
 
 
-async def _list_running_tasks(context: Context, service: Service) -> Sequence[Task]:
+async def _list_running_tasks(context: Context, service: Service) -> Sequence[StoreTask]:
     """Return the service's running tasks, excluding those on nodes that are down."""
     tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
-    return [task for task in tasks if task.status.state is task.desired_state is TaskState.RUNNING]
+    running = (task for task in tasks if task.status.state is task.desired_state is TaskState.RUNNING)
+    return [StoreTask(id=task.id, node_id=task.node_id or NodeId("")) for task in running]
 
 
 def _get_published_port(service: Service, wanted: PortConfig) -> int:
@@ -229,7 +291,8 @@ def _get_published_port(service: Service, wanted: PortConfig) -> int:
 async def _upload_to_task(
     context: Context,
     source: ImageUploadSource,
-    task: Task,
+    target: _UploadTarget,
+    task: StoreTask,
     store: BlobStore | None,
     notify: Callable[[Container[str] | None], None],
 ) -> str:
@@ -242,30 +305,32 @@ async def _upload_to_task(
         known = await asyncio.to_thread(find_image, store, source.image_id)
         notify(None if known else await asyncio.to_thread(lambda: frozenset(store.list_digests())))
         return known or await asyncio.to_thread(_load_into_local_store, store, source, context.clock.wall())
-    code, output, _ = await context.client.exec.run(task.id, ("swarmctl", "image", "held", source.image_id))
+    code, output, _ = await context.client.exec.run(task.id, target.build_command(StoreOperation.HELD, source.image_id))
     # The output has the image's digest and then the task's layers. Older nodes don't report their layers.
     known, *held = output.decode(errors="replace").splitlines() if code == 0 and output else [""]
     notify(None if known else frozenset(held))
     if not known:
         try:
-            known = await _upload_via_exec(context, source, task, frozenset(held))
+            known = await _upload_via_exec(context, source, target, task, frozenset(held))
         except UploadRejected:
             if not held:
                 raise
             # Upload all layers, because a layer that the node reported may have been evicted since.
-            known = await _upload_via_exec(context, source, task, frozenset())
-    await _verify_digest(context, source, task, known)
+            known = await _upload_via_exec(context, source, target, task, frozenset())
+    await _verify_digest(context, source, target, task, known)
     return known
 
 
-async def _verify_digest(context: Context, source: ImageUploadSource, task: Task, digest: str) -> None:
+async def _verify_digest(
+    context: Context, source: ImageUploadSource, target: _UploadTarget, task: StoreTask, digest: str
+) -> None:
     """Raise UploadRejected unless the digest that a task returned identifies the uploaded image.
 
     All nodes run the image with this digest, and a compromised worker could return the digest of another image.
     """
     if not DIGEST.fullmatch(digest):
         raise FailedPrecondition(f"service {SERVICE} returned an invalid digest: {digest[:ERROR_CHARACTERS_MAX]}")
-    _, manifest, _ = await context.client.exec.run(task.id, ("cat", f"{RELATIVE_PATH}/{digest}"))
+    _, manifest, _ = await context.client.exec.run(task.id, target.build_command(StoreOperation.MANIFEST, digest))
     config = config_digest_from_manifest(manifest, digest)
     if config == source.image_id:
         return
@@ -285,12 +350,14 @@ def _load_into_local_store(store: BlobStore, source: ImageUploadSource, now: flo
         return load_archive(store, archive, now)
 
 
-async def _upload_via_exec(context: Context, source: ImageUploadSource, task: Task, held: frozenset[str]) -> str:
+async def _upload_via_exec(
+    context: Context, source: ImageUploadSource, target: _UploadTarget, task: StoreTask, held: frozenset[str]
+) -> str:
     """Send a task the layers that it lacks, and return the output of its upload command.
 
     Raises UploadRejected with that command's error message if it fails.
     """
-    action = RunCommand(argv=("swarmctl", "image", "take"), input=True)
+    action = RunCommand(argv=target.build_command(StoreOperation.TAKE), input=True)
     output = {stream: bytearray() for stream in LogStream}
     with source.opened() as archive:
         async with context.client.exec.open(task.id, action) as session, TaskOwner("image") as owner:
@@ -302,7 +369,7 @@ async def _upload_via_exec(context: Context, source: ImageUploadSource, task: Ta
     return output[LogStream.STDOUT].decode(errors="replace").strip()
 
 
-def _find_local_image_store(control_socket: str, tasks: Sequence[Task]) -> tuple[Task, BlobStore] | None:
+def _find_local_image_store(control_socket: str, tasks: Sequence[StoreTask]) -> tuple[StoreTask, BlobStore] | None:
     """Return the local node's task and its image store, or None if this process can't write to the store."""
     state_dir = Path(control_socket).resolve().parent  # The default socket is a symlink to the node's socket.
     started = ((task, state_dir / "worker" / "process" / task.id / "work") for task in tasks)

@@ -16,9 +16,16 @@ from typing import NamedTuple, TextIO
 from swarmbus.addons.images.archive import read_layer_sizes
 from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.languages.image_names import split_image
+from swarmbus.kit.model.languages.image_names import (
+    CLUSTER_IMAGES_PORT,
+    STACK_IMAGES_PORT,
+    find_image_stack,
+    split_image,
+)
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.context import Context, run_blocking
@@ -33,7 +40,6 @@ from swarmbus.operations.images.packaging import (
     select_build_variables,
 )
 from swarmbus.operations.images.push import (
-    ENGINES,
     ImageUploadSource,
     build_cluster_image_reference,
     push_image,
@@ -67,6 +73,8 @@ class PackagedApp(NamedTuple):
     """What each of the application's languages added to the image."""
     is_deployed: bool
     """Whether any service already runs this version."""
+    stack: str = ""
+    """The stack whose part of the image store receives the application, or empty for the cluster's own store."""
 
 
 Programs = Mapping[ImageBuildOptions, PackagedApp]
@@ -138,7 +146,8 @@ async def build_and_push(
         names = [builds[service].image for service in services]
         context.output.print_to_stderr(f"building {', '.join(names)}")
         await run_docker("build", *(arg for name in names for arg in ("--tag", name)), *options, output=log)
-        references, found = await push_image(context, *names)
+        stack = specs[0].annotations.labels.get(STACK_LABEL, "") if await context.is_operator() else ""
+        references, found = await push_image(context, *names, stack=stack)
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
 
     def with_pushed_image(spec: ServiceSpec) -> ServiceSpec:
@@ -161,9 +170,12 @@ async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple
             context.output.print_to_stderr(f"  {describe_upload(sizes, held)}")
 
     port, digest = await upload_image(
-        context, ImageUploadSource(program.image_id, program.open_archive), notify=report_upload_size
+        context,
+        ImageUploadSource(program.image_id, program.open_archive),
+        notify=report_upload_size,
+        stack=packed.stack,
     )
-    return build_cluster_image_reference(f"{name}:{packed.tag}", port), RegistryImage(
+    return build_cluster_image_reference(f"{name}:{packed.tag}", port, packed.stack), RegistryImage(
         digest=digest, platforms=program.platforms
     )
 
@@ -194,11 +206,13 @@ def specs_for_plan(
 
 
 def _runs_packaged_version(spec: ServiceSpec, packed: PackagedApp) -> bool:
-    return split_image(spec.task.container.image)[1] == packed.tag
+    image = spec.task.container.image
+    return split_image(image)[1] == packed.tag and find_image_stack(image) == packed.stack
 
 
 def _with_app_image(spec: ServiceSpec, image: str, packed: PackagedApp) -> ServiceSpec:
-    name = build_cluster_image_reference(f"{image}:{packed.tag}", ENGINES.published_port)
+    port = STACK_IMAGES_PORT if packed.stack else CLUSTER_IMAGES_PORT
+    name = build_cluster_image_reference(f"{image}:{packed.tag}", port, packed.stack)
     found = RegistryImage(digest=packed.program.image_id, platforms=packed.program.platforms)
     return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
@@ -217,9 +231,11 @@ async def _package_directory(
     program, toolchains = await asyncio.to_thread(_build_image, build, owners, nodes, context.clock, report)
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
-    return PackagedApp(
-        program, tag, toolchains, any(split_image(each.task.container.image)[1] == tag for each in existing)
-    )
+    is_deployed = any(split_image(each.task.container.image)[1] == tag for each in existing)
+    # Only confined processes can run from a stack's part of the store. Admins upload them there too, so that the
+    # image's name doesn't depend on the user.
+    stack = owners[0].annotations.labels.get(STACK_LABEL, "") if all(is_confined(each.task) for each in owners) else ""
+    return PackagedApp(program, tag, toolchains, is_deployed, stack)
 
 
 def _build_image(

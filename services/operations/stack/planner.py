@@ -39,6 +39,7 @@ from swarmbus.operations.stack.apply import (
 )
 from swarmbus.operations.stack.backups import plan_backups
 from swarmbus.operations.stack.build import package_apps, specs_for_plan
+from swarmbus.operations.stack.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.stack.drift import find_manual_changes
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.plan import (
@@ -187,17 +188,18 @@ async def prepare_deployment(
     context: Context, file: StackFile, options: DeployOptions
 ) -> tuple[StackFile, StackEnd | None, DeploymentPlanner]:
     """Return the file with its image digests and network drivers, the stack's expiry, and a planner."""
-    file, end = await with_expiry(context, file, options.ttl)
+    existing = {service.name: service.spec for service in await list_stack_services(context, file.name)}
+    file, end = await with_expiry(context, await confine_native_processes(context, file, existing), options.ttl)
     specs = file.services
     if options.with_registry_auth:
         specs = await run_blocking(lambda: tuple(map(add_registry_auth, file.services)))
-    existing = {service.name: service.spec for service in await list_stack_services(context, file.name)}
     pulled = [each for each in specs if each.annotations.name not in file.builds]
     by_name = {
         each.annotations.name: each
         for each in (*specs, *await resolve_image_digests(context, pulled, existing, options.resolve_image))
     }
     nodes = await context.client.nodes.list()
+    check_nodes_can_confine(file, nodes)
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
     return file, end, DeploymentPlanner(context, options, nodes, await read_snapshot(context, file))
 

@@ -12,9 +12,9 @@ import pytest
 from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle
 from swarmbus.agent.drivers.argument_paths import existing_referenced_paths
 from swarmbus.agent.drivers.isolation import IsolationSettings, expose_paths_args
+from swarmbus.agent.drivers.prepared_record import PreparedTaskRecord
 from swarmbus.agent.drivers.process_spec import PreparedTaskResources
 from swarmbus.agent.drivers.process_spec import build_taskd_spec as make_process
-from swarmbus.agent.drivers.process_task import PreparedTaskRecord
 from swarmbus.agent.drivers.sandbox import build_enter_sandbox_command, build_sandbox_command, may_read_keys
 from swarmbus.kit.model.specs import ContainerSpec, Platform, TaskSpec
 from swarmbus.operations.images.push import build_image_store_spec

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -14,6 +13,7 @@ from swarmbus.addons.images.store import BlobStore
 from swarmbus.addons.volume_backups.snapshot_selection import SnapshotSelector
 from swarmbus.client.build import service_spec
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.messages.control import CallerInfo, Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Service, Task, TaskStatus
@@ -40,7 +40,7 @@ def context_with(*specs: ServiceSpec) -> Context:
     client = AsyncMock()
     client.services.list.return_value = tuple(map(service, specs))
     client.services.create.side_effect = service
-    client.whoami.return_value = SimpleNamespace(stacks=())
+    client.whoami.return_value = CallerInfo()
     return Context(client, Mock())
 
 
@@ -75,8 +75,8 @@ def test_image_push_ignores_user_service_named_images(has_store: bool) -> None:
     running = TaskStatus(state=TaskState.RUNNING)
     task = Task(id=TaskId("t"), service_id=ServiceId("id-images-2"), spec_version=1, status=running)
     context.client.tasks.list.return_value = (task,)
-    found, _ = asyncio.run(push._get_image_store_tasks(context))
-    assert found.spec == push.build_image_store_spec("images-2")
+    asyncio.run(push._open_cluster_store(context))
+    context.client.tasks.list.assert_awaited_once_with(Filters(service_ids=("id-images-2",)))
     assert context.client.services.create.await_count == (not has_store)
 
 

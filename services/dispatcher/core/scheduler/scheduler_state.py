@@ -29,6 +29,7 @@ from swarmbus.kit.model.networking.network_rules import OVERLAY, OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import Network, SpecVersion
 from swarmbus.kit.model.specs import EndpointSpec, Resources, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN, is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 
 FIRST_INTERVAL_S = 1.0
@@ -227,6 +228,8 @@ def _build_resource_requirements(reserved: Resources) -> tuple[ResourceRequireme
 def _required_capabilities(task: TaskSpec, networks: Mapping[NetworkId, Network]) -> Iterator[str]:
     """Yield the required node capabilities: the task's driver, and the plugins for its volumes, networks, and logs."""
     yield driver_capability_name(task.driver)
+    if is_confined(task):
+        yield plugin_capability_name(*CONFINEMENT_PLUGIN.split("/"))
     if task.copies is not None and task.copies.engine:
         yield driver_capability_name(task.copies.engine)
     for mount in task.container.mounts:

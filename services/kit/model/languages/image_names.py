@@ -7,6 +7,17 @@ import re
 DEFAULT_TAG = "latest"
 SERVE_IMAGES = ("swarmctl", "image", "serve")
 """The command that the built-in ``images`` service runs on each node."""
+SERVE_STACK_IMAGES = ("swarmctl", "image", "serve-stacks")
+"""The command that the built-in ``stack-images`` service runs on each node."""
+CLUSTER_IMAGES_PORT = 4250
+STACK_IMAGES_PORT = 4252
+"""The ports on 127.0.0.1 from which a node pulls the images that admins uploaded, and those that belong to stacks."""
+_STACK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_PLAIN_COMPONENT = re.compile(r"[a-z0-9]+([_.-][a-z0-9]+)*")
+_ESCAPED_PREFIX = "x--"
+_STACK_IMAGE = re.compile(
+    rf"127\.0\.0\.1:{STACK_IMAGES_PORT}/([a-z0-9_.-]+)(?:/[A-Za-z0-9][A-Za-z0-9_.-]*)+(?::[A-Za-z0-9_.-]+)?@sha256:[0-9a-f]{{64}}"
+)
 _ID = re.compile(r"(sha256:)?[0-9a-f]{64}")
 _DIGEST = re.compile(r"sha(256:[0-9a-f]{64}|512:[0-9a-f]{128})")
 
@@ -52,3 +63,26 @@ def without_digest(image: str) -> str:
     """Return the name that an image was resolved from. A name with a digest but no tag is unchanged."""
     repository, tag, digest = split_image(image)
     return image if _ID.fullmatch(image) or (digest and not tag) else f"{repository}:{tag or DEFAULT_TAG}"
+
+
+def is_stack_name(text: str) -> bool:
+    return _STACK_NAME.fullmatch(text) is not None
+
+
+def encode_stack_name(stack: str) -> str:
+    """Return a stack's name as one component of an image name, which must be in lowercase. No two stacks share a result."""
+    return stack if _PLAIN_COMPONENT.fullmatch(stack) else f"{_ESCAPED_PREFIX}{stack.encode().hex()}"
+
+
+def decode_stack_name(component: str) -> str:
+    """Reverse ``encode_stack_name``. Return an empty string for text that isn't the result for any stack."""
+    stack = component
+    if escaped := re.fullmatch(f"{_ESCAPED_PREFIX}((?:[0-7][0-9a-f])+)", component):
+        stack = bytes.fromhex(escaped[1]).decode()
+    return stack if is_stack_name(stack) and encode_stack_name(stack) == component else ""
+
+
+def find_image_stack(image: str) -> str:
+    """Return the stack whose part of the image store has an image, or an empty string for any other name."""
+    found = _STACK_IMAGE.fullmatch(image)
+    return decode_stack_name(found[1]) if found else ""

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.system_tasks import imitates_system_task
 
 _HARMLESS_FIELDS = frozenset(
     {
@@ -51,7 +53,11 @@ def task_host_access(task: TaskSpec) -> str:
 
 def _find_host_access_settings(task: TaskSpec) -> Iterator[str]:
     container = task.container
-    if task.driver != "docker":
+    if is_confined(task):
+        container = replace(container, isolation=_DEFAULT_CONTAINER.isolation)
+        if imitates_system_task(task):
+            yield "command of a system service"
+    elif task.driver != "docker":
         yield f"driver {task.driver}"
     if task.driver_options not in _NETWORKS:
         yield "driver options"

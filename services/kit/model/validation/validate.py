@@ -64,6 +64,7 @@ from swarmbus.kit.model.validation.template_limits import PATH_LENGTH_MAX, paylo
 from swarmbus.kit.model.validation.validate_external_servers import check_external_servers
 from swarmbus.kit.model.validation.validate_ingress import check_ingress_config
 from swarmbus.kit.model.validation.validate_tls import HTTPS
+from swarmbus.kit.model.workloads.confinement import find_confinement_problems
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.model.workloads.stack_expiry import check_volumes_label
@@ -334,6 +335,8 @@ def _check_task_spec(problems: Problems, path: str, task: TaskSpec) -> None:
     for field in find_unsupported_fields(task, _with_cluster_volumes_as_binds(task.container)):
         problems.add(f"{path}.{field}", f"is not supported by the {task.driver} driver", hint=DRIVERS_HINT)
     _check_driver_requirements(problems, path, task)
+    for problem in find_confinement_problems(task):
+        problems.add(f"{path}.{problem.path}", problem.reason, problem.value, problem.hint)
     secret_variable_problems(problems, path, task)
     _check_resource_requirements(problems, f"{path}.resources", task.resources)
     _check_restart_policy(problems, f"{path}.restart", task.restart)

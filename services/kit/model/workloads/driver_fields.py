@@ -17,6 +17,7 @@ from msgspec import Struct
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.confinement import CONFINED
 
 SANDBOX: Final = "sandbox"
 """The isolation mode that gives a process its own namespaces."""
@@ -84,6 +85,11 @@ SUPPORTED_FIELDS: Final[Mapping[str, Honoured]] = {
         mounts=_SANDBOX_MOUNTS,
         isolations=frozenset({SANDBOX}),
     ),
+    f"process {CONFINED}": Honoured(
+        container=(_PROCESS - {"user", "groups"}) | {"image", "hostname", "hosts", "mounts", "read_only"},
+        mounts=_SANDBOX_MOUNTS,
+        isolations=frozenset({CONFINED}),
+    ),
     "oci": Honoured(
         container=_PROCESS | _OWN_FILES | {"image", "sysctls"},
         mounts={
@@ -115,8 +121,8 @@ def find_unsupported_fields(task: TaskSpec, container: ContainerSpec) -> tuple[s
     The result is empty for an unknown driver. Paths are relative to the task template. ``container`` is the task's
     container spec, before or after template expansion.
     """
-    sandboxed = task.driver == "process" and container.isolation == SANDBOX
-    known = SUPPORTED_FIELDS.get(f"process {SANDBOX}" if sandboxed else task.driver)
+    has_own_row = task.driver == "process" and container.isolation in {SANDBOX, CONFINED}
+    known = SUPPORTED_FIELDS.get(f"process {container.isolation}" if has_own_row else task.driver)
     if known is None:
         return ()
     in_sandbox = SUPPORTED_FIELDS[f"process {SANDBOX}"].container if task.driver == "process" else frozenset()
@@ -129,7 +135,8 @@ def find_unsupported_fields(task: TaskSpec, container: ContainerSpec) -> tuple[s
     if container.isolation not in known.isolations:
         fields.add("container.isolation")
     for name in _unsupported_field_names(container, known.container | {"isolation"}):
-        fields.add(f"container.{name}" + (f" (without isolation {SANDBOX})" if name in in_sandbox else ""))
+        condition = f"with isolation {CONFINED}" if container.isolation == CONFINED else f"without isolation {SANDBOX}"
+        fields.add(f"container.{name}" + (f" ({condition})" if name in in_sandbox else ""))
     if task.driver == "process" and container.isolation == NONE:
         fields.update(
             f"container.mounts[{index}]{suffix} (with isolation {NONE})"

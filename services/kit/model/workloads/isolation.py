@@ -23,11 +23,11 @@ _UNSET_VALUES: Final = frozenset({"", "default"})
 
 def with_default_isolation(spec: ServiceSpec, before: ServiceSpec | None) -> ServiceSpec:
     """Return a service's spec as it should be stored. ``before`` is the previous spec, or None for a new service."""
-    if not _has_unset_isolation(spec) or (before is not None and _has_unset_isolation(before)):
+    if not has_unset_isolation(spec) or (before is not None and has_unset_isolation(before)):
         return spec
     container = replace(spec.task.container, isolation=PROCESS_ISOLATION)
     return replace(spec, task=replace(spec.task, container=container))
 
 
-def _has_unset_isolation(spec: ServiceSpec) -> bool:
+def has_unset_isolation(spec: ServiceSpec) -> bool:
     return spec.task.driver == "process" and spec.task.container.isolation in _UNSET_VALUES

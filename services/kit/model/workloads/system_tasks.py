@@ -3,9 +3,9 @@
 Always use ``classify_system_task`` to identify such a service before trusting, updating, or removing it. Don't rely on its name
 or labels, because any operator can set those.
 
-Invariant: a service's kind is derived only from a task template that uses the ``process`` driver, which only an admin
-can create or change (see ``host_access.py``). The kind is never stored, so services created by any release are
-recognized.
+Invariant: a service's kind is derived only from a task template that uses the ``process`` driver without confinement,
+which only an admin can create or change (see ``host_access.py``). The kind is never stored, so services created by any
+release are recognized.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.languages.image_names import SERVE_IMAGES
+from swarmbus.kit.model.languages.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec, VolumeCopy
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volume_backups import RECEIVE, SAVE, STORE
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.confinement import is_confined
 
 TESTED_VOLUME: Final = "SWARMBUS_RESTORE_TEST"
 """Environment variable of a restore test's job: the name of the volume whose backup is tested."""
@@ -73,14 +74,25 @@ class ImageStore(Value, frozen=True, kw_only=True):
     """The service that stores pushed images on every node."""
 
 
-SystemTask = Backup | Restore | MoveSend | MoveReceive | BackupStore | ImageStore
+class StackImageStore(Value, frozen=True, kw_only=True):
+    """The service that stores the images of stacks on every node."""
+
+
+SystemTask = Backup | Restore | MoveSend | MoveReceive | BackupStore | ImageStore | StackImageStore
 
 
 def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
     """Return the kind of an internal service or task template, or None if it belongs to a user."""
     task = spec.task if isinstance(spec, ServiceSpec) else spec
-    if task.driver != "process":
-        return None
+    return None if task.driver != "process" or is_confined(task) else _classify_native_process(task)
+
+
+def imitates_system_task(task: TaskSpec) -> bool:
+    """Return whether a confined process has an internal service's command, which older releases would trust."""
+    return is_confined(task) and _classify_native_process(task) is not None
+
+
+def _classify_native_process(task: TaskSpec) -> SystemTask | None:
     command = (*task.container.command, *task.container.args)
     if task.copies is not None:
         return _classify_volume_task(task.copies, command, task.container.env)
@@ -89,6 +101,8 @@ def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
         return BackupStore(node_id=NodeId(next(nodes, "")), path=command[-1])
     if command[: len(SERVE_IMAGES)] == SERVE_IMAGES:
         return ImageStore()
+    if command[: len(SERVE_STACK_IMAGES)] == SERVE_STACK_IMAGES:
+        return StackImageStore()
     return None
 
 

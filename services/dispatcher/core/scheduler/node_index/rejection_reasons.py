@@ -15,6 +15,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.bitsets import ALL, Bits
 from swarmbus.dispatcher.core.scheduler.node_index.index import NodeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_PLUGIN
 
 NO_SUITABLE_NODE = "no suitable node"
 
@@ -42,6 +43,8 @@ def describe_capability(capability: str) -> str:
         return "Docker engine" if name == "docker" else f"{name} driver"
     if name == OVERLAY_PLUGIN:
         return "overlay networks"
+    if name == CONFINEMENT_PLUGIN:
+        return "support for confined processes"
     kind, _, plugin = name.partition("/")
     return f"{kind.lower()} plugin {plugin}"
 

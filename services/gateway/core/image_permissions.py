@@ -1,0 +1,134 @@
+"""Decides which stored images a user with the operator role can upload and run.
+
+An operator uploads by running fixed commands in a task of the stack image store (``stack_image_store``), and can run no
+other command there.
+
+Invariants:
+
+- The forwarded command is rebuilt from validated parts, so nothing else in the user's request reaches the task.
+- A user who is limited to stacks can refer only to those stacks' part of the store, and to the images that their
+  services already have.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
+from swarmbus.kit.messages.exec import Act, RunCommand
+from swarmbus.kit.messages.routes import TASK_PORTS
+from swarmbus.kit.model.languages.image_names import (
+    CLUSTER_IMAGES_PORT,
+    STACK_IMAGES_PORT,
+    find_image_stack,
+    is_stack_name,
+    parse_registry_host,
+)
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.stack_image_store import PEERS_PORT, STORE_COMMAND, StoreOperation
+from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
+
+VERSIONS_LABEL: Final = "swarmbus.versions"
+"""Lists the images that a service can be rolled back to."""
+STORE_PORTS: Final = frozenset({CLUSTER_IMAGES_PORT, CLUSTER_IMAGES_PORT + 1, STACK_IMAGES_PORT, PEERS_PORT})
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+_IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{1,64}|(.*[/@])?sha256:[0-9a-f]{1,63}|@.*")
+"""An engine also accepts a prefix of a local image's ID as a name, and a short prefix is easy to guess."""
+_LOOPBACK: Final = re.compile(r"(.*\.)?localhost\.?|127\.[0-9.]*|0\.0\.0\.0|\[.*\]", re.IGNORECASE)
+
+
+def is_store_command(act: Act) -> bool:
+    """Return whether an exec request is meant for the stack image store. ``authorize_store_command`` checks the rest."""
+    return isinstance(act, RunCommand) and act.argv[: len(STORE_COMMAND)] == STORE_COMMAND
+
+
+def authorize_store_command(user: User, act: Act) -> RunCommand:
+    """Return the command to run in the stack image store. Raises PermissionDenied or InvalidArgument."""
+    assert isinstance(act, RunCommand), "the caller has checked is_store_command"
+    if user.role is UserRole.VIEWER:
+        raise PermissionDenied(f"{user.name} has read-only access: ask an admin for the role {UserRole.OPERATOR}")
+    match act.argv[len(STORE_COMMAND) :]:
+        case (StoreOperation.TAKE, stack):
+            arguments: tuple[str, ...] = (StoreOperation.TAKE.value, stack)
+        case (StoreOperation.HELD | StoreOperation.FETCH | StoreOperation.MANIFEST as operation, stack, digest) if (
+            _DIGEST.fullmatch(digest)
+        ):
+            arguments = (operation, stack, digest)
+        case _:
+            raise InvalidArgument.at("act.argv", "is not a valid command for the stack image store")
+    check_stack_upload(user, stack)
+    # All stacks that match one of the user's patterns share a limit. Otherwise, each new name would add space.
+    group = next(
+        (each for each in sorted(user.stacks, key=is_stack_name, reverse=True) if matches_any_stack(stack, (each,))),
+        stack,
+    )
+    return RunCommand(argv=(*STORE_COMMAND, *arguments, f"--shared-with={group}"), input=len(arguments) == 2)
+
+
+def check_stack_upload(user: User, stack: str) -> None:
+    """Reject access to a stack's part of the store, unless the stack is one of the user's."""
+    if not is_stack_name(stack):
+        raise InvalidArgument.at("stack", "is not a valid stack name", stack[:80])
+    if user.stacks and not matches_any_stack(stack, user.stacks):
+        raise PermissionDenied(f"{user.name} has access only to the images of {', '.join(user.stacks)}")
+
+
+def list_service_images(spec: ServiceSpec) -> tuple[str, ...]:
+    """Return a service's image and the images that it can be rolled back to."""
+    return tuple(filter(None, (spec.task.container.image, *spec.annotations.labels.get(VERSIONS_LABEL, "").split())))
+
+
+def collect_images(services: Iterable[Service]) -> frozenset[str]:
+    specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
+    return frozenset(image for spec in specs for image in list_service_images(spec))
+
+
+def find_foreign_images(user: User, images: Iterable[str], services: Sequence[Service]) -> Iterator[Problem]:
+    """Yield a problem for each image that may be stored for another stack or for the cluster.
+
+    ``services`` are all services of the cluster. The problem is the same whether the image exists or not.
+    """
+    ports = STORE_PORTS | _find_cluster_store_ports(services)
+    for image in images:
+        if matches_any_stack(find_image_stack(image), user.stacks):
+            continue
+        host, _, port = parse_registry_host(image).rpartition(":")
+        number = int(port) if port.isascii() and port.isdecimal() and len(port) < 256 else 0
+        # Any host name may resolve to the node itself. The stores' tasks also listen on ports of their own.
+        if number in ports or (number in TASK_PORTS and _LOOPBACK.fullmatch(host)):
+            hint = "upload it with `swarmctl image push --stack STACK`, and use the name that the command prints"
+            yield Problem(path="task.container.image", reason="is not an image of your stacks", value=image, hint=hint)
+        elif _IMAGE_ID.fullmatch(image):
+            hint = "if it is a name, add a tag such as :latest"
+            reason = "could be the ID of any image on a node"
+            yield Problem(path="task.container.image", reason=reason, value=image, hint=hint)
+
+
+def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Sequence[Service]) -> str:
+    """Return the reason that an operator's service can't have its images or ports, or an empty string.
+
+    A node downloads an application from the port in its name, so that port must belong to an image store.
+    """
+    published = {port.published_port for port in spec.endpoint.ports}
+    published -= {port.published_port for port in (() if old is None else old.endpoint.ports)}
+    if reserved := sorted(published & STORE_PORTS):
+        return f"port {reserved[0]} is reserved for the image stores"
+    if not is_confined(spec.task):
+        return ""
+    known = collect_images(services)
+    hosts = {f"127.0.0.1:{port}" for port in _find_cluster_store_ports(services)}
+    for image in list_service_images(spec):
+        if not find_image_stack(image) and image not in known and parse_registry_host(image) not in hosts:
+            return f"{image} is not an application in one of the image stores"
+    return ""
+
+
+def _find_cluster_store_ports(services: Iterable[Service]) -> frozenset[int]:
+    stores = (each for each in services if isinstance(classify_system_task(each.spec), ImageStore))
+    return frozenset(port.published_port for each in stores for port in each.spec.endpoint.ports) - {0}
