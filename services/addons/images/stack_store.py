@@ -85,6 +85,7 @@ class StackBlobStore(BlobStore):
         return super().create_temp_file()
 
     def reserve_space(self, temp_file: Path, size: int, *, since: float = float("inf")) -> None:
+        """Evict blobs and reserve the space. Raises StoreFull; the Docker driver parses the start of its message."""
         with self._lock():
             usages = list(self._measure_stacks())
             disk = os.statvfs(self._root)
@@ -103,12 +104,12 @@ class StackBlobStore(BlobStore):
                     free += each.size_bytes
             if free < wanted:
                 raise StoreFull(
-                    f"not enough space for {size / 1e6:.0f} MB more on this node: the images of all stacks together are limited "
+                    f"no room for {size / 1e6:.0f} MB more on this node: the images of all stacks together are limited "
                     f"to {total / 1e6:.0f} MB; ask an admin to free disk space"
                 )
             if not evict_least_recently_used(blobs, needed, limit, since):
                 raise StoreFull(
-                    f"not enough space for {size / 1e6:.0f} MB more on this node: the images of {self._group} are limited to "
+                    f"no room for {size / 1e6:.0f} MB more on this node: the images of {self._group} are limited to "
                     f"{limit / 1e6:.0f} MB; make the image smaller, or ask an admin to raise the limit"
                 )
             os.truncate(temp_file, size)
