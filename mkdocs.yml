@@ -46,6 +46,7 @@ nav:
       - guides/upgrade.md
       - guides/backup-restore.md
       - guides/monitoring.md
+      - guides/logs.md
       - guides/access-control.md
       - guides/quotas.md
       - guides/rotate-credentials.md

@@ -33,6 +33,10 @@ class AgentSettings(ProcessSettings, frozen=True, kw_only=True):
     """Directory of volume driver executables. If empty, ``volume-drivers`` in the state directory is used."""
     secret_drivers_dir: str = ""
     """Directory of secret driver executables. If empty, ``secret-drivers`` in the state directory is used."""
+    task_log_age_s: float = 7 * 24 * 3600.0
+    """How long the log lines of removed tasks are retained."""
+    task_log_size_bytes: int = 1 << 30
+    """The disk space for the logs of removed tasks."""
     describe_interval_s: float = 20.0
     """How often the agent checks the node's description for changes to report."""
 

@@ -287,6 +287,8 @@ class BlockingClient:
         tail: int = -1,
         since: float = 0.0,
         streams: Iterable[LogStream] = (),
+        grep: str = "",
+        include_removed: bool = False,
     ) -> Iterator[LogLine]: ...
     def log_batches(
         self,
@@ -298,4 +300,6 @@ class BlockingClient:
         tail: int = -1,
         since: float = 0.0,
         streams: Iterable[LogStream] = (),
+        grep: str = "",
+        include_removed: bool = False,
     ) -> Iterator[LogBatch]: ...

@@ -14,6 +14,7 @@ from swarmbus.client.aliases import keyword_aliases
 from swarmbus.client.connection import ControlConnection, WithoutLeader
 from swarmbus.client.socket import control_socket
 from swarmbus.kit.bus.api import Bus
+from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages import control, diagnosis, logs
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages.method import USER, Empty
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from swarmbus.client.volumes import Volumes
     from swarmbus.client.watch import ObjectChange, Watcher
     from swarmbus.kit.messages.logs import LogBatch, LogLine
+    from swarmbus.kit.model.ids import ServiceId
 
 TIMEOUT_S = 10.0
 """The default time limit for a call, including retries. Longer than any leader election."""
@@ -245,16 +247,31 @@ class Client:
         tail: int = -1,
         since: float = 0.0,
         streams: Iterable[LogStream] = (),
+        grep: str = "",
+        include_removed: bool = False,
     ) -> AsyncGenerator[LogLine, None]:
         """Yield the log lines of the given services, tasks, and nodes. With ``follow``, continue until closed.
 
-        ``tail`` is the number of most recent lines per task (-1 for all), and ``since`` is a Unix time.
+        ``tail`` is the number of most recent lines per task (-1 for all), and ``since`` is a Unix time. ``grep`` is a
+        regular expression that the nodes apply before ``tail``.
+
+        ``include_removed`` adds the logs that nodes retain from removed tasks, of which ``tail`` guarantees only the most
+        recent lines overall. ``services`` can then also have the name or full ID of a removed service, or the full ID of
+        a removed task.
 
         >>> async for line in swarm.logs(services=["web"], tail=10):  # doctest: +SKIP
         ...     print(line.slot, line.data.decode(errors="replace"))
         """
         batches = self.log_batches(
-            services=services, tasks=tasks, nodes=nodes, follow=follow, tail=tail, since=since, streams=streams
+            services=services,
+            tasks=tasks,
+            nodes=nodes,
+            follow=follow,
+            tail=tail,
+            since=since,
+            streams=streams,
+            grep=grep,
+            include_removed=include_removed,
         )
         async with aclosing(batches):
             async for batch in batches:
@@ -271,15 +288,44 @@ class Client:
         tail: int = -1,
         since: float = 0.0,
         streams: Iterable[LogStream] = (),
+        grep: str = "",
+        include_removed: bool = False,
     ) -> AsyncGenerator[LogBatch, None]:
         """Yield batches of log lines as they arrive. ``missing`` lists the nodes that didn't respond."""
+        service_ids: list[ServiceId] = []
+        unknown: dict[str, NotFound] = {}
+        for ref in services:
+            try:
+                service_ids.append((await self.services.get(ref)).id)
+            except NotFound as error:
+                if not include_removed:
+                    raise
+                unknown[ref] = error
         selector = logs.LogSelector(
-            service_ids=tuple([(await self.services.get(ref)).id for ref in services]),
+            service_ids=tuple(service_ids),
             task_ids=tuple([(await self.tasks.get(ref)).task.id for ref in tasks]),
             node_ids=tuple([(await self.nodes.get(ref)).id for ref in nodes]),
+            include_removed=include_removed,
+            removed_refs=tuple(unknown),
         )
-        options = logs.LogOptions(streams=tuple(streams), follow=follow, tail=tail, since=since)
-        batches = log_lines.subscribe(self._connection, logs.SubscribeLogs(selector=selector, options=options))
+        options = logs.LogOptions(
+            streams=tuple(streams),
+            follow=follow and not (unknown and not (selector.service_ids or selector.task_ids or selector.node_ids)),
+            tail=-1 if grep and tail else tail,
+            since=since,
+            grep=grep,
+            grep_tail=tail if grep else -1,
+        )
+        request = logs.SubscribeLogs(selector=selector, options=options)
+        if unknown and options.follow:
+            # Check the references first, because a stream that never finishes can't report that one has no logs.
+            check = logs.SubscribeLogs(
+                selector=logs.LogSelector(include_removed=True, removed_refs=tuple(unknown)),
+                options=logs.LogOptions(tail=0),
+            )
+            async for _ in log_lines.read_logs(self._connection, check, unknown):
+                pass
+        batches = log_lines.read_logs(self._connection, request, unknown)
         async with aclosing(batches):
             async for batch in batches:
                 yield batch

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections import defaultdict, deque
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from itertools import chain, compress
 
 from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection, RetryBudget
-from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.errors import InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.messages import logs
 from swarmbus.kit.messages.log_cursor import LogCursor
+from swarmbus.kit.messages.logs import LINE_BYTES_MAX
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.runtime import lazy_event_loop
+from swarmbus.kit.runtime.line_pattern import LinePattern, SlowPattern, validate_pattern
 
-LINE_BYTES_MAX = 32 << 20
-"""A longer line is split into chunks of about this size. A task's entire log on its node is smaller than this."""
+_NEWER_FIELDS = (".include_removed", ".removed_refs", ".grep", ".grep_tail")
 
 
 class LineAssembler:
@@ -61,7 +66,7 @@ async def subscribe(connection: ControlConnection, request: logs.SubscribeLogs) 
                 async for batch in batches:
                     retry_budget.reset()
                     fresh = replace(batch, lines=cursor.filter_new_lines(assembler.add(batch.lines)))
-                    if fresh.lines or fresh.missing:
+                    if fresh != logs.LogBatch():
                         yield fresh
             if rest := assembler.rest():
                 yield logs.LogBatch(lines=rest)
@@ -69,5 +74,64 @@ async def subscribe(connection: ControlConnection, request: logs.SubscribeLogs) 
             retry_budget.broke(started_at)
             await retry_budget.wait(error)
             current = replace(request, options=cursor.build_resume_options(request.options))
+        else:
+            return
+
+
+async def read_logs(
+    connection: ControlConnection, request: logs.SubscribeLogs, unknown: Mapping[str, NotFound]
+) -> AsyncGenerator[logs.LogBatch, None]:
+    """Like ``subscribe``, but also apply ``grep`` for nodes and managers that run an older version.
+
+    ``unknown`` has the error for each of the selector's ``removed_refs``. It is raised if no node has a log for it.
+    """
+    options, errors = request.options, dict(unknown)
+    if options.grep:
+        validate_pattern(options.grep)
+    await lazy_event_loop.ensure_started()
+    last: dict[TaskId, deque[logs.LogLine]] = defaultdict(lambda: deque(maxlen=options.grep_tail))
+    async with (
+        aclosing(LinePattern(options.grep)) as pattern,
+        aclosing(_subscribe_compatibly(connection, request)) as batches,
+    ):
+        async for batch in batches:
+            for ref in batch.found_refs:
+                errors.pop(ref, None)
+            lines = await _select_matches(batch.lines, pattern) if options.grep else batch.lines
+            if options.grep_tail >= 0 and not options.follow:
+                for line in lines:
+                    last[line.task_id].append(line)
+                lines = ()
+            if lines or batch.missing or batch.unsearched:
+                yield replace(batch, lines=lines)
+    if lines := tuple(chain.from_iterable(last.values())):
+        yield logs.LogBatch(lines=lines)
+    if errors:
+        raise next(iter(errors.values()))
+
+
+async def _select_matches(lines: Sequence[logs.LogLine], pattern: LinePattern) -> tuple[logs.LogLine, ...]:
+    try:
+        return tuple(compress(lines, await pattern.match([line.data for line in lines])))
+    except SlowPattern:
+        raise logs.build_slow_pattern_error() from None
+
+
+async def _subscribe_compatibly(
+    connection: ControlConnection, request: logs.SubscribeLogs
+) -> AsyncGenerator[logs.LogBatch, None]:
+    """Subscribe, and omit the newer fields if the gateway rejects them, as older ones do for stack-scoped users."""
+    basic = logs.SubscribeLogs(
+        selector=replace(request.selector, include_removed=False, removed_refs=()),
+        options=replace(request.options, grep="", grep_tail=-1),
+    )
+    for attempt in (request, basic):
+        try:
+            async with aclosing(subscribe(connection, attempt)) as batches:
+                async for batch in batches:
+                    yield batch
+        except InvalidArgument as error:
+            if attempt == basic or not any(each.path.endswith(_NEWER_FIELDS) for each in error.problems):
+                raise
         else:
             return

@@ -151,6 +151,8 @@ class NodeSettings(Struct, frozen=True, kw_only=True):
     log_file_size: Annotated[str, "size at which the log file is rotated"] = "100m"
     log_file_age: Annotated[str, "age at which the log file is rotated"] = "168h"
     log_files: Annotated[int, Meta(ge=1, le=10000), "number of log files to keep, including the current one"] = 5
+    task_log_age: Annotated[str, "how long this node retains the logs of removed tasks; 0 retains none"] = "168h"
+    task_log_size: Annotated[str, "disk space for the logs of removed tasks on this node; 0 retains none"] = "1g"
     inside: dict[str, str] = {}
     """The advanced settings that the user set (``advanced_settings.py``), formatted for the child processes."""
 

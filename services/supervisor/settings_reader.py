@@ -329,6 +329,8 @@ _CHECKS: Mapping[str, Callable[[Any], object]] = {
     ),
     "log_file_size": lambda value: _parse_or_raise_value_error(partial(parse_size_bytes, path="log_file_size"), value),
     "log_file_age": lambda value: _parse_or_raise_value_error(partial(parse_duration_s, path="log_file_age"), value),
+    "task_log_size": lambda value: _parse_or_raise_value_error(partial(parse_size_bytes, path="task_log_size"), value),
+    "task_log_age": lambda value: _parse_or_raise_value_error(partial(parse_duration_s, path="task_log_age"), value),
 }
 """The validators that apply to a setting in addition to its type."""
 

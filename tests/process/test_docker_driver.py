@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from swarmbus.agent.config import AgentSettings
 from swarmbus.agent.core.credentials import parse_image_registry
 from swarmbus.agent.core.health import InvalidHealthCheck
 from swarmbus.agent.core.ports import PortNeed
@@ -23,6 +24,7 @@ from swarmbus.agent.drivers.docker_spec import IMAGE_LABEL
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.app import AgentApp
 from swarmbus.agent.shell.health import HealthCheckRunner, run_command
+from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.port_locator import PortLocator
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.session import RegistryAuth
@@ -232,6 +234,22 @@ def test_logs_separate_stdout_and_stderr(engine: DockerEngine, tmp_path: Path) -
             ]
             only = LogOptions(streams=(LogStream.STDERR,))
             assert [line.data async for batch in controller.logs(only) for line in batch] == [b"err"]
+
+    run_async(scenario())
+
+
+def test_container_log_is_rotated_and_outlives_container(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with node_on(engine, tmp_path) as node:
+            controller = await node.task("echo goodbye")
+            await node.output(controller)
+            container = (await controller.inspect()).container_id
+            assert "max-size:10m" in engine.cli("inspect", "--format", "{{.HostConfig.LogConfig}}", container)
+            archive = LogArchive(AgentSettings(state_dir=tmp_path), SystemClock())
+            await archive.save(make_task(), make_spec("docker"), controller)
+            await controller.remove()
+            batches = archive.read(make_task().id, LogOptions())
+            assert [line.data async for batch in batches for line in batch] == [b"goodbye"]
 
     run_async(scenario())
 

@@ -346,6 +346,10 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
         *about("task", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(task_ids=(r,))))(outside),
         *about("node", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(node_ids=(r,))))(outside),
         logs.SubscribeLogs(selector=logs.LogSelector()),
+        *(
+            logs.SubscribeLogs(selector=logs.LogSelector(include_removed=True, removed_refs=(ref,), stacks=("*",)))
+            for ref in (*outside.refs("service"), outside.objects["task"].id)
+        ),
     ],
     commands.OPEN.name: lambda outside: [
         commands.OpenExec(task_id=ref, act=act)

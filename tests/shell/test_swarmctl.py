@@ -350,7 +350,7 @@ def test_logs_preserve_stdout_and_stderr(served: ControlServer, capsys: Text) ->
     assert capsys.readouterr().out.startswith("web.1@"), "a task's log must be prefixed with its service's name"
     assert main(["logs", "--node", task.node_id]) == 0
     assert capsys.readouterr().out.startswith("web.1@")
-    assert served.log_requests[-1].selector == LogSelector(node_ids=(task.node_id,))
+    assert served.log_requests[-1].selector == LogSelector(node_ids=(task.node_id,), include_removed=True)
     assert main(["logs"]) == CommandExitCode.USAGE
     served.log_batches = [LogBatch(missing=("beta",))]
     assert main(["service", "logs", "web"]) == CommandExitCode.FAILED

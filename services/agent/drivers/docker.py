@@ -86,6 +86,8 @@ class DockerEngineClient:
         """The reason that the engine is unreachable and ``info`` is None. Empty until the first connection attempt."""
         self.run = 0
         """Incremented on each reconnect, because the engine may have restarted."""
+        self.run_with_unlimited_logs = -1
+        """The value of ``run`` at which the engine's default log configuration was found to have no size limit."""
         self._no_gpus = ""
         """The error from a failed attempt to give a container GPUs.
 

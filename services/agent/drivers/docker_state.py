@@ -205,11 +205,21 @@ class NetworkSettings(msgspec.Struct, frozen=True):
         return next((each.address for _, each in sorted((self.networks or {}).items()) if each.address), "")
 
 
+class ContainerLogConfig(msgspec.Struct, frozen=True):
+    driver: str = msgspec.field(default="", name="Type")
+    options: dict[str, str] | None = msgspec.field(default=None, name="Config")
+
+
+class ContainerHostConfig(msgspec.Struct, frozen=True):
+    log: ContainerLogConfig | None = msgspec.field(default=None, name="LogConfig")
+
+
 class InspectedContainer(msgspec.Struct, frozen=True):
     id: str = msgspec.field(name="Id")
     state: ContainerState = msgspec.field(name="State")
     config: ContainerConfig = msgspec.field(name="Config")
     network: NetworkSettings = msgspec.field(name="NetworkSettings")
+    host_config: ContainerHostConfig = msgspec.field(default=ContainerHostConfig(), name="HostConfig")
 
     @property
     def started(self) -> bool:

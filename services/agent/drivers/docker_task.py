@@ -33,6 +33,7 @@ from swarmbus.agent.drivers.api import (
 from swarmbus.agent.drivers.docker_devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker_exec import DockerAttachSession, DockerExecSession
 from swarmbus.agent.drivers.docker_images import ImagePuller
+from swarmbus.agent.drivers.docker_log_rotation import create_with_log_limit
 from swarmbus.agent.drivers.docker_logs import LogReader
 from swarmbus.agent.drivers.docker_networks import build_network_connect_options, build_network_create_options
 from swarmbus.agent.drivers.docker_spec import (
@@ -137,14 +138,14 @@ class DockerController:
         """Create the container's networks, and then the container."""
         attachments = self._bundle.attachments
         if not attachments:
-            await self._engine.create(self._name, config)
+            await create_with_log_limit(self._engine, self._name, config)
             return
         async with self._engine.networking:
             for each in attachments:
                 await self._engine.ensure_network(
                     each.network, build_network_create_options(each.network, self._bundle.overlay)
                 )
-            container_id = await self._engine.create(self._name, config)
+            container_id = await create_with_log_limit(self._engine, self._name, config)
             try:
                 for each in attachments[1:]:
                     await self._engine.connect(

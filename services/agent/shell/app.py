@@ -24,6 +24,7 @@ from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.image_retention import retain_images
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
+from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
 from swarmbus.agent.shell.overlay import OverlayClient
 from swarmbus.agent.shell.secrets import SecretDriverClient
@@ -91,6 +92,7 @@ class AgentApp(DeferredReadinessMixin):
             join_requests=lambda: self.tasks.overlay_join_requests(),  # noqa: PLW0108 - the lambda defers access to self.tasks, which doesn't exist yet
         )
         self.tasks = TaskRunner(
+            log_archive=LogArchive(settings, runtime.clock),
             clock=runtime.clock,
             owner=self._owner,
             drivers=self._drivers,
@@ -138,6 +140,7 @@ class AgentApp(DeferredReadinessMixin):
         await self._volumes.refresh_drivers()
         self._volumes.load_recorded_volumes()
         self._local_volumes.load_records_and_scan()
+        await self.tasks.log_archive.load()
         await self.tasks.resume_stored_tasks(self._database.load())
 
     async def serve(self) -> None:
@@ -151,6 +154,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("overlay", self._overlay.run()),
             self._owner.spawn("describe", self._poll_host_changes()),
             self._owner.spawn("disks", self._disks.run()),
+            self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("images", retain_images(self.tasks.get_images_in_use)),
         ]
         try:

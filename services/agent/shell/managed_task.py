@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from msgspec import Struct, field
 
-from swarmbus.agent.core.task import (
-    TaskStateMachine,
-)
+from swarmbus.agent.core.task import REMOVE_ATTEMPTS_MAX, TaskStateMachine
 from swarmbus.agent.core.volume_locks import WritableLocation
 from swarmbus.agent.drivers.api import Controller
+from swarmbus.agent.shell.log_archive import LogArchive
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
+from swarmbus.kit.model.states import TaskState
+
+LOG_COPY_RETRIES_MAX = REMOVE_ATTEMPTS_MAX - 2
+"""How often a task's removal is postponed because its log is temporarily unreadable."""
 
 
 class ManagedTask(Struct, eq=False):
@@ -35,6 +40,18 @@ class ManagedTask(Struct, eq=False):
     """A stop grace period from the dispatcher, which overrides the one in the task's spec if it is longer."""
     stopped_at: float = 0.0
     """The wall-clock time at which this agent started stopping the task."""
+    log_copy_attempts: int = 0
 
     def record_stop_time(self, now: float) -> None:
         self.stopped_at = self.stopped_at or now
+
+    async def retain_log(self, controller: Controller, archive: LogArchive) -> None:
+        """Copy the task's log before its driver deletes it. A task that still runs is killed, as the removal would do."""
+        if self.machine.handle is None and self.machine.status.state is not TaskState.STARTING:
+            return
+        self.log_copy_attempts += 1
+        may_retry = self.log_copy_attempts <= LOG_COPY_RETRIES_MAX
+        if not self.machine.status.state.terminal:
+            with suppress(SwarmError):  # The removal reports the problem if it persists.
+                await controller.terminate()
+        await archive.save(self.task, self.spec, controller, may_retry=may_retry)

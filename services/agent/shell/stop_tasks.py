@@ -20,6 +20,7 @@ from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
+from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.settings import load_settings
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -73,7 +74,11 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
         await asyncio.gather(
             *(_stop_task_gracefully(stored[found.task_id], node, driver, found) for driver, found in running)
         )
+        archive = LogArchive(settings, SystemClock())
+        await archive.load()
         for task_id, (driver, found) in sorted(tasks.items()):
+            if task_id in stored:
+                await _retain_log(stored[task_id], node, driver, found, archive)
             try:
                 await driver.discard(found)
             except Exception as error:  # noqa: BLE001 - on any driver error, count the task as remaining
@@ -111,6 +116,17 @@ async def _stop_task_gracefully(stored: StoredTask, node: NodeFacts, driver: Dri
         await controller.shutdown(grace_s)
     except Exception as error:  # noqa: BLE001 - on any driver error, the task is discarded anyway
         Log("leave").warning("failed to stop task gracefully", task=found.task_id, driver=driver.name, cause=str(error))
+
+
+async def _retain_log(
+    stored: StoredTask, node: NodeFacts, driver: Driver, found: Recovered, archive: LogArchive
+) -> None:
+    """Copy a task's log, so that it is still available if the node is started again."""
+    try:
+        controller = await driver.controller(build_bundle(stored.task, stored.spec, node, partial=True), found.handle)
+        await archive.save(stored.task, stored.spec, controller)
+    except Exception as error:  # noqa: BLE001 - on any driver error, the task is discarded anyway
+        Log("leave").warning("failed to retain log of removed task", task=found.task_id, reason=str(error))
 
 
 async def _ignore_driver_unload(driver: str) -> None:

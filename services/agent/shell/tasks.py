@@ -55,6 +55,7 @@ from swarmbus.agent.shell.database import StoredTask, TaskDatabase, TaskStatusCh
 from swarmbus.agent.shell.driver_calls import error_to_event, run_driver_operation
 from swarmbus.agent.shell.drivers import NoSuchDriver, TaskDriverRegistry
 from swarmbus.agent.shell.health import HealthCheckRunner
+from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.shell.orphans import OrphanTaskTracker
 from swarmbus.agent.shell.outbox import TaskStatusOutbox
@@ -94,6 +95,7 @@ class TaskRunner:
         on_mount: Callable[[], None],
         overlay: OverlayClient,
         copies: VolumeCopyContext,
+        log_archive: LogArchive,
     ) -> None:
         """Create the task runner.
 
@@ -113,6 +115,7 @@ class TaskRunner:
         self._overlay = overlay
         self.start_confirmation = TaskStartGate()
         self._copies = copies
+        self.log_archive = log_archive
         self._log = Log("tasks")
         self._worker = AssignmentTracker()
         self._entries: dict[TaskId, ManagedTask] = {}
@@ -168,6 +171,7 @@ class TaskRunner:
 
         Returns None, or the reason that the complete list of assignments must be requested again.
         """
+        self.log_archive.record_stack_changes(each.task.id for each in message.tasks if each.has_changed_stack)
         actions = self._worker.apply(message)
         added: list[tuple[Task, SpecVersion]] = []
         removed: list[TaskId] = []
@@ -248,10 +252,10 @@ class TaskRunner:
         entry = self._entries.get(task_id)
         return None if entry is None else (entry.task, entry.machine.status.state)
 
-    def get_stop_time(self, task_id: TaskId) -> float:
-        """Return when the agent started stopping a task, or 0 if it didn't or the time is unknown."""
-        entry = self._entries.get(task_id)
-        return 0.0 if entry is None else entry.stopped_at
+    @property
+    def entries(self) -> Mapping[TaskId, ManagedTask]:
+        """The tasks on this node, including those that are being removed."""
+        return self._entries
 
     async def controller(self, task_id: TaskId) -> Controller:
         """Wait until a task has started, and return its controller. Raises TaskGone if it never will."""
@@ -428,6 +432,8 @@ class TaskRunner:
     def _stop_tracking_task(self, entry: ManagedTask, left_behind: str) -> None:
         if left_behind:
             self._log.error("failed to remove task", task=entry.task.id, reason=left_behind)
+        else:
+            self.log_archive.discard_stack_change(entry.task.id)
         del self._entries[entry.task.id]
         self._notify_task_state_listeners(entry, ended=True)
         if (returned := self._worker.find(entry.task.id)) is None:
@@ -456,6 +462,8 @@ class TaskRunner:
                 if not entry.was_running:
                     await self.start_confirmation.wait()
                 self._check_resources_released(entry)
+            elif operation is DriverOperation.REMOVE:
+                await entry.retain_log(controller, self.log_archive)
             started = entry.machine.status.state >= TaskState.STARTING
             return await run_driver_operation(
                 operation,

@@ -7,9 +7,12 @@ New lines are printed as they arrive. Each task's lines stay in their original o
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from datetime import UTC, datetime
 from operator import itemgetter
+
+from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput, replace_control_chars
 from swarmbus.kit.messages.logs import LogBatch, LogLine
@@ -38,6 +41,8 @@ class TaskLogPrinter:
         nodes: Mapping[NodeId, str],
         timestamps: bool,
         raw: bool,
+        as_json: bool = False,
+        resolve: bool = True,
     ) -> None:
         self.incomplete = False
         """True if any node failed to return its logs."""
@@ -46,11 +51,16 @@ class TaskLogPrinter:
         self._nodes = nodes
         self._timestamps = timestamps
         self._raw = raw
+        self._as_json = as_json
+        self._resolve = resolve
         self._width = 0
 
     def show(self, batch: LogBatch) -> None:
         previous: LogStream | None = None
         for line in batch.lines:
+            if self._as_json:
+                self._output.print_task_output("", self._encode_json(line))
+                continue
             # Flush when switching between stdout and stderr to preserve the order of lines, because both streams may go
             # to the same terminal or file.
             if line.stream is not previous:
@@ -63,19 +73,40 @@ class TaskLogPrinter:
         for missing in batch.missing:
             self.incomplete = True
             self._output.print_error(f"no logs from {missing}", ["the output above is missing the lines of its tasks"])
+        for node in batch.unsearched:
+            self._output.print_to_stderr(
+                replace_control_chars(
+                    f"warning: node {node} is unavailable, so its logs of removed tasks are not shown"
+                )
+            )
+
+    def _encode_json(self, line: LogLine) -> bytes:
+        fields = {
+            "time": _format_timestamp(line.timestamp, "microseconds"),
+            "service": self._get_service_name(line),
+            "slot": line.slot,
+            "task": line.task_id,
+            "node": self._nodes.get(line.node_id, line.node_id),
+            "stream": line.stream.value,
+            "message": line.data.decode(errors="replace"),
+        }
+        return json.dumps(fields).encode() + b"\n"
+
+    def _get_service_name(self, line: LogLine) -> str:
+        return self._services.get(line.service_id) or (self._resolve and line.service_name) or line.service_id
 
     def _format_line_prefix(self, line: LogLine) -> str:
-        when = ""
-        if self._timestamps:
-            moment = datetime.fromtimestamp(line.timestamp, tz=UTC)
-            when = moment.isoformat(timespec="milliseconds").replace("+00:00", "Z") + " "
+        when = _format_timestamp(line.timestamp, "milliseconds") + " " if self._timestamps else ""
         if self._raw:
             return when
         node = self._nodes.get(line.node_id, line.node_id)
-        service = self._services.get(line.service_id, line.service_id)
-        name = replace_control_chars(f"{service}.{line.slot or node}@{node}")
+        name = replace_control_chars(f"{self._get_service_name(line)}.{line.slot or node}@{node}")
         self._width = max(self._width, len(name))
         return f"{when}{name:<{self._width}} | "
+
+
+def _format_timestamp(timestamp: float, precision: str) -> str:
+    return datetime.fromtimestamp(timestamp, tz=UTC).isoformat(timespec=precision).replace("+00:00", "Z")
 
 
 class LogSortBuffer:
@@ -118,7 +149,8 @@ async def sort_by_time(
     batches: AsyncGenerator[LogBatch, None], *, tail: int, follow: bool
 ) -> AsyncGenerator[LogBatch, None]:
     """Yield batches of lines in chronological order, along with the nodes whose logs are missing."""
-    backlog = LogSortBuffer(tail)
+    # With a tail of 0, nodes send only new lines, so the first batch of a followed log must not be trimmed.
+    backlog = LogSortBuffer(-1 if follow and not tail else tail)
     async with TaskOwner("logs") as owner:
         pending = owner.spawn("next", _next_log_batch(batches))
         batch = await pending
@@ -126,8 +158,8 @@ async def sort_by_time(
         deadline = loop.time() + BACKLOG_TIMEOUT_S
         while batch is not None:
             lines = backlog.add(batch.lines)
-            if lines or batch.missing:
-                yield LogBatch(lines=lines, missing=batch.missing)
+            if lines or batch.missing or batch.unsearched:
+                yield replace(batch, lines=lines)
             pending = owner.spawn("next", _next_log_batch(batches))
             if follow:
                 await asyncio.wait({pending}, timeout=min(PAUSE_S, max(0.0, deadline - loop.time())))

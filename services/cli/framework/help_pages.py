@@ -332,6 +332,7 @@ _NODE_FLAG_GROUPS = (
     ("addresses and ports", "listen-remote-api advertise-remote-api listen-control-api mesh-port overlay-port"),
     ("creating a cluster", "default-addr-pool external-ca autolock force-new-cluster"),
     ("locked managers", "unlock-key"),
+    ("logs of removed tasks", "task-log-age task-log-size"),
     ("dashboard, metrics, and traces", "listen-http http listen-metrics listen-discovery listen-dns listen-debug"),
     ("dashboard, metrics, and traces", "trace-endpoint"),
     ("other", "json engine-addr heartbeat-tick election-tick restart-grace no-fork log-format log-file log-files"),

@@ -268,6 +268,12 @@ def _add_logs_arguments(parser: CommandParser) -> None:
         help="show only lines newer than a duration such as 10m, or a time such as 2026-01-31T12:00 (local "
         "time unless you specify a time zone)",
     )
+    parser.add_argument(
+        "--grep",
+        metavar="PATTERN",
+        help="show only lines that match this regular expression; start it with (?i) to ignore case",
+    )
+    add_boolean_flag(parser, "--json", help="print each line as a JSON object, with its time and source")
     add_boolean_flag(parser, "-t", "--timestamps", help="show timestamps")
     add_boolean_flag(parser, "--raw", help="show lines without the task's name")
     add_boolean_flag(parser, "--no-resolve", help="show IDs instead of names")
@@ -285,6 +291,8 @@ async def _show_service_logs(context: Context, flags: argparse.Namespace) -> Com
 
     if not flags.refs and not flags.node:
         raise UsageError("no log source was specified", "specify a service, a task, or --node NODE")
+    if flags.json and flags.raw:
+        raise UsageError("--json cannot be combined with --raw", "use only one of them")
     tail = -1 if flags.tail == "all" else parsing.parse_int(flags.tail, "--tail")
     since = 0.0
     if flags.since is not None:
@@ -301,9 +309,18 @@ async def _show_service_logs(context: Context, flags: argparse.Namespace) -> Com
         nodes=await context.fetch_node_names(resolve=not flags.no_resolve),
         timestamps=flags.timestamps,
         raw=flags.raw,
+        as_json=flags.json,
+        resolve=not flags.no_resolve,
     )
     batches = context.client.log_batches(
-        services=services, tasks=tasks, nodes=nodes, follow=flags.follow, tail=tail, since=since
+        services=services,
+        tasks=tasks,
+        nodes=nodes,
+        follow=flags.follow,
+        tail=tail,
+        since=since,
+        grep=flags.grep or "",
+        include_removed=True,
     )
     context.output.on_interrupt = "stopped following logs"
     async with (
@@ -317,14 +334,17 @@ async def _show_service_logs(context: Context, flags: argparse.Namespace) -> Com
 
 
 async def _resolve_log_source(context: Context, ref: str, services: list[str], tasks: list[str]) -> None:
-    """Resolve a reference as a service, or else as a task, and append its ID to the matching list."""
+    """Resolve a reference as a service, or else as a task, and append its ID to the matching list.
+
+    An unknown reference is appended to ``services`` unchanged, because nodes may still have its logs.
+    """
     try:
         services.append((await context.client.services.get(ref)).id)
     except NotFound:
         with contextlib.suppress(NotFound):
             tasks.append((await context.client.tasks.get(ref)).task.id)
             return
-        raise
+        services.append(ref)
 
 
 async def _remove_services(context: Context, flags: argparse.Namespace) -> CommandExitCode:

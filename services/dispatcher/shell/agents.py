@@ -32,7 +32,8 @@ from swarmbus.kit.messages.session import (
     SessionRequest,
 )
 from swarmbus.kit.model.ids import NodeId, SessionId
-from swarmbus.kit.model.objects import ManagerPeer, Node, Task
+from swarmbus.kit.model.objects import ManagerPeer, Node, Service, Task
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
@@ -235,6 +236,8 @@ class AgentStreams:
         for event in events:
             if event.table is Table.TASK:
                 self._on_task_change(event)
+            elif event.table is Table.SERVICE:
+                self._on_service_change(event)
             elif event.table is Table.VOLUME:
                 self._on_volume_change(event)
             elif event.table is Table.NODE:
@@ -293,6 +296,17 @@ class AgentStreams:
         for node in sorted(nodes):
             for wake_up, builder in self._builders.get(node, {}).items():
                 if builder.on_task_change(event):
+                    wake_up.notify()
+
+    def _on_service_change(self, event: ObjectChangeEvent) -> None:
+        """Notify a service's nodes if it moved to another stack, which doesn't replace its tasks."""
+        old, new = event.old, event.new
+        if not (isinstance(old, Service) and isinstance(new, Service)):
+            return
+        if old.spec.annotations.labels.get(STACK_LABEL) != new.spec.annotations.labels.get(STACK_LABEL):
+            for task in self._state.tasks_of_service(new.id).values():
+                for wake_up, builder in self._builders.get(NodeId(task.node_id or ""), {}).items():
+                    builder.resend_task(task)
                     wake_up.notify()
 
     def _on_volume_change(self, event: ObjectChangeEvent) -> None:

@@ -9,7 +9,10 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 
-from swarmbus.dispatcher.core.sessions.logs import LogBroker, NodeLogRequest
+from msgspec.structs import replace
+
+from swarmbus.dispatcher.core.sessions.logs import LogBroker, NodeLogRequest, get_user_subscription_id
+from swarmbus.dispatcher.core.sessions.removed_logs import list_nodes_to_search
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.dispatcher.shell.stream_signals import StreamSignal, StreamSignalGroup, wait_for_buffer_space
 from swarmbus.kit.bus.api import Context
@@ -60,16 +63,19 @@ class LogStreams:
     async def subscribe(self, context: Context, request: SubscribeLogs) -> AsyncIterator[LogBatch]:
         """Yield log lines to a user until the subscription finishes."""
         broker = self._broker
+        absent = set(list_nodes_to_search(self._state, request.selector)) - self._agents.get_connected_nodes()
+        await asyncio.gather(*map(self._agents.wait_for_session, sorted(absent)))
         subscription = SubscriptionId(self._ids.new("subscription"))
         outbox = _LogLineBuffer(self.wake_ups.add())
         try:
             requests = broker.subscribe(self._state, subscription, request)
+            requests += broker.search_removed_tasks(self._state, subscription, self._agents.get_connected_nodes())
             self._outboxes[subscription] = outbox
             self._send_requests(requests)
             while True:
-                lines, missing = outbox.pop_all(), broker.pop_unavailable_nodes(self._state, subscription)
-                if lines or missing:
-                    yield LogBatch(lines=lines, missing=missing)
+                batch = replace(broker.pop_notices(self._state, subscription), lines=outbox.pop_all())
+                if batch != LogBatch():
+                    yield batch
                     continue
                 if broker.is_finished(subscription):
                     return
@@ -81,7 +87,7 @@ class LogStreams:
             self._send_requests(broker.unsubscribe(subscription))
 
     async def publish(self, context: Context, batch: PublishLogs) -> Empty:
-        outbox = self._outboxes.get(batch.subscription_id)
+        outbox = self._outboxes.get(get_user_subscription_id(batch.subscription_id))
         if outbox is not None and batch.lines:
             await wait_for_buffer_space(outbox.has_space, context, retry_ms=200)
         lines = self._broker.publish(NodeId(context.caller.node_id), batch)

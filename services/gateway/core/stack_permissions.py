@@ -159,11 +159,26 @@ def _authorize_log_subscription(bounds: StackScope, request: logs.SubscribeLogs)
         )
     services = (bounds.find("service", bounds.inventory.services, each).id for each in selector.service_ids)
     tasks = (_find_own_task(bounds, each).id for each in selector.task_ids)
-    return replace(request, selector=logs.LogSelector(service_ids=tuple(services), task_ids=tuple(tasks)))
+    allowed = logs.LogSelector(
+        service_ids=tuple(services),
+        task_ids=tuple(tasks),
+        include_removed=selector.include_removed,
+        removed_refs=selector.removed_refs,
+        stacks=bounds.user.stacks if selector.include_removed else (),
+    )
+    return replace(request, selector=allowed)
 
 
 def _filter_log_lines(bounds: StackScope, batch: logs.LogBatch) -> logs.LogBatch:
-    return replace(batch, lines=tuple(each for each in batch.lines if each.service_id in bounds.own_services))
+    """Return the lines of the user's services, and of removed services that were in the user's stacks."""
+    others = {each.id for each in bounds.others}
+    lines = (
+        each
+        for each in batch.lines
+        if each.service_id in bounds.own_services
+        or (each.service_id not in others and matches_any_stack(each.stack, bounds.user.stacks))
+    )
+    return replace(batch, lines=tuple(lines))
 
 
 def _authorize_diagnosis(bounds: StackScope, request: diagnosis.WhyRequest) -> diagnosis.WhyRequest:

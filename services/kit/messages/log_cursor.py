@@ -26,9 +26,11 @@ class LogCursor:
         """Return the options that resume the logs of these tasks, or of all tasks, from their last lines."""
         replayed = {task: last for task, last in self._last.items() if tasks is None or task in tasks}
         self._replayed |= replayed
-        if not replayed:
+        # Without ``follow``, tasks are read one after another, so the unread ones may have lines of any age.
+        if not replayed or not options.follow:
             return options
-        return replace(options, tail=-1, since=max(options.since, min(time for time, _ in replayed.values())))
+        since = max(options.since, min(time for time, _ in replayed.values()))
+        return replace(options, tail=-1, grep_tail=-1, since=since)
 
     def filter_new_lines(self, lines: Iterable[LogLine]) -> tuple[LogLine, ...]:
         """Return the lines, without those that were already received before resubscribing."""

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, declare_leader_stream
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.states import LogStream
@@ -13,6 +14,10 @@ from swarmbus.kit.model.value import Value
 
 Moment = Annotated[float, Meta(ge=0.0, lt=253_402_300_800.0)]
 """Seconds since the epoch, up to the year 9999, so that every reader can format the value as a date."""
+PATTERN_LENGTH_MAX = 1024
+REFS_MAX = 1000
+LINE_BYTES_MAX = 32 << 20
+"""Readers reassemble a line from its fragments up to this size. A longer line is split."""
 
 
 class LogSelector(Value, frozen=True, kw_only=True):
@@ -21,6 +26,15 @@ class LogSelector(Value, frozen=True, kw_only=True):
     service_ids: tuple[ServiceId, ...] = ()
     task_ids: tuple[TaskId, ...] = ()
     node_ids: tuple[NodeId, ...] = ()
+    include_removed: bool = False
+    """Whether to include the removed tasks of these services and nodes, and of earlier services with the same names."""
+    removed_refs: Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=REFS_MAX)] = ()
+    """Names or full IDs of removed services, and full IDs of removed tasks. Requires ``include_removed``."""
+    stacks: tuple[str, ...] = ()
+    """If not empty, removed services are included only if they were in a stack that matches one of these patterns.
+
+    The gateway sets this for a user who is limited to stacks.
+    """
 
 
 class LogOptions(Value, frozen=True, kw_only=True):
@@ -38,6 +52,14 @@ class LogOptions(Value, frozen=True, kw_only=True):
 
     This applies only if the task has lines from before that request.
     """
+    grep: Annotated[str, Meta(max_length=PATTERN_LENGTH_MAX)] = ""
+    """A regular expression that lines must match. The agent applies it, so drivers ignore it."""
+    grep_tail: int = -1
+    """The number of most recent matching lines per task. -1 means all.
+
+    This is separate from ``tail`` because a node that doesn't support ``grep`` must send all lines, for the client to
+    search.
+    """
 
 
 class LogLine(Value, frozen=True, kw_only=True):
@@ -52,6 +74,24 @@ class LogLine(Value, frozen=True, kw_only=True):
     data: bytes
     unfinished: bool = False
     """Whether the line continues in the next entry for this task and stream."""
+    service_name: str = ""
+    """Empty if the node runs an older version."""
+    stack: str = ""
+    """The stack that the service was in. Set only for the lines of removed tasks."""
+
+
+class RemovedLogSearch(Value, frozen=True, kw_only=True):
+    """Selects tasks that the cluster has removed or is removing, among those whose logs a node still has."""
+
+    service_ids: tuple[ServiceId, ...] = ()
+    """Existing services whose logs the user may read."""
+    refs: tuple[str, ...] = ()
+    """Service names, service IDs, and task IDs."""
+    everything: bool = False
+    stacks: tuple[str, ...] = ()
+    """If not empty, ``refs`` and ``everything`` select only tasks of the stacks that match these patterns."""
+    except_tasks: tuple[TaskId, ...] = ()
+    """Tasks whose logs are requested separately."""
 
 
 class LogRequest(Value, frozen=True, kw_only=True):
@@ -61,6 +101,7 @@ class LogRequest(Value, frozen=True, kw_only=True):
     task_ids: tuple[TaskId, ...] = ()
     options: LogOptions = LogOptions()
     closed: bool = False
+    search: RemovedLogSearch | None = None
 
 
 class PublishLogs(Value, frozen=True, kw_only=True):
@@ -71,6 +112,10 @@ class PublishLogs(Value, frozen=True, kw_only=True):
     done: bool = False
     """Whether this node has sent all of its lines. Never set with ``follow``."""
     error: str = ""
+    found_refs: tuple[str, ...] = ()
+    """The references in the search that selected a log. Sent with ``done``."""
+    is_pattern_slow: bool = False
+    """Whether the node stopped reading because ``grep`` exceeded its CPU time limit."""
 
 
 class SubscribeLogs(Value, frozen=True, kw_only=True):
@@ -89,6 +134,18 @@ class LogBatch(Value, frozen=True, kw_only=True):
 
     lines: tuple[LogLine, ...] = ()
     missing: tuple[str, ...] = ()
+    unsearched: tuple[str, ...] = ()
+    """Unavailable nodes that have none of the selected tasks, but may have the logs of removed ones."""
+    found_refs: tuple[str, ...] = ()
+    """The selector's ``removed_refs`` for which a node has a log, even if none of its lines were selected."""
+
+
+def build_slow_pattern_error() -> InvalidArgument:
+    return InvalidArgument.at(
+        "grep",
+        "took too much CPU time, so the search was stopped",
+        hint="simplify the pattern: avoid a leading .* and nested repetition such as (a+)+",
+    )
 
 
 PUBLISH = Call(name="logs.publish", request=PublishLogs, reply=Empty, owner=Owner.DISPATCHER, roles=NODES, leader=True)

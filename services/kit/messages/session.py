@@ -127,6 +127,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
 
     This is sent separately because the service's current grace period may be longer than the one in the task's spec.
     """
+    has_changed_stack: bool = False
+    """Whether the service is in another stack than the one in the task's spec. This affects who may read its log."""
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ import socket
 import msgspec
 
 from swarmbus.kit.bus.ports import PORT_MAX, parse_address
+from swarmbus.kit.model.languages.value_parsing import parse_duration_s, parse_size_bytes
 from swarmbus.supervisor.config import TICK_S, NodeSettings
 from swarmbus.supervisor.shell.metrics_server import METRICS_INTERVAL_S
 
@@ -42,6 +43,8 @@ def children_settings(settings: NodeSettings) -> dict[str, str]:
         "docker_socket": settings.engine_addr.removeprefix("unix://"),
         "availability": settings.availability.value,
         "generic_resources": msgspec.json.encode(generic).decode(),
+        "task_log_age_s": str(parse_duration_s(settings.task_log_age, "task_log_age")),
+        "task_log_size_bytes": str(parse_size_bytes(settings.task_log_size, "task_log_size")),
         "force_new_cluster": str(settings.force_new_cluster).lower(),
         "heartbeat_interval_s": str(round(settings.heartbeat_tick * TICK_S, 3)),
         "election_timeout_s": str(round(settings.election_tick * TICK_S, 3)),

@@ -27,6 +27,7 @@ from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignme
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task, Volume
 from swarmbus.kit.model.specs import GenericResource
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volumes import PublicationState
 from swarmbus.kit.model.value import Value
@@ -139,6 +140,11 @@ class AssignmentsBuilder:
             del self._changed[old.id]
         return True
 
+    def resend_task(self, task: Task) -> None:
+        """Include a task in the next message, because information about its service has changed."""
+        if task.id in self._sent:
+            self._changed.setdefault(task.id, self._agent_view(task))
+
     def on_volume_change(self, event: ObjectChangeEvent) -> bool:
         """Process a volume change. Return True if the node must be notified."""
         old, new = event.old, event.new
@@ -180,7 +186,7 @@ class AssignmentsBuilder:
                 size += len(encode_object(spec))
                 specs.append(spec)
             self._record_sent_task(task, spec)
-            tasks.append(AssignedTask(task=task, stop_grace_period_s=_get_stop_grace_period_s(view, task)))
+            tasks.append(_build_assigned_task(view, task, spec))
         volumes, removed_volumes = self._collect_volume_changes(view)
         secrets, removed_secrets = self._secrets.take_changes()
         configs, removed_configs = self._configs.take_changes()
@@ -318,6 +324,17 @@ def _has_task_changed(sent: _SentTaskState, new: Task) -> bool:
     if (sent.desired_state, sent.template[1], sent.generic) != (new.desired_state, new.spec_version, new.generic):
         return True
     return new.status.state.terminal and bool(sent.secrets or sent.configs or sent.networks)
+
+
+def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) -> AssignedTask:
+    service = view.services.get(task.service_id)
+    return AssignedTask(
+        task=task,
+        stop_grace_period_s=_get_stop_grace_period_s(view, task),
+        has_changed_stack=service is not None
+        and spec is not None
+        and service.spec.annotations.labels.get(STACK_LABEL) != spec.annotations.labels.get(STACK_LABEL),
+    )
 
 
 def _get_stop_grace_period_s(view: StoreView, task: Task) -> float:

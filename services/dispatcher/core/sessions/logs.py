@@ -5,19 +5,27 @@ There is one broker per leadership term. A node that is disconnected gets the re
 it already sent aren't repeated. A node that stays unavailable is reported as missing, and never blocks the other nodes.
 
 With ``follow``, a subscription includes new tasks and lasts until the user disconnects. Otherwise, it finishes when
-every queried node has sent its logs.
+every queried node has sent its logs. ``removed_logs.py`` adds the logs of tasks that are no longer in the store.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.sessions.removed_logs import SEARCH_SUFFIX, RemovedTaskSearch
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.log_cursor import LogCursor
-from swarmbus.kit.messages.logs import LogLine, LogRequest, PublishLogs, SubscribeLogs
+from swarmbus.kit.messages.logs import (
+    LogBatch,
+    LogLine,
+    LogRequest,
+    PublishLogs,
+    SubscribeLogs,
+    build_slow_pattern_error,
+)
 from swarmbus.kit.model.ids import NodeId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, TaskState
@@ -26,6 +34,7 @@ from swarmbus.kit.state.view import StoreView, get_node_name
 
 NodeLogRequest = tuple[NodeId, LogRequest]
 """A node, and the request to send to it."""
+_UNAVAILABLE_STATES = frozenset({NodeState.DOWN, NodeState.DISCONNECTED})
 
 
 class _Subscription(Struct):
@@ -37,6 +46,15 @@ class _Subscription(Struct):
     """Nodes that couldn't respond and haven't been reported to the user yet."""
     reported: set[NodeId] = field(default_factory=set)
     cursor: LogCursor = field(default_factory=LogCursor)
+    search: RemovedTaskSearch | None = None
+    unsearched: list[NodeId] = field(default_factory=list)
+    """Nodes that couldn't be searched for removed tasks and haven't been reported to the user yet."""
+    is_pattern_slow: bool = False
+
+
+def get_user_subscription_id(node_subscription_id: SubscriptionId) -> SubscriptionId:
+    """Return the subscription that a node's batch belongs to."""
+    return SubscriptionId(node_subscription_id.removesuffix(SEARCH_SUFFIX))
 
 
 class LogBroker:
@@ -62,13 +80,31 @@ class LogBroker:
             for node, tasks in subscription.requested.items()
         ]
 
+    def search_removed_tasks(
+        self, view: StoreView, subscription_id: SubscriptionId, connected: Container[NodeId]
+    ) -> list[NodeLogRequest]:
+        """Start the search for the removed tasks of a new subscription, and return the requests to send."""
+        subscription = self._subscriptions[subscription_id]
+        if not subscription.request.selector.include_removed:
+            return []
+        search = subscription.search = RemovedTaskSearch(
+            view, subscription_id, subscription.request, subscription.requested
+        )
+        for node in tuple(search.waiting):
+            if node not in connected and node not in subscription.waiting:
+                self._abandon_search(subscription, node)
+        return list(search.waiting.items())
+
     def unsubscribe(self, subscription_id: SubscriptionId) -> list[NodeLogRequest]:
         """Remove a finished or canceled subscription, and return close requests for the nodes that are still sending."""
         subscription = self._subscriptions.pop(subscription_id, None)
         if subscription is None:
             return []
         closing = LogRequest(subscription_id=subscription_id, closed=True)
-        return [(node, closing) for node in subscription.waiting]
+        requests = [(node, closing) for node in subscription.waiting]
+        if (search := subscription.search) is not None:
+            requests += [(node, replace(closing, subscription_id=search.id)) for node in search.waiting]
+        return requests
 
     def publish(self, node: NodeId, batch: PublishLogs) -> tuple[LogLine, ...]:
         """Process a batch from a node and return the lines for the user.
@@ -76,11 +112,18 @@ class LogBroker:
         Raises NotFound if the subscription is closed. Raises PermissionDenied if the node wasn't queried or sends
         another node's lines.
         """
-        subscription = self._subscriptions.get(batch.subscription_id)
+        subscription = self._subscriptions.get(get_user_subscription_id(batch.subscription_id))
         if subscription is None:
             raise NotFound(f"log subscription {batch.subscription_id} is closed")
+        if subscription.search is not None and batch.subscription_id == subscription.search.id:
+            lines = subscription.search.publish(node, batch)
+            subscription.is_pattern_slow |= batch.is_pattern_slow
+            if batch.error:
+                self._report_missing_node(subscription, node)
+            return lines
         if node not in subscription.requested or any(line.node_id != node for line in batch.lines):
             raise PermissionDenied(f"node {node} sent log lines that the subscription did not request")
+        subscription.is_pattern_slow |= batch.is_pattern_slow
         if batch.error:
             self._mark_node_unavailable(subscription, node)
         elif batch.done:
@@ -91,6 +134,8 @@ class LogBroker:
         """Return the requests to send to a node that has opened a session."""
         requests: list[LogRequest] = []
         for subscription_id, subscription in self._subscriptions.items():
+            if subscription.search is not None:
+                requests += subscription.search.resume(node)
             tasks = subscription.requested.get(node)
             if tasks and (subscription.request.options.follow or node in subscription.waiting):
                 subscription.waiting[node] = None
@@ -124,13 +169,30 @@ class LogBroker:
                 self._add_task(subscription, task)
                 fresh = subscription.requested.get(task.node_id, {})
                 if task.id in fresh and task.node_id in subscription.waiting:
-                    requested.append((task.node_id, self._build_log_request(subscription_id, subscription, (task.id,))))
+                    # All lines of a new task are new, including those that it writes before the node starts reading.
+                    options = replace(subscription.request.options, tail=-1, grep_tail=-1)
+                    request = LogRequest(subscription_id=subscription_id, task_ids=(task.id,), options=options)
+                    requested.append((task.node_id, request))
         return requested
 
     def _on_node_change(self, node_id: NodeId, node: Node | None) -> None:
         for subscription in self._subscriptions.values():
             if node_id in subscription.waiting and _is_node_unavailable(node, subscription.request):
                 self._mark_node_unavailable(subscription, node_id)
+            if node is None or node.status.state in _UNAVAILABLE_STATES:
+                self._abandon_search(subscription, node_id)
+
+    def pop_notices(self, view: StoreView, subscription_id: SubscriptionId) -> LogBatch:
+        """Return a batch without lines that has the unreported results. Raises InvalidArgument for a slow pattern."""
+        subscription = self._subscriptions[subscription_id]
+        if subscription.is_pattern_slow:
+            raise build_slow_pattern_error()
+        unsearched, subscription.unsearched = subscription.unsearched, []
+        return LogBatch(
+            missing=self.pop_unavailable_nodes(view, subscription_id),
+            unsearched=tuple(sorted(get_node_name(view, node) for node in unsearched)),
+            found_refs=() if subscription.search is None else subscription.search.pop_found_refs(),
+        )
 
     def pop_unavailable_nodes(self, view: StoreView, subscription_id: SubscriptionId) -> tuple[str, ...]:
         """Return the names of nodes that couldn't respond and haven't been reported yet."""
@@ -145,7 +207,8 @@ class LogBroker:
         subscription = self._subscriptions.get(subscription_id)
         if subscription is None:
             return True
-        return not subscription.request.options.follow and not subscription.waiting
+        is_searching = subscription.search is not None and bool(subscription.search.waiting)
+        return not (subscription.request.options.follow or subscription.waiting or is_searching)
 
     def _add_task(self, subscription: _Subscription, task: Task) -> None:
         if task.node_id is not None and task.status.state >= TaskState.ASSIGNED:
@@ -154,6 +217,14 @@ class LogBroker:
 
     def _mark_node_unavailable(self, subscription: _Subscription, node: NodeId) -> None:
         subscription.waiting.pop(node, None)
+        self._report_missing_node(subscription, node)
+
+    def _abandon_search(self, subscription: _Subscription, node: NodeId) -> None:
+        was_waiting = subscription.search is not None and subscription.search.waiting.pop(node, None) is not None
+        if was_waiting and node not in subscription.reported:
+            subscription.unsearched.append(node)
+
+    def _report_missing_node(self, subscription: _Subscription, node: NodeId) -> None:
         if node not in subscription.reported:
             subscription.missing[node] = None
             subscription.reported.add(node)
@@ -169,7 +240,7 @@ def _is_node_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
 
     With ``follow``, the subscription keeps waiting for a node that is only restarting.
     """
-    unavailable = {NodeState.DOWN} if request.options.follow else {NodeState.DOWN, NodeState.DISCONNECTED}
+    unavailable = {NodeState.DOWN} if request.options.follow else _UNAVAILABLE_STATES
     return node is None or node.status.state in unavailable
 
 
