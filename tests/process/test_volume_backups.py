@@ -4,10 +4,7 @@ reported.
 
 from __future__ import annotations
 
-import os
-import pty
 import re
-import shlex
 import shutil
 import sqlite3
 import subprocess
@@ -18,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.swarm import ROOT, SWARMCTL, Swarm, SwarmNode, clean_environment, run_swarmctl
+from tests.support.remedies import run_on_terminal
+from tests.support.swarm import Swarm, SwarmNode, run_swarmctl
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -208,21 +206,6 @@ def orders(node: SwarmNode, volume: str = "data") -> list[int]:
         assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
         return [number for (number,) in database.execute("select id from orders order by id")]
     return []
-
-
-def run_on_terminal(node: SwarmNode, command: str, reply: str) -> str:
-    """Run a printed command unchanged, and respond to its prompt."""
-    program, *arguments = shlex.split(command)
-    assert program == "swarmctl"
-    keyboard, terminal = pty.openpty()
-    with os.fdopen(keyboard, "w") as user, os.fdopen(terminal) as stdin:
-        print(reply, file=user, flush=True)
-        environment = {**clean_environment(), "SWARM_SOCKET": str(node.control_socket)}
-        done = subprocess.run(
-            [*SWARMCTL, *arguments], stdin=stdin, env=environment, cwd=ROOT, capture_output=True, text=True, check=False
-        )
-    assert done.returncode == 0, done.stderr
-    return done.stderr + done.stdout
 
 
 def test_recovery_steps_printed_by_why_command_restore_database_after_node_loss(tmp_path: Path) -> None:

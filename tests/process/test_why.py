@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
+import shlex
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.ports import free_port
-from tests.support.remedies import list_suggested_commands
+from tests.support.remedies import list_suggested_commands, run_on_terminal
 from tests.support.servers import fetch_text, running
-from tests.support.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
-from tests.support.waiting import scaled, wait_until
+from tests.support.swarm import Swarm, SwarmNode
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
@@ -35,26 +34,9 @@ def wait_for_issue(node: SwarmNode, text: str) -> str:
 
 
 def run_suggestion(node: SwarmNode, output: str, start: str) -> str:
-    """Run the first suggested command that starts with these words on a terminal, and confirm any prompt."""
-    words = start.split()
-    command = next(each for each in list_suggested_commands(output) if each[: len(words)] == words)
-    keyboard, terminal = os.openpty()
-    try:
-        os.write(keyboard, b"y\n")
-        done = subprocess.run(
-            [*SWARMCTL, "-s", node.control_socket, *command],
-            stdin=terminal,
-            capture_output=True,
-            text=True,
-            env=clean_environment(),
-            timeout=scaled(120),
-            check=False,
-        )
-    finally:
-        os.close(keyboard)
-        os.close(terminal)
-    assert done.returncode == 0, f"{command}: {done.stderr}"
-    return done.stdout + done.stderr
+    """Run the first suggested command that has this prefix, and confirm any prompt."""
+    command = next(each for each in map(shlex.join, list_suggested_commands(output)) if each.startswith(start))
+    return run_on_terminal(node, f"swarmctl {command}", "y")
 
 
 def test_server_errors_are_reported_on_http_and_tcp_ports(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from swarmbus.kit.model.objects import NodeStatus
 from swarmbus.kit.model.specs import CronSchedule, Dependency, Placement, ReplicatedJob, RestartPolicy, TaskSpec
 from swarmbus.kit.model.states import DependencyCondition, NodeState, Reachability, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_restarting_message
+from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from tests.support.convergence import Swarm, a_service_spec
 from tests.unit.dispatcher.test_backup_state import Cluster
 from tests.unit.dispatcher.test_issues import issues, only_issue
@@ -46,6 +47,15 @@ def test_job_with_impossible_dependency_is_reported_as_stuck(dependency: Depende
     assert issues(swarm) == ()
     swarm.advance_time(15)
     assert only_issue(swarm).text.startswith("service release is stuck: ")
+
+
+def test_one_off_task_is_not_reported() -> None:
+    swarm = Swarm(1)
+    spec = a_service_spec("run", mode=ReplicatedJob(), task=constrained_task("node.labels.gpu==yes"))
+    swarm.create_service(replace(spec, annotations=replace(spec.annotations, labels={ONE_OFF_LABEL: "web"})))
+    swarm.advance_time(30)
+    assert swarm.tasks("run")
+    assert issues(swarm) == ()
 
 
 def test_service_that_waits_for_running_job_is_not_reported() -> None:

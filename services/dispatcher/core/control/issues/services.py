@@ -46,6 +46,7 @@ from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status import health_summary
 from swarmbus.kit.model.status.health_summary import BAD, GOOD, WAIT, WARN, Stand
+from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.model.workloads.system_tasks import BackupStore, classify_system_task
 
 DEPENDENCIES_MAX = 20
@@ -61,8 +62,8 @@ _STOPPED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED, UpdateSta
 
 def find_service_issues(context: IssueContext, service: Service, without_data: VolumeProblem | None) -> Iterator[Need]:
     """Yield a service's issues. ``without_data`` describes its tasks that are waiting for a volume."""
-    if service.spec.task.copies is not None:
-        return  # Skip backup and volume move jobs, because ``volumes.py`` reports their issues.
+    if service.spec.task.copies is not None or is_one_off(service.spec):
+        return  # ``volumes.py`` reports on backup and volume move jobs, and ``swarmctl run`` on its own task.
     view, about = context.view, f"service {service.name}"
     for finding in why_write_rejected(view, service, context.rejections):
         if finding.needs_user:
