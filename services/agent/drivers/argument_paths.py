@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,9 @@ PATHS_MAX: Final = 1000
 TEMPORARY: Final = Path("/tmp")  # noqa: S108 - the task has a private /tmp, which contains only the host files that the task references
 _NEVER: Final = frozenset(map(Path, ("/proc", "/dev", "/run", "/sys")))
 _PATH_PATTERN: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\}|(?<![\w.}]))/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*")
+_STATIC_SERVER: Final = re.compile(r"\bswarmctl serve\b")
+_INSTALLATION: Final = (Path(sys.executable), Path(sys.base_prefix), Path(__file__))
+"""The paths that ``swarmctl serve`` needs. They are private if swarmbus is installed in a home directory."""
 _USER_DIRECTORY_REFERENCE: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\})/")
 
 
@@ -28,8 +32,9 @@ def existing_referenced_paths(
     """Return the existing paths that a task references, its executable first, excluding paths under ``excluded_dir``."""
     args = (*container.command, *container.args)
     program = shutil.which(args[0], path=path)
+    own = _INSTALLATION if _STATIC_SERVER.search(" ".join(args)) else ()
     paths: dict[Path, None] = {}
-    for candidate in (*((Path(program),) if program else ()), *find_referenced_host_paths(container)):
+    for candidate in (*((Path(program),) if program else ()), *find_referenced_host_paths(container), *own):
         if excluded_dir is not None and excluded_dir in candidate.parents:
             continue
         # If the file doesn't exist, use its parent directory, because the file may be created later.

@@ -11,10 +11,12 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.images.app_image import PackedApplication, pack_files
 from swarmbus.operations.images.build_step import list_build_commands, list_built_files, run_build
+from swarmbus.operations.images.go import prepare_go
+from swarmbus.operations.images.node.language import prepare_node
 from swarmbus.operations.images.python.language import prepare_python
 from swarmbus.operations.images.toolchain import BuildRequest, Language, Toolchain
 
-LANGUAGES: Final[tuple[Language, ...]] = (prepare_python,)
+LANGUAGES: Final[tuple[Language, ...]] = (prepare_node, prepare_go, prepare_python)
 """The supported languages. In each phase of a build, their commands run in this order."""
 PLACEHOLDER: Final = "unavailable-during-build"
 """Replaces each template in a variable, such as a reference to a secret, because only a node can expand it."""
@@ -31,6 +33,9 @@ def build_app_files(request: BuildRequest, toolchains: Sequence[Toolchain]) -> t
     if not list_build_commands(request, toolchains):
         return request.directory, request.files
     directory = run_build(request, toolchains)
+    for each in toolchains:
+        if each.check_output is not None:
+            each.check_output(directory)
     return directory, list_built_files(directory)
 
 

@@ -80,6 +80,8 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     """Commands that run last."""
     discarded: tuple[str, ...] = ()
     """Relative paths to remove after the build."""
+    check_output: Callable[[Path], object] | None = None
+    """Called with the directory that the build produced. Raises a SwarmError if the nodes can't use its files."""
     cache_key: str = ""
     """Identifies every other input of the commands, such as the versions of the tools in ``build_path``."""
 

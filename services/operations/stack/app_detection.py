@@ -13,8 +13,9 @@ from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.runtime.text_files import read_text
 from swarmbus.operations.images.requirements import find_lock
 from swarmbus.spec.apps.detection import list_start_commands
+from swarmbus.spec.apps.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
 from swarmbus.spec.apps.source_tree import StartCommand
-from swarmbus.spec.stack.procfile import PROCFILE, WEB, read_procfile
+from swarmbus.spec.stack.procfile import PROCFILE, WEB, read_procfile_processes
 from swarmbus.spec.text_files import read_user_file
 
 STACK_FILES: Final = ("stack.yaml", "stack.yml")
@@ -39,37 +40,63 @@ class AppDefinition(NamedTuple):
     """The commands of a Procfile by process name. Empty for a stack file."""
     notes: tuple[str, ...] = ()
     """Lines that report what was detected."""
+    container_port: int = 0
+    """The port of the image that the Dockerfile builds, or 0 if the Dockerfile isn't used."""
 
 
-def read_app_definition(directory: Path) -> AppDefinition:
-    """Return the directory's stack file or Procfile, or else the detected command.
-
-    Raises InvalidArgument, with the Procfile line to add, if no single command is certain.
-    """
+def read_app_definition(directory: Path) -> AppDefinition | None:
+    """Return the directory's stack file or Procfile, or None if it has neither. Raises InvalidArgument."""
     for name in (*STACK_FILES, *COMPOSE_FILES):
         text = read_user_file(directory / name, "deploy") if (directory / name).exists() else ""
         # Ignore an empty file, because the shell creates one before it runs `swarmctl deploy --print > stack.yaml`.
         if text.strip() and (name in STACK_FILES or _PROCESS_DRIVER.search(text)):
             return AppDefinition(name, text, {})
-    if (directory / PROCFILE).exists():
-        text = read_user_file(directory / PROCFILE, "deploy")
-        return AppDefinition(PROCFILE, text, read_procfile(text))
+    if processes := read_procfile_processes(directory):
+        return AppDefinition(PROCFILE, "", processes)
     for each in directory.iterdir():
-        if each.name.lower() in _MISSPELLED_PROCFILES:
+        if each.name != PROCFILE and each.name.lower() in _MISSPELLED_PROCFILES:
             raise InvalidArgument.at(each.name, f"must be named {PROCFILE}", hint=f"run `mv {each.name} {PROCFILE}`")
+    return None
+
+
+def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
+    """Return the definition of an application that has neither a stack file nor a Procfile.
+
+    A Dockerfile takes precedence, unless ``no_docker`` gives a reason not to use it. Raises InvalidArgument, with the
+    Procfile line to add, if no single command is certain.
+    """
+    has_dockerfile = (directory / DOCKERFILE).is_file()
+    if has_dockerfile and not no_docker:
+        return _define_container(directory)
     found = list_start_commands(directory)
+    if has_dockerfile and not found:
+        hint = (
+            f"install Docker on this computer and on the nodes, or create a {PROCFILE} with the line `{WEB}: COMMAND`"
+        )
+        raise InvalidArgument.at(DOCKERFILE, f"cannot be used, because {no_docker}", hint=hint)
     if len(found) != 1 or not found[0].is_certain:
         raise _build_missing_procfile_error(directory, found)
     kind, line, warnings, _ = found[0]
-    notes = (f"detected {kind}, and no {PROCFILE}; using this line:", f"  {WEB}: {line}")
+    notes = [f"detected {kind}; using this {PROCFILE} line:", f"  {WEB}: {line}"]
+    if has_dockerfile:
+        notes.append(f"the {DOCKERFILE} is not used, because {no_docker}")
     return AppDefinition(DETECTED, "", {WEB: line}, (*notes, *(f"warning: {each}" for each in warnings)))
+
+
+def _define_container(directory: Path) -> AppDefinition:
+    exposed = find_exposed_port(read_user_file(directory / DOCKERFILE, "deploy"))
+    port = exposed or DEFAULT_PORT
+    notes = [f"detected a {DOCKERFILE}; running its image with PORT={port}"]
+    if exposed is None:
+        notes.append(f"warning: the {DOCKERFILE} has no EXPOSE line; add one if the application ignores PORT")
+    return AppDefinition(DOCKERFILE, "", {WEB: ""}, tuple(notes), port)
 
 
 def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCommand]) -> InvalidArgument:
     if len(candidates) > 1:
         reason, hint = "there are several ways to start the application", "one of these lines"
     elif candidates:
-        reason, hint = f"the start command of this {candidates[0].kind} application is uncertain", "a line like this"
+        reason, hint = f"the start command is uncertain (detected {candidates[0].kind})", "a line like this"
     else:
         reason, hint = "no supported application was detected", "the command that starts your server"
     lines = "".join(f"\n      {WEB}: {line}" for line in [each.line for each in candidates] or ["COMMAND"])

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
+from shutil import which
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.stack.app_detection import (
     AppDefinition,
     default_stack_name,
+    detect_app_definition,
     read_app_definition,
 )
 from swarmbus.operations.stack.app_source import detect_app_origin, format_origin, is_different_app, update_origin_label
@@ -57,14 +59,23 @@ def check_app_name(name: str) -> None:
 async def find_stack_file(context: Context, directory: Path, name: str) -> AppDefinition:
     """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file."""
     found = await run_blocking(read_app_definition, directory)
-    if not found.programs:
+    if found is not None and not found.programs:
         return found
     name = name or _stack_name_from_directory(directory)
-    return found._replace(
-        text=render_stack_file(
-            name, found.programs, _get_current_replica_counts(name, await list_stack_services(context, name))
-        )
-    )
+    existing = await list_stack_services(context, name)
+    if found is None:
+        found = await run_blocking(detect_app_definition, directory, await _explain_no_docker(context, existing))
+    replicas = _get_current_replica_counts(name, existing)
+    return found._replace(text=render_stack_file(name, found.programs, replicas, found.container_port))
+
+
+async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> str:
+    """Return the reason not to use a Dockerfile, or an empty string. A deployed application keeps its driver."""
+    if drivers := {each.spec.task.driver for each in existing if PROGRAM in each.spec.annotations.labels}:
+        return "the application already runs as a native process" if "process" in drivers else ""
+    if not any("docker" in node.description.drivers for node in await context.client.nodes.list(stale=True)):
+        return "no node runs Docker"
+    return "" if await run_blocking(which, "docker") else "the docker command is not installed on this computer"
 
 
 async def load_app_directory(
@@ -185,7 +196,7 @@ def _local_app_name(directory: Path) -> str:
         found = read_app_definition(directory)
     except InvalidArgument:
         return _stack_name_from_directory(directory)
-    named = None if found.programs else _NAMED.search(found.text)
+    named = None if found is None or found.programs else _NAMED.search(found.text)
     return named[1] if named else _stack_name_from_directory(directory)
 
 

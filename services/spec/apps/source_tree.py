@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.text_files import read_text
+from swarmbus.spec.text_files import read_user_file
 
 DEPTH_MAX: Final = 3
 """How many directory levels below the application's root are searched."""
@@ -62,3 +65,16 @@ def read_optional_text(path: Path) -> str:
         return read_text(path) if path.is_file() else ""
     except (OSError, UnicodeDecodeError):
         return ""
+
+
+def read_json_object(path: Path) -> dict[str, Any]:
+    """Return the object in a JSON file. Raises InvalidArgument."""
+    try:
+        found = json.loads(read_user_file(path, "deploy"))
+    except json.JSONDecodeError as error:
+        raise InvalidArgument.at(f"{path.name}:{error.lineno}", f"is not valid JSON: {error.msg}") from None
+    except RecursionError:
+        raise InvalidArgument.at(path.name, "is nested too deeply") from None
+    if not isinstance(found, dict):
+        raise InvalidArgument.at(path.name, "must contain a JSON object")
+    return found

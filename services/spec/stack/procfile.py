@@ -16,9 +16,13 @@ from swarmbus.spec.text_files import read_user_file
 PROCFILE: Final = "Procfile"
 WEB: Final = "web"
 RELEASE: Final = "release"
-_HEADER: Final = """\
-# The commands are in the Procfile, or are detected if there is none. For a website with HTTPS:
-#     ports: [{target: 80, published: 443, x-ingress: {host: www.example.org, tls: auto}}]
+BUILD: Final = "build"
+"""The line with this name is the build command, not a process."""
+_PROCFILE_HEADER: Final = "# The commands are in the Procfile, or are detected if there is none.\n"
+_DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
+_EXAMPLES: Final = """\
+# For a website with HTTPS:
+#     ports: [{target: PORT, published: 443, x-ingress: {host: www.example.org, tls: auto}}]
 # For persistent data, remove start-first below and add:
 #     volumes: ["data:/data"]
 # and at the end of this file:
@@ -61,6 +65,13 @@ def read_procfile(text: str) -> dict[str, str]:
     return processes
 
 
+def read_procfile_processes(directory: Path) -> dict[str, str]:
+    """Return the commands of a directory's processes, which are empty without a Procfile. Raises InvalidArgument."""
+    file = directory / PROCFILE
+    lines = read_procfile(read_user_file(file, "deploy")) if file.exists() else {}
+    return {name: line for name, line in lines.items() if name != BUILD}
+
+
 def parse_procfile_command(line: str, directory: Path | None = None) -> tuple[str, ...]:
     """Return the command that runs a Procfile line, after the profile scripts of the application in ``directory``.
 
@@ -83,13 +94,12 @@ def extract_shell_line(argv: Sequence[str]) -> str | None:
 def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]:
     """Return a process type's command, or () if there is none. Raises InvalidArgument.
 
-    If the directory has no Procfile, the command of the web process is detected.
+    If no Procfile defines a process, the command of the web process is detected.
     """
-    if (file := directory / PROCFILE).exists():
-        line = read_procfile(read_user_file(file, "build")).get(process_type)
-    else:
-        detected = detect_start_command(directory) if process_type == WEB else None
-        line = detected.line if detected is not None else None
+    processes = read_procfile_processes(directory)
+    line = processes.get(process_type)
+    if not processes and process_type == WEB and (detected := detect_start_command(directory)) is not None:
+        line = detected.line
     return () if line is None else parse_procfile_command(line, directory)
 
 
@@ -108,17 +118,23 @@ def collect_command_warnings(processes: Mapping[str, str], directory: Path) -> l
     return found
 
 
-def render_stack_file(name: str, processes: Iterable[str], replicas: Mapping[str, int]) -> str:
+def render_stack_file(name: str, processes: Iterable[str], replicas: Mapping[str, int], container_port: int = 0) -> str:
     """Return a stack file that is equivalent to a Procfile.
 
     ``replicas`` has the current replica count of each process type. The commands aren't copied, and are still read from
-    the Procfile.
+    the Procfile. With ``container_port``, the services run the image of the Dockerfile, which listens on that port.
     """
-    lines = [_HEADER, f"name: {json.dumps(name)}", "services:"]
+    port = container_port or 80
+    header = (_DOCKERFILE_HEADER if container_port else _PROCFILE_HEADER) + _EXAMPLES.replace("PORT", str(port))
+    lines = [header, f"name: {json.dumps(name)}", "services:"]
     for process_type in processes:
-        lines += [f"  {process_type}:", "    x-driver: process", "    build: ."]
+        runtime = f'environment: {{PORT: "{port}"}}' if container_port else "x-driver: process"
+        lines += [f"  {process_type}:", f"    {runtime}", "    build: ."]
         if process_type == WEB:
-            lines += ['    ports: ["80"]', '    healthcheck: {test: [TCP, "80"], interval: 2s, start_period: 60s}']
+            lines += [
+                f'    ports: ["{port}"]',
+                f'    healthcheck: {{test: [TCP, "{port}"], interval: 2s, start_period: 60s}}',
+            ]
         if process_type == RELEASE:
             lines += ["    deploy: {mode: replicated-job, restart_policy: {condition: none}}"]
             continue

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
 from pathlib import Path
 
 import pytest
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.operations.stack.app_detection import read_app_definition
+from swarmbus.operations.stack.app_detection import detect_app_definition, read_app_definition
+from swarmbus.spec.apps.dockerfile import find_exposed_port
 from swarmbus.spec.apps.python import find_supplied_servers
-from swarmbus.spec.stack.procfile import extract_shell_line, find_procfile_command
+from swarmbus.spec.stack.file import parse_stack_files
+from swarmbus.spec.stack.procfile import extract_shell_line, find_procfile_command, render_stack_file
+from tests.support.source_apps import write_files
 
 FLASK = "from flask import Flask\napp = Flask(__name__)\n"
 FACTORY = "import flask\ndef create_app(config=None):\n    return flask.Flask(__name__)\n"
@@ -18,15 +21,17 @@ FASTAPI = "from fastapi import FastAPI\napp: FastAPI = FastAPI()\n"
 MANAGE = "import os, django\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')\n"
 DJANGO = {"manage.py": MANAGE, "shop/wsgi.py": "", "shop/asgi.py": "", "other/wsgi.py": ""}
 SQLITE = "DATABASES = {\n    'default': {'ENGINE': 'django.db.backends.sqlite3'},\n}\nDEBUG = os.getenv('DEBUG')\n"
+NO_DOCKER = "no node runs Docker"
 BIND = "--bind 0.0.0.0:$PORT --threads 4"
 HOST = "--host 0.0.0.0 --port $PORT"
 
 
-def write_files(directory: Path, files: Mapping[str, str]) -> Path:
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-    return directory
+GO = {"go.mod": "module example.org/shop/v2\n"}
+MAIN = "package main\n"
+
+
+def package(*dependencies: str, **scripts: str) -> dict[str, str]:
+    return {"package.json": json.dumps({"dependencies": dict.fromkeys(dependencies, "1"), "scripts": scripts})}
 
 
 @pytest.mark.parametrize(
@@ -62,10 +67,31 @@ def write_files(directory: Path, files: Mapping[str, str]) -> Path:
         ({"api/main.py": FASTAPI + "import db", "api/db.py": ""}, f"cd api && uvicorn main:app {HOST}"),
         ({"src/shop/main.py": FASTAPI, "src/shop/__init__.py": ""}, f"PYTHONPATH=src uvicorn shop.main:app {HOST}"),
         ({"main.py": "serve(os.environ['PORT'])"}, "python3 main.py"),
+        ({"app.py": FLASK} | package("vite", start="vite", build="vite build"), f"gunicorn app:app {BIND}"),
+        (package("express", start="node ."), "npm start"),
+        (package("express") | {"index.js": "app.listen(port)", "public/index.html": ""}, "node index.js"),
+        (package("next", start="next dev", build="next build"), "next start"),
+        (package("next", build="next build") | {"next.config.js": "{output: 'export'}"}, "swarmctl serve out"),
+        (package("vite", build="vite build") | {"index.html": ""}, "swarmctl serve dist --spa"),
+        (
+            package("vite", start="npm run dev", dev="vite --open", build="tsc && vite build")
+            | {"vite.config.ts": "{\n// outDir: 'old',\nbase: '/shop/', build: {outDir: 'www'}}"},
+            "swarmctl serve www --spa --prefix /shop/",
+        ),
+        (
+            package("react-scripts", start="react-scripts start", build="react-scripts build"),
+            "swarmctl serve build --spa",
+        ),
+        (package("vite", "express", start="node vite-server.js", build="vite build"), "npm start"),
+        ({"index.html": "", "docs/index.html": ""} | package(lint="eslint"), "swarmctl serve ."),
+        ({"public/index.html": ""}, "swarmctl serve public"),
+        ({"static.json": '{"root": "web/", "routes": {"/**": "index.html"}}'}, "swarmctl serve web/ --spa"),
+        (GO | {"main.go": MAIN, "cmd/tool/main.go": MAIN, "static/index.html": ""}, "bin/shop"),
+        (GO | {"gen.go": f"//go:build ignore\n{MAIN}", "cmd/web/a.go": MAIN, "cmd/tool/a.go": MAIN}, "bin/web"),
     ],
 )
 def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str, str], line: str) -> None:
-    found = read_app_definition(write_files(tmp_path, files))
+    found = detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
     assert found.programs == {"web": line}
     assert f"  web: {line}" in found.notes
     assert extract_shell_line(find_procfile_command(tmp_path, "web")) == line
@@ -78,6 +104,14 @@ def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str,
         ({}, ["COMMAND"]),
         ({"pyproject.toml": "broken", "compose.yaml": "services: {db: {image: postgres}}"}, ["COMMAND"]),
         ({"main.py": ""}, ["python3 main.py"]),
+        (GO | {"cmd/a/main.go": MAIN, "cmd/b/main.go": MAIN}, ["bin/a", "bin/b"]),
+        ({"app.py": FLASK} | package("express", start="node ."), [f"gunicorn app:app {BIND}", "npm start"]),
+        ({"index.html": "", "admin/login.php": ""}, ["swarmctl serve ."]),
+        ({"index.html": "---\nlayout: home"}, ["swarmctl serve ."]),
+        ({"public/index.html": "", "config.ru": ""}, ["swarmctl serve public"]),
+        ({"static.json": '{"basic_auth": true}'}, ["swarmctl serve public_html"]),
+        ({"index.html": ""} | package("express"), ["node SERVER.js"]),
+        ({"index.html": "", "server.py": ""}, ["python3 server.py", "swarmctl serve ."]),
         ({"a.py": FLASK, "b.py": FASTAPI}, [f"gunicorn a:app {BIND}", f"uvicorn b:app {HOST}"]),
         ({"app.py": FLASK, "main.py": FLASK}, [f"gunicorn main:app {BIND}", f"gunicorn app:app {BIND}"]),
         (
@@ -88,7 +122,7 @@ def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str,
 )
 def test_uncertain_start_command_is_suggested(tmp_path: Path, files: dict[str, str], lines: list[str]) -> None:
     with pytest.raises(InvalidArgument, match="no Procfile or stack file found") as caught:
-        read_app_definition(write_files(tmp_path, files))
+        detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
     assert [each.strip() for each in caught.value.problems[0].hint.splitlines()[1:-1]] == [f"web: {e}" for e in lines]
     assert find_procfile_command(tmp_path, "web") == ()
 
@@ -100,3 +134,48 @@ def test_misspelled_procfile_is_not_replaced_by_detection(tmp_path: Path) -> Non
 
 def test_supplied_servers_are_found_in_commands() -> None:
     assert find_supplied_servers(["cd a&&gunicorn a:b -k uvicorn.workers.X", "celery"]) == ("gunicorn",)
+
+
+@pytest.mark.parametrize(
+    ("text", "error"), [('{\n"a": 1,}', "package.json:2: is not valid JSON"), ("[]", "JSON object")]
+)
+def test_invalid_package_json_is_reported(tmp_path: Path, text: str, error: str) -> None:
+    with pytest.raises(InvalidArgument, match=error):
+        detect_app_definition(write_files(tmp_path, {"package.json": text}), NO_DOCKER)
+
+
+def test_procfile_with_only_build_line_gets_detected_command(tmp_path: Path) -> None:
+    assert read_app_definition(write_files(tmp_path, {"index.html": "", "Procfile": "build: make"})) is None
+    assert extract_shell_line(find_procfile_command(tmp_path, "web")) == "swarmctl serve ."
+    assert read_app_definition(write_files(tmp_path, {"Procfile": "build: make\njobs: a"})).programs == {"jobs": "a"}
+
+
+def test_dockerfile_takes_precedence_only_when_docker_is_available(tmp_path: Path) -> None:
+    write_files(tmp_path, {"Dockerfile": "FROM scratch\nEXPOSE 3000\n"})
+    with pytest.raises(InvalidArgument, match=f"Dockerfile: cannot be used, because {NO_DOCKER}"):
+        detect_app_definition(tmp_path, NO_DOCKER)
+    native = detect_app_definition(write_files(tmp_path, {"app.py": FLASK}), NO_DOCKER)
+    assert f"the Dockerfile is not used, because {NO_DOCKER}" in native.notes
+    found = detect_app_definition(tmp_path, "")
+    text = render_stack_file("shop", found.programs, {}, found.container_port)
+    file = parse_stack_files([(str(tmp_path / found.file), text)], "", {})
+    (web,) = file.services
+    assert (web.task.driver, web.task.container.env) == ("docker", ("PORT=3000",))
+    assert web.endpoint.ports[0].target_port == 3000
+    assert file.builds["shop_web"].options == (str(tmp_path),)
+
+
+@pytest.mark.parametrize(
+    ("text", "port"),
+    [
+        ("FROM a\n# EXPOSE 1\nexpose 53/udp \\\r\n  5000/tcp 6000", 5000),
+        ("FROM a AS dev\nEXPOSE 3000\nFROM b\nEXPOSE 80", 80),
+        ("FROM a AS base\nEXPOSE 3000\nFROM --platform=linux/amd64 base", 3000),
+        ("FROM a\nARG P=81\nEXPOSE ${P}", 81),
+        ("FROM a\nEXPOSE ${P:-82}", 82),
+        ("FROM a\nENV PORT 83", 83),
+        ("FROM a AS dev\nEXPOSE 3000\nFROM b\nEXPOSE 99999", None),
+    ],
+)
+def test_dockerfile_port_comes_from_last_stage(text: str, port: int | None) -> None:
+    assert find_exposed_port(text) == port

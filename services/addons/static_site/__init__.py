@@ -1,0 +1,1 @@
+"""The web server for static sites, which ``swarmctl serve`` runs."""

@@ -1,0 +1,66 @@
+"""``swarmctl serve``: serves a directory as a static site. ``swarmctl deploy`` runs it as a site's web process."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+
+from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
+from swarmbus.kit.runtime import lazy_event_loop
+
+PORT_MAX = 65535
+
+
+def _add_arguments(parser: CommandParser) -> None:
+    parser.add_argument("directory", metavar="DIRECTORY", help="directory with the site's files")
+    parser.add_argument("--port", metavar="PORT", help="port to listen on (default: $PORT, then 8000)")
+    parser.add_argument(
+        "--address",
+        metavar="ADDRESS",
+        help="address to listen on (default: 0.0.0.0 if $PORT is set, as it is in a task, and otherwise 127.0.0.1)",
+    )
+    add_boolean_flag(parser, "--spa", help="serve index.html for pages that have no file (single-page application)")
+    parser.add_argument("--prefix", default="", metavar="PATH", help="URL path that the site was built for (default /)")
+
+
+def _resolve_root(directory: str) -> Path:
+    if not os.path.isdir(directory):
+        hint = "name the directory that the build creates; a directory that Git ignores is uploaded only with x-include"
+        raise UsageError(f"cannot serve {directory!r}: no such directory", hint)
+    return Path(os.path.realpath(directory))
+
+
+async def _serve_directory(context: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.addons.static_site.files import StaticSite  # noqa: PLC0415 - loaded only for this subcommand
+    from swarmbus.addons.static_site.server import serve_site  # noqa: PLC0415 - loaded only for this subcommand
+
+    port = flags.port or os.environ.get("PORT") or "8000"
+    if not port.isdecimal() or int(port) > PORT_MAX:
+        raise UsageError(f"invalid port {port!r}", f"use a number from 0 to {PORT_MAX}")
+    address = flags.address or ("0.0.0.0" if "PORT" in os.environ else "127.0.0.1")  # noqa: S104 - the gateways of other nodes connect to a task
+    site = StaticSite(_resolve_root(flags.directory), f"/{flags.prefix.strip('/')}".rstrip("/"), bool(flags.spa))
+    context.output.on_interrupt = "stopped serving"
+    await lazy_event_loop.ensure_started()
+    try:
+        await serve_site(
+            site,
+            address,
+            int(port),
+            lambda number: context.output.print_to_stderr(f"serving {flags.directory} on {address}:{number}"),
+        )
+    except OSError as error:
+        raise UsageError(f"cannot listen on {address}:{port}: {error.strerror}") from error
+
+
+COMMANDS = (
+    Command(
+        name="serve",
+        summary="serve a directory as a static site",
+        arguments=_add_arguments,
+        run=_serve_directory,
+        needs_node=False,
+    ),
+)

@@ -1,0 +1,48 @@
+"""Finds the directory of a static site that needs no build, and formats the command that serves a site."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Final
+
+from swarmbus.spec.apps.source_tree import StartCommand, find_source_files, read_json_object, read_optional_text
+
+SERVE: Final = "swarmctl serve"
+_ROOTS: Final = (".", "public", "public_html", "www", "html", "site", "_site", "dist", "build", "static", "docs")
+_OTHER_PROJECTS: Final = (
+    *("config.ru", "composer.json", "pom.xml", "build.gradle", "build.gradle.kts", "Cargo.toml", "mix.exs", "go.mod"),
+    *("requirements.txt", "pyproject.toml", "Pipfile", "hugo.toml"),
+)
+"""Files that show that the HTML belongs to a program or a site generator, whose source must not be published."""
+
+
+def format_serve_command(root: str, *, is_single_page: bool = False, prefix: str = "") -> str:
+    options = ["--spa"] * is_single_page + (["--prefix", prefix] if prefix.strip("/") else [])
+    return f"{SERVE} {shlex.join((root, *options))}"
+
+
+def detect_static_site(directory: Path) -> list[StartCommand]:
+    """Return a command for each directory that could be the root of a static site. Raises InvalidArgument."""
+    if (directory / "static.json").is_file():
+        settings = read_json_object(directory / "static.json")
+        routes = settings.get("routes")
+        is_single_page = routes == {"/**": "index.html"}
+        ignored = sorted(settings.keys() - {"root", "clean_urls", *(["routes"] if is_single_page else [])})
+        line = format_serve_command(str(settings.get("root") or "public_html"), is_single_page=is_single_page)
+        warnings = (f"static.json: these settings are ignored: {', '.join(ignored)}",) if ignored else ()
+        # Don't publish a site automatically if its configuration restricts access.
+        return [StartCommand("a static site", line, warnings, is_certain="basic_auth" not in settings)]
+    roots = [each for each in _ROOTS if (directory / each / "index.html").is_file()]
+    is_source = any((directory / name).exists() for name in _OTHER_PROJECTS) or bool(
+        roots and find_source_files(directory, ".php")
+    )
+    return [
+        StartCommand(
+            "a static site",
+            format_serve_command(root),
+            # Front matter marks a template of a site generator.
+            is_certain=not is_source and not read_optional_text(directory / root / "index.html").startswith("---"),
+        )
+        for root in (["."] if "." in roots else roots)
+    ]

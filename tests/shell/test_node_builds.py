@@ -1,0 +1,184 @@
+"""Tests Node.js builds. Releases come from a mirror in a local directory, whose executables are shell scripts."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import platform
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.operations.images.node.language import check_native_modules, prepare_node
+from swarmbus.operations.images.node.package_managers import choose_package_manager
+from swarmbus.operations.images.node.version_ranges import parse_version, satisfies_range
+from swarmbus.operations.images.packaging import build_app_files
+from swarmbus.spec.apps.node import read_node_package
+from tests.support.source_apps import create_build_request, write_files
+
+RELEASES = {"v23.1.0": False, "v22.2.0": "Jod", "v22.1.0": "Jod", "v18.0.0": "Hydrogen"}
+BOTH = ("aarch64", "x86_64")
+
+
+def package(**fields: object) -> dict[str, str]:
+    return {"package.json": json.dumps(fields)}
+
+
+@pytest.fixture
+def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A release mirror, on a host that has no Node.js."""
+    mirror = write_files(
+        tmp_path / "mirror",
+        {"index.json": json.dumps([{"version": name, "lts": lts} for name, lts in RELEASES.items()])},
+    )
+    for version in RELEASES:
+        (mirror / version).mkdir()
+        checksums = ""
+        for name in (f"node-{version}-linux-{architecture}" for architecture in ("x64", "arm64")):
+            files = {"bin/node": f"#!/bin/sh\n# {name}\n", "lib/node_modules/npm/package.json": '{"version": "10.0.0"}'}
+            path = mirror / version / f"{name}.tar.gz"
+            with tarfile.open(path, "w:gz") as archive:
+                archive.add(write_files(tmp_path / name, files), name)
+            checksums += f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n"
+        (mirror / version / "SHASUMS256.txt").write_text(checksums)
+    (tmp_path / "bin").mkdir()
+    for name in ("tar", "gzip"):
+        (tmp_path / "bin" / name).symlink_to(shutil.which(name))
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.setenv("NODEJS_ORG_MIRROR", mirror.as_uri())
+    return mirror
+
+
+@pytest.mark.parametrize(
+    ("text", "accepted", "rejected"),
+    [
+        ("20.x", "20.0.0 20.9.1", "19.9.9 21.0.0"),
+        ("v20.1.2", "20.1.2", "20.1.3"),
+        ("^18.17 || >= 20", "18.17.0 18.20.0 24.0.0", "18.16.9 19.0.0"),
+        ("~18.2.1", "18.2.1 18.2.9", "18.2.0 18.3.0"),
+        ("^0.10.3", "0.10.4", "0.11.0"),
+        (">18 <=22", "19.0.0 22.9.0", "18.9.0 23.0.0"),
+        ("18 - 20.1", "18.0.0 20.1.9", "17.9.0 20.2.0"),
+        ("*", "0.1.0 22.0.0", ""),
+    ],
+)
+def test_version_range_matches_as_in_npm(text: str, accepted: str, rejected: str) -> None:
+    versions = f"{accepted} {rejected}".split()
+    assert [each for each in versions if satisfies_range(parse_version(each), text)] == accepted.split()
+
+
+@pytest.mark.parametrize(
+    ("files", "version"),
+    [
+        (package(), "v22.2.0"),
+        (package(engines={"node": "23.x"}) | {".nvmrc": "18"}, "v23.1.0"),
+        (package() | {".nvmrc": "# pinned\r\nlts/hydrogen\r\n"}, "v18.0.0"),
+        (package() | {".node-version": "22.1"}, "v22.1.0"),
+    ],
+)
+@pytest.mark.usefixtures("mirror")
+def test_required_node_is_bundled_for_each_architecture(tmp_path: Path, files: dict[str, str], version: str) -> None:
+    found = prepare_node(create_build_request(tmp_path, files, "npm start", architectures=BOTH))
+    assert {name: (paths[0] / "bin/node").read_text().split()[-1] for name, paths in found.runtimes.items()} == {
+        "aarch64": f"node-{version}-linux-arm64",
+        "x86_64": f"node-{version}-linux-x64",
+    }
+    assert found.task_env["NODE_ENV"] == "production"
+
+
+def test_downloaded_node_is_reused_when_mirror_is_unavailable(tmp_path: Path, mirror: Path) -> None:
+    request = create_build_request(tmp_path, package(), "npm start")
+    first = prepare_node(request)
+    shutil.rmtree(mirror)
+    assert prepare_node(request).runtimes == first.runtimes
+    other = prepare_node(create_build_request(tmp_path, {}, "npm start", architectures=("riscv64",)))
+    assert not other.runtimes
+    assert "Node.js 22 must be installed on the nodes" in other.warnings[0]
+
+
+def test_corrupt_node_download_is_rejected(tmp_path: Path, mirror: Path) -> None:
+    for archive in mirror.glob("v22.2.0/*.gz"):
+        shutil.copy(mirror / "v18.0.0/node-v18.0.0-linux-x64.tar.gz", archive)
+    with pytest.raises(FailedPrecondition, match="doesn't match its checksum"):
+        prepare_node(create_build_request(tmp_path, package(), "npm start"))
+    assert not list((tmp_path / "cache/node").iterdir())
+
+
+@pytest.mark.parametrize(("wanted", "error"), [("99", "matches no Node.js release"), ("22 or so", "is not a valid")])
+@pytest.mark.usefixtures("mirror")
+def test_unusable_node_version_is_rejected(tmp_path: Path, wanted: str, error: str) -> None:
+    with pytest.raises(InvalidArgument, match=error):
+        prepare_node(create_build_request(tmp_path, package(engines={"node": wanted}), "npm start"))
+
+
+@pytest.mark.usefixtures("mirror")
+def test_node_is_bundled_alongside_python_only_when_command_runs_it(tmp_path: Path) -> None:
+    files = {"requirements.txt": "", "run.sh": "#!/bin/sh\nnpx render &\ngunicorn app"}
+    assert prepare_node(create_build_request(tmp_path, files | package(devDependencies={"a": "1"}), "gunicorn")) is None
+    files |= package(scripts={"build": "a", "heroku-postbuild": "b"})
+    assets = prepare_node(create_build_request(tmp_path, files, "gunicorn app"))
+    assert ([each.line for each in assets.build_commands], assets.runtimes) == (["npm run heroku-postbuild"], {})
+    assert prepare_node(create_build_request(tmp_path, files, "./run.sh")).runtimes
+    assert prepare_node(create_build_request(tmp_path, files, "./run.sh", DISABLE_NODE="1")) is None
+
+
+@pytest.mark.parametrize(
+    ("files", "wanted", "install"),
+    [
+        ({}, "npm@", "npm install"),
+        ({"package-lock.json": "", "yarn.lock": ""}, "npm@", "npm ci"),
+        ({"yarn.lock": "# yarn lockfile v1"}, "yarn@1", "yarn install --frozen-lockfile"),
+        ({"yarn.lock": "__metadata:\n  version: 8\n"}, "@yarnpkg/cli-dist@4", "yarn install --immutable"),
+        ({"pnpm-lock.yaml": "lockfileVersion: '6.0'"}, "pnpm@8", "pnpm install --prod=false --frozen-lockfile"),
+        (
+            {"pnpm-lock.yaml": "", "package-lock.json": ""} | package(packageManager="pnpm@10.1.0+sha512.00"),
+            "pnpm@10.1.0",
+            "pnpm install",
+        ),
+    ],
+)
+def test_package_manager_matches_lock_file(tmp_path: Path, files: dict[str, str], wanted: str, install: str) -> None:
+    found = choose_package_manager(tmp_path, files, read_node_package(write_files(tmp_path, package() | files)))
+    assert f"{found.package}@{found.version}" == wanted
+    assert found.install.startswith(install)
+
+
+def test_native_module_for_other_platform_is_rejected(tmp_path: Path) -> None:
+    arm = b"\x7fELF\x02\x01" + bytes(12) + b"\xb7\x00"
+    macos = b"\xcf\xfa\xed\xfe"
+    for name, content in {"@a/local/x": macos, "both/arm": arm, "both/mac": macos, "fsevents/x": macos}.items():
+        (write_files(tmp_path, {f"node_modules/{name}.node": ""}) / f"node_modules/{name}.node").write_bytes(content)
+    with pytest.raises(FailedPrecondition, match=r"not for Linux on aarch64: @a/local\n"):
+        check_native_modules(tmp_path, ["aarch64"])
+
+
+@pytest.mark.skipif(not shutil.which("npm"), reason="needs Node.js and npm")
+def test_npm_builds_with_development_dependencies_and_removes_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NODEJS_ORG_MIRROR", (tmp_path / "missing").as_uri())
+    monkeypatch.setenv("NPM_CONFIG_CACHE", str(tmp_path / "npm"))
+    monkeypatch.setenv("NPM_CONFIG_OFFLINE", "true")
+    files = package(
+        engines={"node": "4.x"},
+        scripts={"build": "make-page > page.txt"},
+        dependencies={"greeting": "file:greeting"},
+        devDependencies={"tool": "file:tool"},
+    ) | {
+        "greeting/package.json": '{"name": "greeting", "version": "1.0.0"}',
+        "greeting/index.js": "module.exports = 'hello'",
+        "tool/package.json": '{"name": "tool", "version": "1.0.0", "bin": {"make-page": "run.sh"}}',
+        "tool/run.sh": "#!/bin/sh\necho $NODE_ENV $TITLE",
+    }
+    request = create_build_request(tmp_path, files, "node .", architectures=(platform.machine(),), TITLE="shop")
+    toolchain = prepare_node(request)
+    assert "requires Node.js 4.x, but" in toolchain.warnings[0]
+    built, names = build_app_files(request, [toolchain])
+    assert (built / "page.txt").read_text() == "production shop\n"
+    assert "node_modules/tool" not in names
+    assert subprocess.check_output(("node", "-p", "require('greeting')"), cwd=built) == b"hello\n"
+    assert not (request.directory / "node_modules").exists()
