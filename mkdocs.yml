@@ -69,6 +69,7 @@ nav:
       - reference/cli-conventions.md
       - reference/supervisor.md
       - reference/settings.md
+      - reference/application-types.md
       - reference/compose-file.md
       - reference/port-options.md
       - reference/task-environment.md

@@ -28,7 +28,7 @@ from swarmbus.operations.images.node.distributions import (
     link_executables,
     read_npm_version,
 )
-from swarmbus.operations.images.node.package_managers import LOCK_FILES, PackageManager, choose_package_manager
+from swarmbus.operations.images.node.package_managers import LOCK_FILES, PackageInstaller, choose_package_manager
 from swarmbus.operations.images.node.version_ranges import Version, format_version, satisfies_range
 from swarmbus.operations.images.source_files import walk_files
 from swarmbus.operations.images.start_commands import is_disabled, list_command_tokens
@@ -184,7 +184,7 @@ def _select_registry_variables(request: BuildRequest, node: NodeInstallation) ->
 
 
 def _install_package_manager(
-    request: BuildRequest, manager: PackageManager, node: NodeInstallation, executables: Path, env: Mapping[str, str]
+    request: BuildRequest, manager: PackageInstaller, node: NodeInstallation, executables: Path, env: Mapping[str, str]
 ) -> tuple[Path, ...]:
     """Return the directory with the package manager, or () if the npm that comes with Node.js is acceptable."""
     try:
@@ -219,7 +219,7 @@ def _install_package_manager(
 
 
 def _list_commands(
-    request: BuildRequest, package: NodePackage, manager: PackageManager, *, prunes: bool
+    request: BuildRequest, package: NodePackage, manager: PackageInstaller, *, prunes: bool
 ) -> tuple[tuple[BuildCommand, ...], ...]:
     """Return the install, build, and finish commands, with Heroku's hooks in the places where Heroku runs them."""
 
@@ -246,7 +246,7 @@ def _list_commands(
     )
 
 
-def _collect_lock_warnings(request: BuildRequest, package: NodePackage, manager: PackageManager) -> list[str]:
+def _collect_lock_warnings(request: BuildRequest, package: NodePackage, manager: PackageInstaller) -> list[str]:
     unused = [name for name in (*LOCK_FILES, "bun.lock", "bun.lockb") if name in request.files and name != manager.lock]
     warnings = [f"{name} is ignored, because {manager.name} installs the packages" for name in unused]
     if not manager.lock and (package.dependencies or package.dev_dependencies):

@@ -26,7 +26,7 @@ _YARN_VERSIONS: Final = {"4": "2", "5": "3", "6": "3"}
 """The major version of Yarn that writes each of the older lock file formats since Yarn 2."""
 
 
-class PackageManager(Struct, frozen=True, kw_only=True):
+class PackageInstaller(Struct, frozen=True, kw_only=True):
     name: str
     package: str
     """The package in the npm registry that provides the executable."""
@@ -41,7 +41,7 @@ class PackageManager(Struct, frozen=True, kw_only=True):
     """Variables that the package manager needs in a build and in a task."""
 
 
-def choose_package_manager(directory: Path, files: Container[str], package: NodePackage) -> PackageManager:
+def choose_package_manager(directory: Path, files: Container[str], package: NodePackage) -> PackageInstaller:
     """Return the package manager that ``packageManager`` names, or else the lock file's. Raises InvalidArgument."""
     named, _, pinned = package.package_manager.partition("+")[0].partition("@")
     if named and named not in LOCK_FILES.values():
@@ -60,14 +60,14 @@ def choose_package_manager(directory: Path, files: Container[str], package: Node
     # --production is the only spelling that every npm version accepts.
     install = f"npm {'ci' if lock else 'install'} --production=false"
     prune = "npm prune --production"
-    return PackageManager(name=name, package=name, version=version, lock=lock, install=install, prune=prune)
+    return PackageInstaller(name=name, package=name, version=version, lock=lock, install=install, prune=prune)
 
 
-def _describe_yarn(pinned: str, version: str, lock: str, header: str) -> PackageManager:
+def _describe_yarn(pinned: str, version: str, lock: str, header: str) -> PackageInstaller:
     lock_format = re.search(r"__metadata:\s+version: (\d+)", header)
     if lock_format is None and not re.match(r"[2-9]", pinned):
         install = "yarn install --frozen-lockfile" if lock else "yarn install"
-        return PackageManager(
+        return PackageInstaller(
             name="yarn",
             package="yarn",
             version=version if version.startswith("1") else "1",
@@ -77,7 +77,7 @@ def _describe_yarn(pinned: str, version: str, lock: str, header: str) -> Package
             env={"YARN_IGNORE_ENGINES": "true"},
         )
     version = pinned or _YARN_VERSIONS.get(lock_format[1] if lock_format else "", "4")
-    return PackageManager(
+    return PackageInstaller(
         name="yarn",
         package="@yarnpkg/cli-dist",
         version=version,
@@ -89,12 +89,12 @@ def _describe_yarn(pinned: str, version: str, lock: str, header: str) -> Package
     )
 
 
-def _describe_pnpm(version: str, lock: str, header: str, *, has_workspace_file: bool) -> PackageManager:
+def _describe_pnpm(version: str, lock: str, header: str, *, has_workspace_file: bool) -> PackageInstaller:
     lock_format = re.search(r"lockfileVersion: '?([\d.]+)", header)
     # Versions 9 and 10 share a lock file format. Version 10 runs the install scripts only of the packages that
     # pnpm-workspace.yaml approves.
     default = _PNPM_VERSIONS.get(lock_format[1] if lock_format else "", "10" if has_workspace_file else "9")
-    return PackageManager(
+    return PackageInstaller(
         name="pnpm",
         package="pnpm",
         version=version if re.match(r"\d", version) else default,
