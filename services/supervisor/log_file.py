@@ -10,9 +10,12 @@ the pipe.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, TextIO
 
 from loguru import logger
@@ -28,10 +31,10 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     logger.remove()
     logger.add(
-        path,
+        path.replace("{", "{{").replace("}", "}}"),  # loguru treats the path as a format string.
         format=lambda _: "{message}",
         rotation=_make_rotation_predicate(bytes_max, age_max_s),
-        retention=int(file_count) - 1,
+        retention=partial(_remove_old_files, path, int(file_count) - 1),
         encoding="utf-8",
         errors="replace",
         catch=True,
@@ -39,6 +42,16 @@ def main() -> None:
     with open(0, encoding="utf-8", errors="replace", newline="\n") as lines:
         for line in lines:
             logger.info(line)
+
+
+def _remove_old_files(path: str, kept_count: int, candidates: list[str]) -> None:
+    """Delete the oldest rotated files. loguru's candidates also include unrelated files, such as ``NAME.toml``."""
+    stem, extension = map(re.escape, os.path.splitext(os.path.basename(path)))
+    pattern = rf"{stem}\.\d{{4}}-\d\d-\d\d_\d\d-\d\d-\d\d_\d{{6}}(\.\d+)?{extension}"
+    rotated = [each for each in candidates if re.fullmatch(pattern, os.path.basename(each))]
+    with suppress(FileNotFoundError):  # If another program is removing files, continue at the next rotation.
+        for each in sorted(rotated, key=lambda name: (os.path.getmtime(name), name), reverse=True)[kept_count:]:
+            os.remove(each)
 
 
 def _make_rotation_predicate(bytes_max: float, age_max_s: float) -> Callable[[Message, TextIO], bool]:

@@ -1,10 +1,11 @@
-"""Tests that the log file writer restarts after it exits, and that an unwritable file is rejected immediately."""
+"""Tests the log file writer: restarts, rotation, and unwritable files."""
 
 from __future__ import annotations
 
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -45,3 +46,17 @@ def test_lines_logged_during_writer_restart_are_not_lost(tmp_path: Path, monkeyp
 
     run_async(scenario())
     assert processes[1].wait(scaled(10)) == 0, "the writer must exit when its input is closed"
+
+
+@pytest.mark.parametrize("name", ["node", "node.log", "{a}[1].log"])
+def test_rotation_deletes_only_its_own_rotated_files(tmp_path: Path, name: str) -> None:
+    others = {"node.toml", "node.token", "node.errors.log", "node.log.bak", "node.2020-01-01.log"}
+    for other in others:
+        (tmp_path / other).touch()
+        os.utime(tmp_path / other, (0, 0))
+    lines = "".join(f"line {number:04}\n" for number in range(100))
+    command = (sys.executable, "-m", "swarmbus.supervisor.log_file", tmp_path / name, "100", "1000", "3")
+    subprocess.run(command, input=lines, text=True, check=True)
+    assert others <= set(os.listdir(tmp_path))
+    kept = sorted(path.read_text() for path in tmp_path.iterdir() if path.name not in others)
+    assert "".join(kept) == lines[-300:]
