@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
 import os
 import shutil
 import subprocess
 import tarfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from importlib.util import cache_from_source
 from pathlib import Path
 
@@ -18,9 +20,11 @@ from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.operations.provision.add_node import NodeStartResult
 from swarmbus.operations.provision.install_archive import SOURCE, build_archive
 from swarmbus.operations.provision.remote_host import RemoteHost
+from swarmbus.operations.provision.remote_install import run_package_command
 from tests.support.ports import free_remote_api
 from tests.support.ssh_machine import MISSING, SshMachine
 from tests.support.swarm import SWARMCTL, Swarm, clean_environment
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(MISSING != "", reason=MISSING)]
 needs_sudo = pytest.mark.skipif(shutil.which("sudo") is None, reason="needs Debian's sudo")
@@ -51,7 +55,11 @@ def test_node_add_provisions_bare_host_idempotently(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm, SshMachine(tmp_path / "m2", "m2") as machine:
         first = swarm.node("n1").start(wait=False)
         first.wait_ready(200)
-        environment = {**clean_environment(), "PATH": f"{machine.bin}:{os.environ['PATH']}"}
+        environment = {
+            **clean_environment(),
+            "PATH": f"{machine.bin}:{os.environ['PATH']}",
+            "XDG_CONFIG_HOME": str(tmp_path),
+        }
 
         def add(address: str) -> subprocess.CompletedProcess[str]:
             options = ("--hostname", "m2", "--listen-remote-api", address)
@@ -72,6 +80,7 @@ def test_node_add_provisions_bare_host_idempotently(tmp_path: Path) -> None:
         assert machine.run("cd / && /usr/local/bin/swarmctl --help").startswith("usage: swarmctl")
         again = add(address)
         assert (again.returncode, again.stdout) == (CommandExitCode.OK, done.stdout), again.stderr
+        assert "warning" not in done.stderr
         assert "SWMTKN" not in machine.run("cat /proc/[0-9]*/cmdline | tr '\\0' ' '")
 
 
@@ -93,6 +102,7 @@ def test_init_bootstraps_cluster_on_bare_host_and_adds_context(tmp_path: Path, u
         assert done.returncode == CommandExitCode.OK, done.stderr
         assert "m1 is running a cluster, and the current context is now home" in done.stderr
         assert "--acme-directory" in done.stderr
+        assert ("the node will run without root" in done.stderr) == (user == "bob" and bool(shutil.which("sudo")))
         listed = swarmctl("node", "ls", "-q")
         assert listed.stdout == done.stdout, listed.stderr
         again = swarmctl("init", "m1", "--name", "home")
@@ -159,6 +169,27 @@ def test_sandbox_is_installed_when_missing(installed: SshMachine) -> None:
     installed.run("touch /run/no-mirror")
     why = RemoteHost("m3").run_step("sandbox", dict[str, str])["missing"]
     assert why == "`apt-get update`: no mirror answers"
+
+
+@pytest.mark.parametrize(
+    ("lock", "command"),
+    [("lists/lock", "update"), ("dpkg/lock-frontend", "install -y bubblewrap")],
+)
+def test_package_installation_waits_for_lock(tmp_path: Path, lock: str, command: str) -> None:
+    """Runs the real apt-get with a private, empty state. It logs each exit, so that the test can release the lock."""
+    for name in ("lists/partial", "dpkg", "archives/partial"):
+        (tmp_path / name).mkdir(parents=True)
+    status = "Package: bubblewrap\nStatus: install ok installed\nVersion: 1\nArchitecture: all\n"
+    (tmp_path / "dpkg/status").write_text(status)
+    paths = {"Etc": ".", "Cache": ".", "Log": ".", "State": ".", "State::status": "dpkg/status"}
+    (tmp_path / "config").write_text("".join(f'Dir::{key} "{tmp_path / path}";\n' for key, path in paths.items()))
+    script = f"APT_CONFIG={tmp_path}/config apt-get {command}; code=$?; echo $code >> {tmp_path}/codes; exit $code"
+    with ThreadPoolExecutor() as pool, (tmp_path / lock).open("w") as held:
+        fcntl.lockf(held, fcntl.LOCK_EX)
+        result = pool.submit(run_package_command, "sh", "-c", script)
+        wait_until((tmp_path / "codes").exists, "apt-get has tried to get the lock")
+    assert result.result().returncode == 0, result.result().stderr
+    assert (tmp_path / "codes").read_text().split()[0] == "100"
 
 
 def test_unreachable_ssh_host_is_named_in_error(installed: SshMachine) -> None:

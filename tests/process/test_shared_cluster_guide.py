@@ -77,10 +77,10 @@ def test_shared_cluster_guide_commands_work(tmp_path: Path) -> None:
 
 def _follow_guide(directory: Path, local_address: str, acme_server: Pebble, servers: Sequence[SshMachine]) -> None:
     """Follow the guide with a test ACME server and a simulated phone, and then remove the services."""
-    with _phone(local_address) as (address, received_paths):
+    with receive_notifications(local_address) as (address, received):
         replaced = {AUTHORITY: acme_server.directory, "https://ntfy.sh/site-": f"{address}/site-"}
         follow(GUIDE, directory, replaced, XDG_CONFIG_HOME=str(directory))
-        assert received_paths == ["/site-5hq8zk2vw7"]
+        assert [path for path, _ in received] == ["/site-5hq8zk2vw7"]
     shell = Shell(directory, {"XDG_CONFIG_HOME": str(directory)})
     code, output = shell.run("swarmctl stack rm site")
     shell.close()
@@ -102,14 +102,13 @@ def _server(directory: Path, cables: BridgedHosts, number: int, acme_server: Peb
 
 
 @contextmanager
-def _phone(host: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield the address that receives notifications, and the paths that they were sent to."""
-    received_paths: list[str] = []
+def receive_notifications(host: str) -> Iterator[tuple[str, list[tuple[str, bytes]]]]:
+    """Yield the address that receives notifications, and the path and body of each."""
+    received: list[tuple[str, bytes]] = []
 
     class NotificationHandler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            self.rfile.read(int(self.headers["Content-Length"]))
-            received_paths.append(self.path)
+            received.append((self.path, self.rfile.read(int(self.headers["Content-Length"]))))
             self.send_response(200)
             self.end_headers()
 
@@ -120,7 +119,7 @@ def _phone(host: str) -> Iterator[tuple[str, list[str]]]:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         try:
-            yield f"http://{host}:{server.server_port}", received_paths
+            yield f"http://{host}:{server.server_port}", received
         finally:
             server.shutdown()
             thread.join()

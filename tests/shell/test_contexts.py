@@ -1,40 +1,39 @@
-"""Tests ``swarmctl`` with remote clusters, using a fake ``ssh`` that connects two local sockets."""
+"""Tests ``swarmctl`` with remote clusters, using a fake ``ssh`` that runs its command on this host."""
 
 from __future__ import annotations
 
-import sys
+import os
+import signal
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from swarmbus import BlockingClient, service_spec
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
 from swarmbus.cli.swarmctl import main
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.operations.ssh import ssh_target_args
+from swarmbus.kit.model.ids import ClusterId, NodeId
+from swarmbus.kit.model.objects import Cluster, Node, NodeDescription, NodeStatus
+from swarmbus.kit.model.specs import NodeSpec
+from swarmbus.kit.model.states import Role
+from swarmbus.kit.state.transaction import build_remove_op, create
+from swarmbus.operations.ssh.addresses import NodeLogin, parse_ssh_address, ssh_target_args
+from swarmbus.operations.ssh.known_nodes import edit_known_nodes
+from swarmbus.operations.ssh.tunnel import open_tunnel
 from tests.support.control_server import ServedSocket
 
 Text = pytest.CaptureFixture[str]
-SSH = """#!{python}
-import os, socket, sys
-here, there = sys.argv[sys.argv.index("-L") + 1].split(":")
-target = sys.argv[-2]
-with open("{log}", "a") as log:
-    print(target, file=log)
-if target.endswith("gone"):
-    sys.exit("ssh: connect to host gone port 22: No route to host")
-if os.path.exists(there):
-    os.symlink(there, here)
-    os.write(1, b"o")  # this user may open it
-    sys.exit(sys.stdin.read())
-listening = socket.socket(socket.AF_UNIX)
-listening.bind(here)
-listening.listen()
-os.write(1, b"o")
-while True:
-    listening.accept()[0].close()
+SSH = """#!/bin/sh
+test "$1" != -G || exit 0
+for argument; do host=$command; command=$argument; done
+echo "$host $$" >> {directory}/logins
+if [ "$host" = gone ] || [ -e "{directory}/$host.down" ]; then
+    echo "ssh: connect to host $host port 22: No route to host" >&2
+    exit 255
+fi
+eval "exec $command"
 """
 
 
@@ -42,8 +41,9 @@ while True:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ServedSocket]:
     program = tmp_path / "bin" / "ssh"
     program.parent.mkdir()
-    program.write_text(SSH.format(python=sys.executable, log=tmp_path / "asked"))
+    program.write_text(SSH.format(directory=tmp_path))
     program.chmod(0o755)
+    program.with_name("sudo").symlink_to("/bin/false")
     monkeypatch.setenv("PATH", str(program.parent), prepend=":")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
@@ -66,6 +66,99 @@ def test_context_skips_host_without_running_node(node: ServedSocket, capsys: Tex
     (tmp_path / "config").mkdir()
     assert main(["-s", f"ssh://m1,m2{tmp_path}/nobody.sock", "service", "ls"]) == CommandExitCode.UNAVAILABLE
     assert "m1: no node is responding; m2: no node is responding" in capsys.readouterr().err
+
+
+def add_node(served: ServedSocket, hostname: str, address: str, role: Role = Role.MANAGER) -> None:
+    added = Node(
+        id=NodeId(hostname),
+        spec=NodeSpec(desired_role=role),
+        description=NodeDescription(hostname=hostname),
+        status=NodeStatus(addr=address),
+        role=role,
+    )
+    served.call(lambda server: server.commit(create(added)))
+
+
+def list_services_through(capsys: Text) -> str:
+    """Run a command, and return the ssh target that it used."""
+    capsys.readouterr()
+    code, notice = main(["service", "ls"]), capsys.readouterr().err
+    assert code == CommandExitCode.OK, notice
+    return notice.partition("through ")[2].strip()
+
+
+def test_context_learns_managers_and_fails_over_with_same_user_and_port(
+    node: ServedSocket, capsys: Text, tmp_path: Path
+) -> None:
+    add_node(node, "m2", "192.0.2.2")
+    add_node(node, "w1", "192.0.2.9", Role.WORKER)
+    add_node(node, "$(reboot)", "127.0.0.1")
+    assert main(["context", "add", "prod", f"ssh://ana@m1:2222{node.path}"]) == CommandExitCode.OK
+    assert list_services_through(capsys) == "ana@m1:2222"
+    assert main(["context", "ls"]) == CommandExitCode.OK
+    assert "(also ana@192.0.2.2:2222, ana@m2:2222)" in capsys.readouterr().out
+    for host in ("m1", "192.0.2.2"):
+        (tmp_path / f"{host}.down").touch()
+    assert list_services_through(capsys) == "ana@m2:2222"
+    (tmp_path / "logins").unlink()
+    assert list_services_through(capsys) == "ana@m2:2222"
+    assert (tmp_path / "logins").read_text().startswith("m2 "), "the manager that worked last is tried first"
+
+
+def test_context_learns_promoted_manager_before_command_exits(node: ServedSocket, capsys: Text, tmp_path: Path) -> None:
+    add_node(node, "w1", "192.0.2.9", Role.WORKER)
+    with edit_known_nodes() as known:
+        known.remember_login("w1", NodeLogin("bob@alias:2200", node.path))
+    assert main(["context", "add", "prod", f"ssh://m1{node.path}"]) == CommandExitCode.OK
+    assert main(["node", "promote", "w1"]) == CommandExitCode.OK
+    (tmp_path / "m1.down").touch()
+    assert list_services_through(capsys) == "bob@alias:2200"
+
+
+def test_context_rejects_host_that_moved_to_another_cluster(node: ServedSocket, capsys: Text) -> None:
+    add_node(node, "gone", "")
+    assert main(["context", "add", "prod", f"ssh://m1{node.path}"]) == CommandExitCode.OK
+    assert list_services_through(capsys) == "m1"
+    with BlockingClient(node.path) as client:
+        cluster = client.clusters.get()
+    node.call(lambda server: server.commit(build_remove_op(cluster), create(Cluster(id=ClusterId("other")))))
+    assert main(["service", "ls"]) == CommandExitCode.UNAVAILABLE
+    error = capsys.readouterr().err
+    assert "m1: the node belongs to another cluster" in error
+    assert main(error.partition("`swarmctl ")[2].partition("`")[0].split()) == CommandExitCode.OK
+    assert list_services_through(capsys) == "m1"
+
+
+def test_context_prefers_manager_that_reaches_leader(node: ServedSocket, capsys: Text, tmp_path: Path) -> None:
+    with closing(ServedSocket(tmp_path / "other.sock")) as other:
+        add_node(node, "m2", "")
+        with edit_known_nodes() as known:
+            known.remember_login("m2", NodeLogin("m2", other.path))
+        assert main(["context", "add", "prod", f"ssh://m1{node.path}"]) == CommandExitCode.OK
+        assert list_services_through(capsys) == "m1"
+        node.server.has_leader = False
+        assert list_services_through(capsys) == "m2"
+
+
+def test_running_command_switches_manager_when_its_connection_is_lost(node: ServedSocket, tmp_path: Path) -> None:
+    address = f"ssh://m1,m2{node.path}"
+    with open_tunnel(address, address, lambda _: None) as socket, BlockingClient(socket) as client:
+        before = client.nodes.list()
+        (tmp_path / "m1.down").touch()
+        os.kill(int((tmp_path / "logins").read_text().split()[1]), signal.SIGKILL)
+        assert client.nodes.list() == before
+    for pid in (tmp_path / "logins").read_text().split()[1::2]:
+        assert not Path("/proc", pid).exists()
+
+
+def test_version_shows_node_of_ssh_context(node: ServedSocket, capsys: Text) -> None:
+    assert main(["-s", f"ssh://m1{node.path}", "version"]) == CommandExitCode.OK
+    assert node.server.node in capsys.readouterr().out
+
+
+def test_each_host_of_address_can_have_own_user() -> None:
+    logins = parse_ssh_address("ssh://root@m1,m2:2222,ana@corp.example@[fd00::6]:22/run/n.sock")
+    assert [login.target for login in logins] == ["root@m1", "root@m2:2222", "ana@corp.example@[fd00::6]:22"]
 
 
 def test_commands_use_local_node_with_socket_flag_or_local_context(node: ServedSocket, capsys: Text) -> None:

@@ -53,6 +53,7 @@ AuthorizedKeysFile /run/key
 PidFile none
 StrictModes no
 UsePAM no
+KexAlgorithms curve25519-sha256
 PermitRootLogin prohibit-password
 Subsystem sftp internal-sftp
 SetEnv {variables}
@@ -134,6 +135,10 @@ class SshMachine:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.power_off()
+
+    def power_off(self) -> None:
+        """Kill all of the host's processes. Idempotent."""
         self._process.send_signal(signal.SIGKILL)
         self._process.wait(scaled(20))
 
@@ -144,6 +149,10 @@ class SshMachine:
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+    def path(self, path: str) -> Path:
+        """Return a path through which the test can access a file of the host."""
+        return Path(f"/proc/{self._process.pid}/root{path}")
 
     def _write(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text)

@@ -28,6 +28,7 @@ LEADER_WAIT_S = 3.0
 NO_LEADER = "the cluster has no leader; showing this manager's last known state"
 SUDO = "use sudo: only root and the user that runs a node can control it"
 TRACE_VARIABLE = "SWARMBUS_TRACE_ENDPOINT"
+_CHANGES_MANAGERS = frozenset(f"swarmctl node {verb}" for verb in ("add", "promote", "demote", "update", "rm"))
 
 
 def run(name: str, command: Command, values: argparse.Namespace, output: CommandOutput) -> int:
@@ -36,7 +37,7 @@ def run(name: str, command: Command, values: argparse.Namespace, output: Command
         # Make Ctrl+C raise KeyboardInterrupt, so that the command can print its status before it exits.
         if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        with _open_connection(command, values, output) as values.socket:
+        with _open_connection(name, command, values, output) as values.socket:
             return _run_with_tracing(name, lambda: lazy_event_loop.run(_run_with_client(command, values, output)))
     except SocketUnavailable as error:
         from swarmbus.cli.framework.local_nodes import find_starting_or_locked_nodes, has_nodes  # noqa: PLC0415 - loaded only to explain the error
@@ -61,7 +62,7 @@ def run(name: str, command: Command, values: argparse.Namespace, output: Command
 
 
 def _open_connection(
-    command: Command, values: argparse.Namespace, output: CommandOutput
+    name: str, command: Command, values: argparse.Namespace, output: CommandOutput
 ) -> AbstractContextManager[str | None]:
     """Return a context manager that yields the socket or credential file of the selected cluster."""
     swarm = find_selected_cluster(values.socket) if command.needs_node else None
@@ -69,9 +70,9 @@ def _open_connection(
         return nullcontext(values.socket)
     if swarm.uses_credential_file:
         return nullcontext(swarm.address)
-    from swarmbus.cli.framework.ssh_tunnel import open_tunnel  # noqa: PLC0415 - loaded only for remote clusters
+    from swarmbus.operations.ssh.tunnel import open_tunnel  # noqa: PLC0415 - loaded only for remote clusters
 
-    return open_tunnel(swarm, output.print_to_stderr)
+    return open_tunnel(swarm.name, swarm.address, output.print_to_stderr, changes_nodes=name in _CHANGES_MANAGERS)
 
 
 def _run_with_tracing(name: str, work: Callable[[], int]) -> int:

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.client.socket import SOCKET_VARIABLE
-from swarmbus.operations.ssh import SSH
+from swarmbus.kit.runtime.paths import user_config_dir
+from swarmbus.operations.ssh.addresses import SSH
 
 LOCAL_CONTEXT = "here"
 """The name of the context for this host's nodes."""
@@ -32,8 +33,7 @@ class SavedContexts:
     """The current user's saved contexts."""
 
     def __init__(self) -> None:
-        config_dir = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-        self._directory = os.path.abspath(f"{config_dir}/swarmbus")
+        self._directory = user_config_dir()
         self._file = f"{self._directory}/contexts.json"
         self.addresses: dict[str, str] = {}
         self.current = ""

@@ -10,9 +10,10 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
-from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
 from swarmbus.cli.subcommands.secrets_configs import read_file_or_stdin
 from swarmbus.kit.runtime.text_files import read_file
+from swarmbus.operations.ssh.addresses import parse_ssh_address
+from swarmbus.operations.ssh.known_nodes import clear_learned_managers, load_known_nodes
 
 
 def _add_new_context_arguments(parser: CommandParser) -> None:
@@ -46,6 +47,7 @@ async def _add_context(context: Context, flags: argparse.Namespace) -> None:
         contexts.addresses[flags.name] = _save_credential(contexts, flags.name, flags.credential)
     contexts.current = contexts.current or flags.name
     contexts.save()
+    clear_learned_managers(flags.name)
     context.output.print_to_stderr(f"the current context is {contexts.current}")
 
 
@@ -83,6 +85,7 @@ async def _remove_context(context: Context, flags: argparse.Namespace) -> None:
     contexts.addresses.pop(flags.name, None)
     contexts.current = "" if contexts.current == flags.name else contexts.current
     contexts.save()
+    clear_learned_managers(flags.name)
 
 
 def _load_contexts_requiring_name(name: str) -> SavedContexts:
@@ -99,16 +102,19 @@ async def _list_contexts(context: Context, flags: argparse.Namespace) -> None:
     contexts = SavedContexts()
     rows = [
         (LOCAL_CONTEXT, "the local node"),
-        *sorted((name, _describe_address(to)) for name, to in contexts.addresses.items()),
+        *sorted((name, _describe_address(name, to)) for name, to in contexts.addresses.items()),
     ]
     current = contexts.current or LOCAL_CONTEXT
     context.output.table(("NAME", "ADDRESS"), [(f"{name} *" if name == current else name, to) for name, to in rows])
 
 
-def _describe_address(address: str) -> str:
+def _describe_address(name: str, address: str) -> str:
     """Format a context's address for display."""
     if not address.startswith("/"):
-        return address
+        learned = [login.target for login in load_known_nodes().get_cluster(name, address).managers]
+        named = {login.target for login in parse_ssh_address(address)} if learned else set()
+        others = ", ".join(target for target in learned if target not in named)
+        return f"{address} (also {others})" if others else address
     from swarmbus.cli.framework.credentials import describe_credential  # noqa: PLC0415 - only needed for credentials
     from swarmbus.client.credential import read_credential  # noqa: PLC0415
     from swarmbus.kit.errors import InvalidArgument  # noqa: PLC0415

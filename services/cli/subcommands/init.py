@@ -8,12 +8,11 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import CommandParser, UsageError
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
-from swarmbus.cli.framework.ssh_tunnel import parse_ssh_address
 from swarmbus.cli.subcommands.node_add import add_engine_flag, parse_supervisor_options
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime import lazy_event_loop
-from swarmbus.operations.ssh import SSH
+from swarmbus.operations.ssh.addresses import SSH, parse_ssh_address, parse_ssh_target
 
 _HTTPS = (
     "to serve websites over HTTPS, point their DNS names at {host} and configure an ACME server once: `swarmctl "
@@ -23,7 +22,9 @@ _HTTPS = (
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("machine", metavar="[USER@]HOST", help="host that accepts ssh logins without a prompt")
+    parser.add_argument(
+        "machine", metavar="[USER@]HOST", help="host to log in to with ssh; append :PORT for another port"
+    )
     parser.add_argument(
         "--name", metavar="CONTEXT", help="name under which to save the connection to the new cluster (default: HOST)"
     )
@@ -31,7 +32,7 @@ def _add_arguments(parser: CommandParser) -> None:
 
 
 async def _init_remote_cluster(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.provision.add_node import create_cluster  # noqa: PLC0415 - only this code path needs the provisioning module
+    from swarmbus.operations.provision.add_node import create_cluster, verify_connection  # noqa: PLC0415 - only this code path needs the provisioning module
 
     settings = parse_supervisor_options(flags.dashed or [])
     machine = flags.machine.removeprefix(SSH)
@@ -42,13 +43,14 @@ async def _init_remote_cluster(context: Context, flags: argparse.Namespace) -> N
     started = await create_cluster(context, machine, settings, engine=flags.engine)
     if started.role == Role.WORKER:
         raise FailedPrecondition(f"{host} is a worker in an existing cluster: connect to one of its managers")
+    await verify_connection(name, address + started.control)
     contexts = SavedContexts()
     contexts.addresses[name] = address + started.control
     contexts.current = name
     contexts.save()
     context.output.print_to_stderr(f"{host} is running a cluster, and the current context is now {name}")
     context.output.print_to_stderr("to add a node, run `swarmctl node add [USER@]HOST`")
-    context.output.print_to_stderr(_HTTPS.format(host=host))
+    context.output.print_to_stderr(_HTTPS.format(host=parse_ssh_target(machine).host))
     context.output.print_line(started.node_id)
 
 

@@ -228,7 +228,17 @@ async def _remove_nodes(context: Context, flags: argparse.Namespace) -> CommandE
 
 def _add_upgrade_arguments(parser: CommandParser) -> None:
     parser.add_argument("nodes", nargs="*", metavar="NODE", help="node ID, hostname, or ID prefix (default: all)")
-    parser.add_argument("--user", metavar="NAME", help="ssh user on the hosts (default: from the ssh configuration)")
+    parser.add_argument(
+        "--user",
+        metavar="NAME",
+        help="ssh user on the hosts (default: the one that worked before, or from the ssh configuration)",
+    )
+    parser.add_argument(
+        "--ssh",
+        action="append",
+        metavar="NODE=TARGET",
+        help="reach a node at [USER@]HOST[:PORT], and remember that for later commands; can be repeated",
+    )
     parser.add_argument(
         "--package",
         metavar="FILE",
@@ -241,7 +251,9 @@ async def _upgrade_nodes(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.upgrade import hosts, plan  # noqa: PLC0415 - only node upgrades need these modules
 
     await lazy_event_loop.ensure_started()
-    fleet = await hosts.discover_node_hosts(context, flags.nodes, user=flags.user or "", package=flags.package or "")
+    fleet = await hosts.discover_node_hosts(
+        context, flags.nodes, user=flags.user or "", package=flags.package or "", targets=flags.ssh or ()
+    )
     if flags.dry_run:
         for node in sorted(fleet.nodes, key=plan.upgrade_sort_key):
             context.output.print_line(fleet.describe_plan(node))

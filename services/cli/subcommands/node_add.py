@@ -22,7 +22,9 @@ _UNSUPPORTED_OPTIONS = (
 
 
 def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("machine", metavar="[USER@]HOST", help="host that accepts ssh logins without a prompt")
+    parser.add_argument(
+        "machine", metavar="[USER@]HOST", help="host to log in to with ssh; append :PORT for another port"
+    )
     parser.add_argument(
         "--role", choices=[role.value for role in Role], default=Role.WORKER.value, help="role of the new node"
     )

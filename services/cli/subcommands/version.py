@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from swarmbus import VERSION
 from swarmbus.cli.formatting.inspect_views import format_field_lines
@@ -10,7 +12,7 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
-from swarmbus.cli.framework.saved_contexts import find_selected_cluster
+from swarmbus.cli.framework.saved_contexts import RemoteCluster, find_selected_cluster
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.control import VersionReply
@@ -23,15 +25,29 @@ def _add_arguments(parser: CommandParser) -> None:
     add_boolean_flag(parser, "--installed", help=argparse.SUPPRESS)
 
 
+@contextmanager
+def _connect(context: Context, remote: RemoteCluster | None, *, is_optional: bool) -> Iterator[Client]:
+    """Yield a client of the selected cluster. If the node's version is optional, no ssh login is made for it."""
+    if remote is not None and remote.uses_credential_file:
+        yield Client(remote.address)
+    elif remote is None or is_optional:
+        yield context.client
+    else:
+        from swarmbus.operations.ssh.tunnel import open_tunnel  # noqa: PLC0415 - loaded only for remote clusters
+
+        with open_tunnel(remote.name, remote.address, context.output.print_to_stderr) as socket:
+            yield Client(socket)
+
+
 async def _show_versions(context: Context, flags: argparse.Namespace) -> None:
     """Show the client's version, and the node's if it is reachable."""
     node: VersionReply | None = None
     node_error: SwarmError | None = None
     remote = find_selected_cluster(flags.socket)
-    client = Client(remote.address) if remote is not None and remote.uses_credential_file else context.client
     try:
-        async with client:
-            node = await client.version()
+        with _connect(context, remote, is_optional=flags.installed) as client:
+            async with client:
+                node = await client.version()
     except SwarmError as error:
         node_error = error
     if flags.json:

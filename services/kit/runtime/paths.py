@@ -20,3 +20,8 @@ def well_known_socket() -> str:
     import tempfile  # noqa: PLC0415 - slow to import, and rarely needed
 
     return f"{tempfile.gettempdir()}/swarmbus-{os.geteuid()}/control.sock"
+
+
+def user_config_dir() -> str:
+    """Return the directory in which swarmctl stores the current user's contexts."""
+    return os.path.abspath(f"{os.environ.get('XDG_CONFIG_HOME') or os.path.expanduser('~/.config')}/swarmbus")

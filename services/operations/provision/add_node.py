@@ -19,6 +19,9 @@ from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision.install_archive import TargetPlatform, build_archive, find_unsupported_reason
 from swarmbus.operations.provision.remote_host import RemoteHost
+from swarmbus.operations.ssh.addresses import REMOTE_SOCKET, NodeLogin
+from swarmbus.operations.ssh.known_nodes import clear_learned_managers, edit_known_nodes
+from swarmbus.operations.ssh.tunnel import open_tunnel
 
 READY_TIMEOUT_S = 60.0
 CHECK_INTERVAL_S = 0.5
@@ -42,6 +45,8 @@ class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str
     unreached: dict[str, str]
     ports_taken: list[int]
+    sudo_error: str = ""
+    """The reason that a user other than root can't use sudo, if sudo is installed."""
     lone_address: str = ""
     """The host's address on the ssh connection.
 
@@ -126,6 +131,22 @@ async def create_cluster(
     return started
 
 
+async def verify_connection(name: str, address: str) -> None:
+    """Connect to a new cluster as the commands of the context ``name`` will. Raises FailedPrecondition."""
+
+    def connect() -> None:
+        clear_learned_managers(name)
+        with open_tunnel(name, address, lambda _: None):
+            pass
+
+    try:
+        await asyncio.to_thread(connect)
+    except SwarmError as error:
+        failure = FailedPrecondition(f"the node is running, but swarmctl cannot connect to it: {error}")
+        failure.add_note("the context was not saved; fix the problem and run this command again")
+        raise failure from None
+
+
 async def wait_for_node(
     context: Context, node_id: str, until: Callable[[Node], bool], timeout_s: float, timeout_message: str
 ) -> Node:
@@ -141,17 +162,22 @@ async def wait_for_node(
     raise DeadlineExceeded(timeout_message)
 
 
-def _install_sandbox(host: RemoteHost, report: Report) -> None:
+def _install_sandbox(host: RemoteHost, info: HostInfo, report: Report) -> None:
     """Install the sandbox for native processes. The node also works without it."""
     done = host.run_step("sandbox", dict[str, str])
     if done["installed"]:
         report(f"installed {done['installed']}, which isolates native processes")
+        if info.is_node:
+            report("  hint: restart the node to use it")
     if done["missing"]:
         report(f"warning: bubblewrap is not installed, so native processes are not isolated: {done['missing']}")
         report(
             "  hint: they can find a volume DATA only through $SWARMBUS_VOLUME_DATA. Install bubblewrap, and restart "
             "the node"
         )
+    elif (found := host.run_step("check_sandbox", dict[str, str]))["problem"]:
+        report(f"warning: {found['problem']}")
+        report(f"  hint: {found['remedy']}")
 
 
 def _install_and_start_node(
@@ -164,19 +190,25 @@ def _install_and_start_node(
     report: Report,
 ) -> NodeStartResult:
     """Install any missing components, and start the node."""
+    if info.sudo_error and not info.is_node:
+        report(f"warning: the node will run without root, because the user cannot use sudo: {info.sudo_error}")
+        report(
+            "  hint: for overlay networks, systemd, and a user for each task, connect as root or allow sudo without a password"
+        )
     if with_engine and (engine := host.run_step("engine", dict[str, str])["installed"]):
         report(f"installed the container engine {engine}")
     if not info.installed:
         report(f"installing swarmbus in {info.home}")
         host.run_step("install", dict[str, str], build_archive(system=info.system))
-    if not info.is_node:
-        _install_sandbox(host, report)
+    _install_sandbox(host, info, report)
     try:
         report("the host is already a node" if info.is_node else "starting the node")
         started = host.run_step("start", NodeStartResult, settings={**settings, **join_settings}, token=token)
     except FailedPrecondition as error:
         error.add_note(f"swarmbus is installed in {info.home} on the host; fix the problem and run this command again")
         raise
+    with edit_known_nodes() as known:
+        known.remember_login(started.node_id, NodeLogin(host.target, started.control or REMOTE_SOCKET))
     if started.by == "itself":
         given = "".join(f"{name}={shlex.quote(text)} " for name, text in settings.items() if name != _STATE_DIR)
         start_command = f"{given}{info.home}/bin/supervisor up --detach -d {started.state_dir}"

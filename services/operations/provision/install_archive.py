@@ -1,13 +1,12 @@
 """Builds the installation archive for a new node, which contains the local swarmbus and its dependencies.
 
-The dependencies are the locally installed packages. For another architecture or Python version, uv downloads the same
-versions.
+The dependencies are the locally installed packages. For another architecture or Python version, or an older glibc, uv
+downloads the same versions.
 """
 
 from __future__ import annotations
 
 import io
-import platform
 import re
 import sys
 import tarfile
@@ -20,11 +19,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
+import msgspec
+
 import swarmbus
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.operations.images.architectures import PLATFORMS
 from swarmbus.operations.images.uv import find_uv, run_uv
-from swarmbus.operations.provision.remote_install import UNIT
+from swarmbus.operations.provision.remote_install import UNIT, describe_platform
+from swarmbus.operations.ssh.command import PYTHON_MIN
 
 SOURCE: Final = Path(swarmbus.__file__).parent.resolve()
 _COMPRESSION: Final = 1
@@ -34,7 +36,9 @@ It is low because, on a local network, stronger compression costs more time than
 """
 _UV_ARTIFACTS: Final = (".", "bin/")
 """The path prefixes of files that uv writes in addition to the packages: its lock file and scripts that aren't needed."""
-PYTHON_MIN: Final = (3, 11)
+GLIBC_MIN: Final = (2, 28)
+"""The version that the downloaded packages need. See ``PLATFORMS``."""
+_LEGACY_GLIBC_TAGS: Final = {"manylinux1": (2, 5), "manylinux2010": (2, 12), "manylinux2014": (2, 17)}
 
 
 class TargetPlatform(NamedTuple):
@@ -43,20 +47,45 @@ class TargetPlatform(NamedTuple):
     python: tuple[int, int]
     machine: str
     libc: str
+    libc_version: tuple[int, ...] = ()
+    """Empty if it is unknown."""
 
     def __str__(self) -> str:
-        return f"Python {self.python[0]}.{self.python[1]} on {self.machine} with {self.libc or 'another C library'}"
+        libc = f"{self.libc or 'another C library'} {'.'.join(map(str, self.libc_version))}".rstrip()
+        return f"Python {self.python[0]}.{self.python[1]} on {self.machine} with {libc}"
 
 
 def detect_local_platform() -> TargetPlatform:
-    return TargetPlatform(sys.version_info[:2], platform.machine(), platform.libc_ver()[0])
+    return msgspec.convert(describe_platform(sys.version_info[:2]), TargetPlatform)
+
+
+def can_use_local_packages(system: TargetPlatform) -> bool:
+    """Return whether the locally installed packages also work on ``system``."""
+    local = detect_local_platform()
+    if (system.python, system.machine, system.libc) != (local.python, local.machine, local.libc):
+        return False
+    is_older = system.libc == "glibc" and () < system.libc_version < local.libc_version
+    return not is_older or all(
+        parse_required_glibc(package.read_text("WHEEL") or "", local.libc_version) <= system.libc_version
+        for package in _walk_dependencies("swarmbus")
+        if _has_native_code(package)
+    )
+
+
+def parse_required_glibc(wheel_metadata: str, local_version: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the oldest glibc that a compiled package works with. Without a manylinux tag, it was built locally."""
+    versions: list[tuple[int, ...]] = [
+        (int(major), int(minor)) for major, minor in re.findall(r"manylinux_(\d+)_(\d+)_", wheel_metadata)
+    ]
+    versions += [version for tag, version in _LEGACY_GLIBC_TAGS.items() if f"{tag}_" in wheel_metadata]
+    return min(versions, default=local_version)
 
 
 def find_unsupported_reason(system: TargetPlatform) -> str:
     """Return the reason that this host can't build an archive for ``system``, with a remedy, or an empty string if it
     can.
     """
-    if system == detect_local_platform():
+    if can_use_local_packages(system):
         return ""
     if system.python < PYTHON_MIN:
         return (
@@ -65,6 +94,8 @@ def find_unsupported_reason(system: TargetPlatform) -> str:
         )
     if system.machine not in PLATFORMS or system.libc != "glibc":
         return f"the host has {system}, for which no packages are available"
+    if () < system.libc_version < GLIBC_MIN:
+        return f"the host has {system}, but swarmbus requires glibc {GLIBC_MIN[0]}.{GLIBC_MIN[1]} or newer: use a newer distribution"
     if not find_uv():
         return (
             f"the host has {system}, but the local host has {detect_local_platform()}: run `pip install uv` locally, so that "
@@ -81,7 +112,7 @@ def build_archive(held: frozenset[str] = frozenset(), system: TargetPlatform | N
     different ``system``. ``held`` lists the entries of ``third_party_entries`` that the remote host already has.
     """
     buffer = io.BytesIO()
-    is_same_system = system in {None, detect_local_platform()}
+    is_same_system = system is None or can_use_local_packages(system)
     own = ((f"swarmbus/{file.relative_to(SOURCE)}", file) for file in SOURCE.rglob("*") if file.is_file())
     # Use the GNU tar format, because the default format adds a second header to every file to store sub-second
     # modification times.
@@ -105,7 +136,7 @@ def build_archive(held: frozenset[str] = frozenset(), system: TargetPlatform | N
 def _collect_dependency_files(system: TargetPlatform) -> Iterator[Iterator[tuple[str, Path]]]:
     """Provide the files of all packages that swarmbus needs on a system, with paths relative to ``site-packages``."""
     packages = tuple(_walk_dependencies("swarmbus"))
-    if system == detect_local_platform():
+    if can_use_local_packages(system):
         yield (file for package in packages for file in _list_package_files(package))
         return
     own = packages[0]

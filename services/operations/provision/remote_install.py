@@ -2,7 +2,7 @@
 
 The script uses only the standard library and Python 3.7 syntax, so that an old Python gets a clear message instead of a
 syntax error. Standard input has one line of JSON with the operation and its arguments, followed by the installation
-archive. The response is one line of JSON. A failure is one sentence on standard error.
+archive. The response is one line of JSON after a prefix. A failure is one sentence on standard error.
 
 Invariants: the join token never appears on a command line, and an installation is either complete or absent.
 """
@@ -20,7 +20,7 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,16 @@ CONNECT_TIMEOUT_S = 5.0
 CHECK_INTERVAL_S = 0.3
 PREFIX = "SWARMBUS_"
 ERROR_PREFIX = "supervisor: "
+RESPONSE_PREFIX = "swarmbus-response: "
+PACKAGE_LOCK_TIMEOUT_S = 300.0
+"""How long to wait for the package manager's lock. A new cloud host holds it for minutes while it updates itself."""
+PACKAGE_LOCK_INTERVAL_S = 2.0
+_PACKAGE_LOCKED = r"Could not get lock|locked by another process|System management is locked"
+"""The messages of apt, dpkg, and zypper when another process has the lock. dnf waits for its lock."""
+_COMPILED_IMPORTS = "import cryptography.x509, msgpack, msgspec, pydantic, zmq"
+_SANDBOX_CHECK = "import asyncio; from swarmbus.cli.doctor.sandbox import check_sandbox_support as check;"
+_SANDBOX_CHECK += "found = asyncio.run(check()); found.mend and print(found.what, found.mend, sep=chr(10))"
+"""Python code that prints what is wrong with sandboxes, and the fix. With an older release, it fails silently."""
 _CLUSTER = "import sys; from pathlib import Path; from swarmbus.kit.bus.identity import look_at_identity as look;"
 _CLUSTER += "print(look(Path(sys.argv[1])).cluster_id)"
 """Python code that prints a node's cluster ID.
@@ -58,7 +68,7 @@ def handle_stdin_request(verbs: Mapping[str, Callable[[dict[str, Any]], dict[str
         response = verbs[request["verb"]](request)
     except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
         sys.exit(str(error))
-    print(json.dumps(response))
+    print(RESPONSE_PREFIX + json.dumps(response))
 
 
 def is_root() -> bool:
@@ -95,7 +105,8 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
     if is_node and program.exists():
         cluster_id = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _CLUSTER, str(certificates))
     return {
-        "system": [sys.version_info[:2], platform.machine(), platform.libc_ver()[0]],
+        "system": describe_platform(sys.version_info[:2]),
+        "sudo_error": "" if is_root() or not shutil.which("sudo") else run_and_get_error("sudo", "-n", "true"),
         "home": str(install_dir()),
         "installed": run_and_get_output(str(program), "--version") if program.exists() else "",
         "is_taken": install_dir().exists() and not program.exists() and any(install_dir().iterdir()),
@@ -110,6 +121,12 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def describe_platform(python: Sequence[int]) -> list[Any]:
+    """Return the fields of ``install_archive.TargetPlatform`` for this host."""
+    libc, version = platform.libc_ver()
+    return [python, platform.machine(), libc, [int(each) for each in re.findall(r"\d+", version)[:2]]]
+
+
 def has_default_route() -> bool:
     """Return whether this host has a route to external networks, which a node uses to detect its own address."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -121,11 +138,8 @@ def has_default_route() -> bool:
 
 
 def get_ssh_server_address() -> str:
-    """Return this host's address on the ssh connection.
-
-    The result is empty under sudo, which clears ``SSH_CONNECTION``.
-    """
-    fields = os.environ.get("SSH_CONNECTION", "").split()
+    """Return this host's address on the ssh connection. ``SSH_CONNECTION`` is an argument, because sudo clears it."""
+    fields = sys.argv[-1].split()
     return fields[2] if len(fields) > 2 else ""
 
 
@@ -195,12 +209,33 @@ def install_os_package(tool: str, package: str, *then: str) -> str:
 
     Return the first error, or an empty string.
     """
-    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     for command in (*(["apt-get update"] if tool == "apt-get" else []), f"{tool} install -y {package}", *then):
-        done = run_command(*command.split(), env=environment, stdin=subprocess.DEVNULL)
+        done = run_package_command(*command.split())
         if done.returncode:
             return f"`{command}`: {get_last_error_line(done.stderr or done.stdout)}"
     return ""
+
+
+def run_package_command(*command: str) -> subprocess.CompletedProcess[str]:
+    """Run a package manager, and retry while another process holds its lock.
+
+    apt's own ``DPkg::Lock::Timeout`` isn't enough, because it doesn't apply to the lock of ``apt-get update``.
+    """
+    environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
+    retries = int(PACKAGE_LOCK_TIMEOUT_S / PACKAGE_LOCK_INTERVAL_S)
+    while True:
+        done = run_command(*command, env=environment, stdin=subprocess.DEVNULL)
+        if not done.returncode or not retries or not re.search(_PACKAGE_LOCKED, done.stderr + done.stdout):
+            return done
+        retries -= 1
+        select.select([], [], [], PACKAGE_LOCK_INTERVAL_S)
+
+
+def check_sandbox(request: dict[str, Any]) -> dict[str, Any]:
+    """Report the reason that the installed release can't use sandboxes, and the fix. Both are empty if it can."""
+    output = run_and_get_output(str(install_dir() / "bin" / "python3"), "-P", "-c", _SANDBOX_CHECK)
+    problem, _, remedy = output.partition("\n")
+    return {"problem": problem, "remedy": remedy}
 
 
 def install(request: dict[str, Any]) -> dict[str, Any]:
@@ -235,6 +270,7 @@ def install_atomically(final: Path, prepare: Callable[[Path], object], old: Path
         extract_archive(staging)
         python = str(staging / "bin" / "python3")
         why = run_and_get_error(python, *SUPERVISOR, "--version")
+        why = why or run_and_get_error(python, "-P", "-c", _COMPILED_IMPORTS)
         if why:
             sys.exit(f"the uploaded swarmbus does not run on the host: {why}")
         run_command(
@@ -424,6 +460,7 @@ if __name__ == "__main__":
     handle_stdin_request(
         {
             "check": inspect_host,
+            "check_sandbox": check_sandbox,
             "engine": engine,
             "install": install,
             "sandbox": install_bubblewrap,

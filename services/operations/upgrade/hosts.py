@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from pathlib import Path
+from types import MappingProxyType
 
 from msgspec import structs
 
@@ -24,10 +25,12 @@ from swarmbus.operations.provision.add_node import RESUMABLE, wait_for_node
 from swarmbus.operations.provision.install_archive import (
     SOURCE,
     build_archive,
-    detect_local_platform,
+    can_use_local_packages,
     third_party_entries,
 )
 from swarmbus.operations.provision.remote_host import RemoteHost
+from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
+from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
 from swarmbus.operations.upgrade import discovery, remote_upgrade
 from swarmbus.operations.upgrade.plan import (
     RunningNode,
@@ -44,17 +47,28 @@ REJOIN_TIMEOUT_S = 120.0
 _PACKAGE_BYTES_MAX = 512 << 20
 
 
-async def discover_node_hosts(context: Context, refs: Sequence[str], *, user: str, package: str) -> NodeUpgrader:
-    """Find the hosts of the named nodes, or of all nodes.
+async def discover_node_hosts(
+    context: Context, refs: Sequence[str], *, user: str, package: str, targets: Sequence[str] = ()
+) -> NodeUpgrader:
+    """Find the hosts of the named nodes, or of all nodes. ``targets`` have the form ``NODE=[USER@]HOST[:PORT]``.
 
-    Changes nothing. Raises a SwarmError that lists all problems.
+    Changes nothing on the hosts. Raises a SwarmError that lists all problems.
     """
     named = [await context.client.nodes.get(ref) for ref in refs]
     nodes = named or [node for node in await context.client.nodes.list() if not node.status.archived]
+    given: dict[NodeId, str] = {}
+    for text in targets:
+        ref, _, target = text.partition("=")
+        if not ref or not target:
+            raise InvalidArgument.at("--ssh", "must have the form NODE=[USER@]HOST[:PORT]", value=text)
+        node_id = (await context.client.nodes.get(ref)).id
+        if node_id in given or all(node.id != node_id for node in nodes):
+            raise InvalidArgument.at("--ssh", "must name a node that is being upgraded, and only once", value=text)
+        given[node_id] = target.removeprefix(SSH)
     has_managers = any(node.role is Role.MANAGER for node in nodes)
     unlock_key = await context.client.clusters.unlock_key() if has_managers else ""
     fleet = NodeUpgrader(user=user, package=package, report=context.output.print_to_stderr, unlock_key=unlock_key)
-    await asyncio.to_thread(fleet.locate_hosts, list({node.id: node for node in nodes}.values()))
+    await asyncio.to_thread(fleet.locate_hosts, list({node.id: node for node in nodes}.values()), given)
     return fleet
 
 
@@ -68,10 +82,12 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
         known = {node.id: node for node in await context.client.nodes.list()}
         # Refresh the remaining nodes, because the leader may have changed.
         left = [known.get(node.id, node) for node in left]
-        left.remove(node := min(left, key=upgrade_sort_key))
+        # A node that an interrupted upgrade left broken comes first, because other managers must wait for it.
+        left.remove(node := min(left, key=lambda each: (not fleet.needs_recovery(each), upgrade_sort_key(each))))
         if fleet.is_node_upgraded(node):
             continue
-        if why := find_restart_blocker(node, (each for each in known.values() if each.id != node.id)):
+        others = (each for each in known.values() if each.id != node.id)
+        if not fleet.needs_recovery(node) and (why := find_restart_blocker(node, others)):
             raise FailedPrecondition(why)
         key = await context.client.clusters.unlock_key() if node.role is Role.MANAGER else ""
         await asyncio.to_thread(fleet.upgrade_node, node, key)
@@ -85,6 +101,19 @@ async def upgrade_nodes(context: Context, fleet: NodeUpgrader) -> None:
 def create_upgrade_host(target: str) -> RemoteHost:
     """Return the host at an ssh target, or this host for an empty target, ready to run the steps of an upgrade."""
     return RemoteHost(target, basics, discovery, remote_upgrade)
+
+
+def list_ssh_targets(node: Node, remembered: Mapping[NodeId, str], user: str) -> list[str]:
+    """Return the ssh targets to try for a node, in order. ``user`` overrides the user of each target.
+
+    After the node's remembered target come its address and host name: as the ssh configuration specifies, and then with
+    the user and port of another node.
+    """
+    names = list_host_names(node)
+    targets = [*([remembered[node.id]] if node.id in remembered else []), *names]
+    targets += guess_targets(names, next(iter(remembered.values()), "host"))
+    parsed = map(parse_ssh_target, targets)
+    return list(dict.fromkeys(str(each._replace(user=user or each.user)) for each in parsed))
 
 
 def is_authentic_node_process(running: RunningNode, node: Node, unlock_key: str) -> bool:
@@ -115,16 +144,28 @@ class NodeUpgrader:
         self._hosts: dict[NodeId, tuple[RemoteHost, RunningNode]] = {}
         self._release = TargetRelease(digest=remote_upgrade.compute_package_digest(SOURCE), has_package=bool(package))
 
-    def locate_hosts(self, nodes: Sequence[Node]) -> None:
-        """Find the nodes' hosts without changing anything. Raises FailedPrecondition listing every problem."""
+    def locate_hosts(self, nodes: Sequence[Node], targets: Mapping[NodeId, str] = MappingProxyType({})) -> None:
+        """Find the nodes' hosts without changing them. Raises FailedPrecondition listing every problem.
+
+        ``targets`` are the ssh targets that the user has specified. The targets that work are remembered.
+        """
         self.nodes, local_host = nodes, create_upgrade_host("")
         self._hosts = {
             node_id: (local_host, running)
             for node_id, running in self._discover_nodes_on_host(local_host, nodes).items()
+            if node_id not in targets
         }
         remote_nodes = [node for node in nodes if node.id not in self._hosts]
+        logins = load_known_nodes().logins
+        remembered = {node.id: logins[node.id].target for node in nodes if node.id in logins}
+        candidates = [
+            [targets[node.id]] if node.id in targets else list_ssh_targets(node, remembered, self._user)
+            for node in remote_nodes
+        ]
         with ThreadPoolExecutor(DISCOVERY_PARALLELISM) as pool:
-            problems = [problem for problem in pool.map(self._locate_node_over_ssh, remote_nodes) if problem]
+            problems = list(filter(None, pool.map(self._locate_node_over_ssh, remote_nodes, candidates)))
+        hints = ["to specify how a node is reached, use --ssh NODE=[USER@]HOST[:PORT]"] if problems else []
+        self._remember_logins()
         found = [(node, self._hosts[node.id][1]) for node in nodes if node.id in self._hosts]
         problems += [
             f"{get_node_name(node)}: {why}"
@@ -132,11 +173,26 @@ class NodeUpgrader:
             if (why := find_upgrade_blocker(running, self._release))
         ]
         if problems:
-            raise FailedPrecondition("; ".join(problems))
+            error = FailedPrecondition("; ".join(problems))
+            for hint in hints:
+                error.add_note(hint)
+            raise error
+
+    def _remember_logins(self) -> None:
+        if remote := {node_id: found for node_id, found in self._hosts.items() if found[0].target}:
+            with edit_known_nodes() as known:
+                for node_id, (host, running) in remote.items():
+                    default = NodeLogin("", f"{running.state_dir}/control.sock") if running.owner[0] else NodeLogin("")
+                    known.remember_login(node_id, known.logins.get(node_id, default)._replace(target=host.target))
+
+    def needs_recovery(self, node: Node) -> bool:
+        """Return whether an interrupted upgrade has left a node out of the cluster."""
+        return self._hosts[node.id][1].has_previous and not has_rejoined(node)
 
     def is_node_upgraded(self, node: Node) -> bool:
         _, running = self._hosts[node.id]
-        return running.runs == self._release.digest and self._is_release_installed(running)
+        is_current = running.runs == self._release.digest and self._is_release_installed(running)
+        return is_current and not self.needs_recovery(node)
 
     def _is_release_installed(self, running: RunningNode) -> bool:
         """Return whether a host already has this release and the same dependencies as the local host.
@@ -146,7 +202,7 @@ class NodeUpgrader:
         """
         code = {name for name in self._dependency_digests if not name.endswith(".dist-info")}
         # Compare dependencies only on the same platform, because compiled packages differ between platforms.
-        is_alike = running.kind == "environment" and running.system == detect_local_platform()
+        is_alike = running.kind == "environment" and can_use_local_packages(running.system)
         return running.release == self._release.digest and (not is_alike or code <= running.held)
 
     def describe_plan(self, node: Node) -> str:
@@ -174,6 +230,8 @@ class NodeUpgrader:
                 f"{get_node_name(node)} has stopped on {host}: start it, and run this command again"
             )
         running, archive = found[node.id], b""
+        if self.needs_recovery(node):
+            running = structs.replace(running, runs="")  # The release that it was last started with doesn't work.
         if not self._is_release_installed(running):
             self._report(f"{get_node_name(node)}: installing swarmbus in {running.home}, and restarting")
             archive = (
@@ -201,11 +259,11 @@ class NodeUpgrader:
                 )
         return found
 
-    def _locate_node_over_ssh(self, node: Node) -> str:
-        """Find a node over ssh, by address or hostname. Return an error message, or an empty string on success."""
+    def _locate_node_over_ssh(self, node: Node, targets: Sequence[str]) -> str:
+        """Find a node at one of its ssh targets. Return an error message, or an empty string on success."""
         errors = []
-        for address in dict.fromkeys((node.status.addr, node.description.hostname)):
-            candidate = create_upgrade_host(f"{self._user}@{address}" if self._user else address)
+        for target in targets:
+            candidate = create_upgrade_host(target)
             try:
                 found = self._discover_nodes_on_host(candidate, [node])
             except SwarmError as error:
@@ -214,7 +272,7 @@ class NodeUpgrader:
             if node.id in found:
                 self._hosts[node.id] = candidate, found[node.id]
                 return ""
-            errors.append(f"the node is not running on {address}, or it runs in a container")
+            errors.append(f"the node is not running on {target}, or it runs in a container")
         return f"{get_node_name(node)}: {', '.join(errors)}"
 
 

@@ -18,6 +18,7 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     python: str
     state_dir: str
     pid: int
+    """0 if the node has stopped in the middle of an upgrade."""
     owner: tuple[int, int]
     """The user and group IDs of the node's processes."""
     unit: str
@@ -38,6 +39,8 @@ class RunningNode(Struct, frozen=True, kw_only=True):
 
     Set only if another user runs the node; see ``discovery.compute_key_possession_proof``.
     """
+    has_previous: bool = False
+    """Whether an interrupted upgrade has left the previous release on the host."""
 
 
 class TargetRelease(Struct, frozen=True, kw_only=True):

@@ -2,34 +2,41 @@
 
 It is sent in the same way as ``operations/provision/remote_install.py``, and together with that module.
 
-Invariants: a node that fails to start with the new release is rolled back, even if the client has disconnected. No
+Invariants: a node that fails to start with the new release is rolled back, even if the client has disconnected or an
+earlier attempt installed the release. The directory ``NAME.old`` is either a complete installation or absent. No
 secret appears on a command line. Code that a user owns runs with that user's privileges, even if this script runs as
 root.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
 import os
-import platform
 import re
 import select
 import shutil
+import signal
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from swarmbus.operations.provision.remote_install import (
     CHECK_INTERVAL_S,
+    INSTALL_DIR,
     PREFIX,
+    SETTINGS,
+    STATE,
     SUPERVISOR,
+    UNIT,
+    describe_platform,
     find_last_exit_reason,
     get_last_error_line,
     handle_stdin_request,
@@ -38,6 +45,7 @@ from swarmbus.operations.provision.remote_install import (
     run_and_get_error,
     run_and_get_output,
     run_command,
+    run_package_command,
 )
 from swarmbus.operations.upgrade.discovery import (
     LocalNode,
@@ -80,7 +88,27 @@ def find_running_nodes(request: dict[str, Any]) -> dict[str, Any]:
         if found.setdefault(node_id, described) != described:
             paths = " and ".join(sorted(repr(each["state_dir"]) for each in (found[node_id], described)))
             sys.exit(f"two processes claim to be node {node_id}, in {paths}: stop the one that is not that node")
+    stopped = find_interrupted_node()
+    for node_id in set(request["nodes"]) - set(found):
+        if stopped and certificate_has_node_id(stopped.certificate, node_id):
+            found[node_id] = {**describe_running_node(stopped, request.get("packages", {})), "runs": ""}
     return found
+
+
+def find_interrupted_node() -> LocalNode | None:
+    """Return the node of the systemd unit if an upgrade of it never finished, as when the host lost power.
+
+    The node may not be running, so its PID is 0. Only files that root controls are considered.
+    """
+    install_dir = Path(INSTALL_DIR)
+    with suppress(OSError):
+        settings = SETTINGS.read_text() if SETTINGS.exists() else ""
+        state = Path([STATE, *re.findall(rf'(?m)^{PREFIX}STATE_DIR="?([^"\n]+)', settings)][-1])
+        paths = (install_dir, sibling_path(install_dir, "old"), state)
+        if not any(path.lstat().st_uid for path in paths) and has_systemd():
+            certificate = (state / "certificates" / "swarm-node.crt").read_text(errors="replace")
+            return LocalNode(str(install_dir / "bin" / "python3"), state, 0, [0, 0], certificate)
+    return None
 
 
 def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, Any]:
@@ -97,9 +125,10 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
                 name for name, digest in wanted.items() if compute_package_digest(package.with_name(name)) == digest
             ],
             "runs": compute_package_digest(releases[-1] / "swarmbus") if releases else "",
+            "has_previous": sibling_path(install_dir.resolve(), "old").is_dir(),
         }
     version = [*map(int, re.findall(r"\d+", libraries.name)), 0, 0]
-    unit, may_restart = find_systemd_unit(Path("/proc", str(pid)))
+    unit, may_restart = find_systemd_unit(Path("/proc", str(pid))) if pid else (UNIT, True)
     return {
         "python": python,
         "state_dir": str(state),
@@ -111,7 +140,7 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
         "home": str(install_dir.resolve()),
         "kind": detect_install_type(install_dir, package),
         **digests,
-        "system": [version[:2], platform.machine(), platform.libc_ver()[0]],
+        "system": describe_platform(version[:2]),
     }
 
 
@@ -217,48 +246,86 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
     """Install the uploaded release, if any, and restart the node. Roll back if the node doesn't become ready."""
     node = request["node"]
     install_dir = Path(node["home"])
+    old, replaced = sibling_path(install_dir, "old"), sibling_path(install_dir, "replaced")
+    lock_installation(install_dir)
     start = make_restart_function(node)
 
     def modify_installation(do: Callable[[], None]) -> None:
         do() if node["kind"] == "deb" else as_owner(install_dir, do)
 
-    def remove_old_release() -> None:
-        modify_installation(lambda: shutil.rmtree(str(sibling_path(install_dir, "old")), ignore_errors=True))
-
-    if request["brings"]:
-        remove_old_release()
+    def install() -> None:
         installer = install_package if node["kind"] == "deb" else install_release
-        modify_installation(lambda: installer(install_dir, sibling_path(install_dir, "old"), request))
+        discard(replaced)
+        if not is_resumed:
+            discard(old)
+        # After an interrupted attempt, the installed release is untested, so it must not replace the previous one.
+        installer(install_dir, replaced if is_resumed else old, request)
+        discard(replaced)
+
+    is_resumed = has_previous_release(node, old)
+    if request["brings"]:
+        modify_installation(install)
     why = start(request["unlock_key"])
-    if why and request["brings"]:
-        modify_installation(lambda: roll_back(install_dir))
+    if why and (request["brings"] or is_resumed):
+        modify_installation(lambda: roll_back(install_dir, old))
         rollback_error = start(request["unlock_key"])
-        sys.exit(
-            f"{why}; "
-            + (
-                f"the previous release also failed to start: {rollback_error}"
-                if rollback_error
-                else "the node was rolled back to its previous release"
-            )
-        )
+        if rollback_error:
+            sys.exit(f"{why}; the previous release also failed to start: {rollback_error}")
+        sys.exit(f"{why}; the node was rolled back to its previous release")
     if why:
         sys.exit(why)
-    remove_old_release()
+    if old.exists():
+        modify_installation(lambda: discard(old))
     return {}
+
+
+def lock_installation(install_dir: Path) -> None:
+    """Make this process the only one that upgrades an installation, and let it finish after Ctrl+C or a hangup."""
+    try:
+        # Lock the parent directory, because the installation itself is replaced. The lock lasts until the process exits.
+        fcntl.flock(os.open(str(install_dir.parent), os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        sys.exit(f"another upgrade of {install_dir} is still in progress: wait for it, and run this command again")
+    except OSError:  # Continue without a lock if the directory is unreadable, or its file system has no locks.
+        pass
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda *_: None)  # The restarted node would inherit SIG_IGN.
+    with suppress(OSError):  # Leave the terminal's process group, so that Ctrl+C doesn't reach dpkg or systemctl.
+        os.setsid()
+
+
+def has_previous_release(node: dict[str, Any], old: Path) -> bool:
+    """Return whether an interrupted upgrade left the release that the node last ran in ``old``.
+
+    If the node runs another release, that upgrade restarted it successfully, and ``old`` is obsolete.
+    """
+    with use_file_permissions_of(node["owner"][0]):
+        package = next(old.glob("lib/python3*/site-packages/swarmbus"), None)
+        return package is not None and node["runs"] in ("", compute_package_digest(package))
 
 
 def sibling_path(install_dir: Path, name: str) -> Path:
     return install_dir.with_name(f"{install_dir.name}.{name}")
 
 
-def roll_back(install_dir: Path) -> None:
-    """Restore the previous release.
+def discard(directory: Path) -> None:
+    """Delete an installation. Rename it first, so that an interruption leaves no partial one under its name."""
+    trash = directory.with_suffix(".new")
+    shutil.rmtree(str(trash), ignore_errors=True)
+    if directory.exists():
+        os.replace(str(directory), str(trash))
+        shutil.rmtree(str(trash), ignore_errors=True)
+
+
+def roll_back(install_dir: Path, old: Path) -> None:
+    """Restore the release in ``old``.
 
     Swap the directories by renaming them, because systemd may be starting the node right now.
     """
     failed = sibling_path(install_dir, "new")
+    shutil.rmtree(str(failed), ignore_errors=True)
     os.replace(str(install_dir), str(failed))
-    os.replace(str(sibling_path(install_dir, "old")), str(install_dir))
+    os.replace(str(old), str(install_dir))
     shutil.rmtree(str(failed), ignore_errors=True)
 
 
@@ -276,12 +343,14 @@ def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> No
         why = find_package_mismatch(package, Path(scratch, "files"), install_dir, request["release"])
         if why:
             sys.exit(why)
-        shutil.copytree(str(install_dir), str(old), symlinks=True)
-        done = run_command("dpkg", "--install", str(package))
+        copy = sibling_path(install_dir, "new")
+        shutil.copytree(str(install_dir), str(copy), symlinks=True)
+        os.replace(str(copy), str(old))
+        done = run_package_command("dpkg", "--install", str(package))
     if done.returncode:
         # Restore the old files, because dpkg leaves the new ones installed if it detects a missing dependency after
         # unpacking them.
-        roll_back(install_dir)
+        roll_back(install_dir, old)
         sys.exit(" ".join(done.stderr.partition("\n\n")[0].split()))
 
 

@@ -10,7 +10,11 @@ from msgspec.structs import replace
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.subcommands.node_add import parse_supervisor_options
 from swarmbus.operations.provision.add_node import HostInfo, find_join_blocker
-from swarmbus.operations.provision.install_archive import detect_local_platform
+from swarmbus.operations.provision.install_archive import (
+    can_use_local_packages,
+    detect_local_platform,
+    parse_required_glibc,
+)
 from swarmbus.operations.provision.remote_install import quote_systemd_value, remove_package
 
 BARE = HostInfo(
@@ -41,6 +45,26 @@ def test_uploaded_package_replaces_its_other_versions(tmp_path: Path) -> None:
     for name in names:
         remove_package(tmp_path, name)
     assert {path.name for path in tmp_path.iterdir()} == retained
+
+
+@pytest.mark.parametrize(
+    ("tags", "required"),
+    [
+        (["manylinux_2_34_x86_64"], (2, 34)),
+        (["manylinux_2_28_aarch64", "manylinux2014_aarch64"], (2, 17)),
+        (["linux_x86_64"], (2, 36)),
+    ],
+)
+def test_required_glibc_is_read_from_wheel_tags(tags: list[str], required: tuple[int, int]) -> None:
+    assert parse_required_glibc("".join(f"Tag: cp311-abi3-{tag}\n" for tag in tags), (2, 36)) == required
+
+
+def test_host_with_older_glibc_gets_no_local_packages_and_is_rejected_when_too_old() -> None:
+    local = detect_local_platform()
+    ancient = local._replace(libc_version=(2, 12))
+    assert can_use_local_packages(local._replace(libc_version=(2, 99)))
+    assert not can_use_local_packages(ancient)
+    assert "glibc 2.12, but swarmbus requires glibc 2.28" in find_join_blocker(replace(BARE, system=ancient), "ours")
 
 
 def test_node_setup_accepts_fresh_host_and_existing_node_of_same_cluster() -> None:

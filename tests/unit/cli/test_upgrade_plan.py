@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from swarmbus.kit.model.status.node_status_messages import format_restarting_mes
 from swarmbus.operations.provision.install_archive import TargetPlatform
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.upgrade import discovery, remote_upgrade
-from swarmbus.operations.upgrade.hosts import NodeUpgrader
+from swarmbus.operations.upgrade.hosts import NodeUpgrader, list_ssh_targets
 from swarmbus.operations.upgrade.plan import (
     RunningNode,
     TargetRelease,
@@ -52,6 +53,30 @@ def node(name: str, *, votes: bool | None = None, leads: bool = False, state: No
         ),
         manager_status=None if votes is None else ManagerStatus(leader=leads, reachability=reachability),
     )
+
+
+def test_upgrade_tries_remembered_ssh_target_first_and_then_user_and_port_of_other_nodes() -> None:
+    remembered = {NodeId("w1"): "bob@alias:2222"}
+    assert list_ssh_targets(node("w1"), remembered, "") == ["bob@alias:2222", "w1", "bob@w1:2222"]
+    assert list_ssh_targets(node("w2"), remembered, "") == ["w2", "bob@w2:2222"]
+    assert list_ssh_targets(node("w1"), remembered, "root")[0] == "root@alias:2222"
+    assert list_ssh_targets(node("w1"), {}, "") == ["w1"]
+
+
+def test_node_with_new_release_needs_recovery_when_interrupted_upgrade_left_it_down() -> None:
+    fleet = NodeUpgrader(user="", package="", report=print)
+    same = replace(INSTALLED, kind="deb", release=fleet._release.digest, runs=fleet._release.digest, has_previous=True)
+    fleet._hosts[NodeId("w1")] = RemoteHost("w1"), same
+    assert fleet.is_node_upgraded(node("w1"))
+    assert not fleet.is_node_upgraded(node("w1", state=NodeState.DOWN))
+
+
+@pytest.mark.parametrize(("runs", "expected"), [("previous", True), ("unknown", True), ("another", False)])
+def test_leftover_release_is_rolled_back_to_unless_node_runs_another(tmp_path: Path, runs: str, expected: bool) -> None:
+    package = tmp_path / "lib/python3.11/site-packages/swarmbus"
+    package.mkdir(parents=True)
+    digest = {"previous": remote_upgrade.compute_package_digest(package), "unknown": ""}.get(runs, runs)
+    assert remote_upgrade.has_previous_release({"owner": [os.geteuid()], "runs": digest}, tmp_path) is expected
 
 
 def test_upgrade_order_puts_workers_first_and_leader_last() -> None:

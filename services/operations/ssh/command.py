@@ -1,0 +1,140 @@
+"""Builds the command that runs a Python script on a host, over ssh or locally, and explains why it failed to start.
+
+The command must work wherever ``ssh HOST COMMAND`` does:
+
+- The login shell may be csh or fish, so the command is one line in single quotes, without ``!`` or a backslash.
+  Everything else is sent on standard input.
+- Login scripts may print anything, so the script's own output starts after ``MARKER``.
+- The user's configuration may be meant for interactive sessions, so options that interfere are overridden.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+from types import ModuleType
+
+from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.ssh.addresses import ssh_target_args
+
+MARKER = b"swarmbus-script-output-follows\n"
+SSH_FAILED = 255
+"""The exit code of ssh if the connection fails."""
+CONNECT_TIMEOUT_S = 10
+"""Applies unless the user's configuration sets ``ConnectTimeout``."""
+PYTHON_MIN = (3, 11)
+_NO_PYTHON = 127
+_OVERRIDES = {
+    "clearallforwardings": "yes",
+    "forkafterauthentication": "no",
+    "forwardx11": "no",
+    "permitlocalcommand": "no",
+    "remotecommand": "none",
+    "sessiontype": "default",
+    "stdinnull": "no",
+}
+_PROMPT_ERRORS = {
+    "Host key verification failed": "run `{ssh}` once, and verify the host's key",
+    "Permission denied (": "check that `{ssh}` logs in without a prompt: use ssh-copy-id or ssh-add",
+}
+"""The errors that a prompt may resolve, with the hints for when there is no terminal."""
+
+
+def build_script_command(target: str, script: bytes, *, may_prompt: bool = False) -> list[str]:
+    """Return the command that runs a script on the host at ``target``, or on this host if ``target`` is empty.
+
+    The command's standard input must start with the result of ``build_script_input``.
+    """
+    bootstrap = _build_bootstrap(len(script))
+    if not target:
+        return ["sh", "-c", bootstrap]
+    # Override only options that this ssh lists, because an older ssh rejects the others.
+    options = [f"-o{name}={value}" for name, value in _OVERRIDES.items() if name in read_ssh_config(target)]
+    options += [f"-oConnectTimeout={get_connect_timeout_s(target)}", "-oServerAliveInterval=5"]
+    options += [] if may_prompt else ["-oBatchMode=yes"]
+    return ["ssh", "-T", *options, *ssh_target_args(target), f"sh -c '{bootstrap}'"]
+
+
+def build_script_input(script: bytes, without_sudo_if_writable: str = "") -> bytes:
+    """Return the start of the command's input. The script runs as root if possible, unless that file is writable."""
+    return os.fsencode(without_sudo_if_writable) + b"\n" + script
+
+
+def bundle_modules_as_script(modules: Sequence[ModuleType]) -> bytes:
+    """Return a script that runs the last module and makes the other modules importable by name."""
+    *others, main = [(module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8")) for module in modules]
+    lines = ["import sys, types"]
+    for name, text in others:
+        lines.append(f"sys.modules[{name!r}] = types.ModuleType({name!r})")
+        lines.append(f"exec({text!r}, sys.modules[{name!r}].__dict__)")
+    return "\n".join([*lines, f"exec({main[1]!r})\n"]).encode()
+
+
+def get_connect_timeout_s(target: str) -> int:
+    configured = read_ssh_config(target).get("connecttimeout", "")
+    return (int(configured) if configured.isdigit() else 0) or CONNECT_TIMEOUT_S
+
+
+def describe_start_failure(code: int | None, stdout: bytes, stderr: bytes) -> str:
+    """Return the reason that the command exited before the script started.
+
+    Standard output is included, because a forced command, as cloud images have for root, prints its reason there.
+    """
+    streams = (stderr,) if code in {SSH_FAILED, _NO_PYTHON} and stderr.strip() else (stdout, stderr)
+    lines = [text.decode(errors="replace").strip().splitlines()[-1].strip() for text in streams if text.strip()]
+    return "; ".join(lines) or f"the login exited with code {code} without running the command"
+
+
+def should_retry_with_prompt(reason: str) -> bool:
+    """Return whether ssh failed for lack of a password or a confirmation, and has a terminal to prompt on."""
+    return any(error in reason for error in _PROMPT_ERRORS) and os.isatty(2)
+
+
+def suggest_login_fixes(target: str, reason: str) -> list[str]:
+    """Return the hints for an ssh error."""
+    ssh = " ".join(("ssh", *(each for each in ssh_target_args(target) if each != "--")))
+    return [hint.format(ssh=ssh) for error, hint in _PROMPT_ERRORS.items() if error in reason]
+
+
+@lru_cache(maxsize=1024)
+def read_ssh_config(target: str) -> dict[str, str]:
+    """Return the user's effective ssh options for a target. If they are invalid, the real command reports that."""
+    try:
+        done = subprocess.run(
+            ("ssh", "-G", *ssh_target_args(target)), stdin=subprocess.DEVNULL, capture_output=True, check=False
+        )
+    except OSError as error:
+        raise FailedPrecondition(f"cannot run ssh: {error.strerror}; install the OpenSSH client") from None
+    return dict(line.partition(" ")[::2] for line in done.stdout.decode(errors="replace").splitlines())
+
+
+def _build_bootstrap(length: int) -> str:
+    """Return a shell command that finds Python, and makes it read and run ``length`` bytes of code.
+
+    The local Python version is preferred, because its packages can be copied. The Python of an installation is used
+    only if the login user owns the installation, because its owner could otherwise gain that user's privileges. A
+    Python from 3.7 on is the last resort: it is enough to inspect a host and to relay a connection.
+    """
+    major, minor = PYTHON_MIN
+    names = [
+        f"python{major}.{sys.version_info.minor}",
+        "python3",
+        *(f"python{major}.{each}" for each in range(minor, 20)),
+    ]
+    loader = f"import sys; print(sys.argv[1], flush=True); exec(sys.stdin.buffer.read({length}))"
+    return "; ".join(
+        (
+            "read -r file",
+            'try() { p=$(command -v "$1") && "$p" -IS -c "import sys; sys.exit(sys.version_info < (3, $2))" 2>/dev/null; }',
+            f"find_python() {{ for n in {' '.join(dict.fromkeys(names))}; do try $n {minor} && return; done",
+            f'for d in /opt/swarmbus "$HOME/.local/share/swarmbus"; do [ -O "$d" ] && try "$d/bin/python3" {minor} && return; done',
+            "try python3 7; }",
+            f'find_python </dev/null || {{ echo "cannot find Python {major}.{minor} or newer: install it on the host" >&2; exit {_NO_PYTHON}; }}',
+            's=; [ "$(id -u)" = 0 ] || [ -w "$file" ] || { sudo -n true </dev/null >/dev/null 2>&1 && s="sudo -n"; }',
+            f'exec $s "$p" -I -c "{loader}" {MARKER.decode().strip()} "$SSH_CONNECTION"',
+        )
+    )

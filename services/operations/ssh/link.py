@@ -1,0 +1,117 @@
+"""One ssh process that makes a node's control socket available as a local socket."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import subprocess
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryFile
+
+from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.ssh import command, relay
+from swarmbus.operations.ssh.addresses import NodeLogin
+
+LOGIN_TIMEOUT_S = 20.0
+"""The time for authentication and login scripts, in addition to the connection timeout. A prompt has no time limit."""
+EXIT_TIMEOUT_S = 2.0
+OUTPUT_BYTES_MAX = 64 << 10
+"""How much of the end of a login's output is kept for error messages."""
+_IGNORE_INTERRUPTS = ("sh", "-c", 'trap "" INT; exec "$@"', "sh")
+
+
+class SshLink:
+    """A link to one node. ``close`` can be called from any thread, and interrupts ``wait_until_ready``."""
+
+    def __init__(
+        self, login: NodeLogin, path: Path, on_failure: Callable[[], None], *, may_prompt: bool = False
+    ) -> None:
+        """Start ssh. ``path`` is the local socket. ``on_failure`` is called if a link that was ready stops working."""
+        self.login, self.path = login, path
+        self.failure = ""
+        """The reason that the link has stopped working, if it has."""
+        self._on_failure, self._may_prompt = on_failure, may_prompt
+        self._script = command.bundle_modules_as_script((relay,))
+        argv = command.build_script_command(login.target, self._script, may_prompt=may_prompt)
+        self._resources = ExitStack()
+        # Use a file for the errors, because a persistent ControlMaster can keep a pipe open long after ssh has exited.
+        self._stderr = self._resources.enter_context(TemporaryFile())  # noqa: SIM115 - the exit stack closes it
+        self._listener = self._resources.enter_context(socket.socket(socket.AF_UNIX))
+        # Ctrl+C must not stop ssh, because the command may still need the link to clean up. To prompt, ssh must stay in
+        # the terminal's session.
+        self._process = subprocess.Popen(
+            [*_IGNORE_INTERRUPTS, *argv] if may_prompt else argv,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._stderr,
+            start_new_session=not may_prompt,
+        )
+
+    @property
+    def is_connected(self) -> bool:
+        return self._process.poll() is None
+
+    def wait_until_ready(self) -> None:
+        """Wait for the login, and start to serve the local socket. Raises Unavailable or OSError."""
+        stdin, stdout, remote = self._process.stdin, self._process.stdout, self.login.socket
+        assert stdin is not None, "stdin is a pipe"
+        assert stdout is not None, "stdout is a pipe"
+        self._resources.callback(stdout.close)
+        self._resources.callback(stdin.close)
+        try:
+            with suppress(BrokenPipeError):  # If ssh has already exited, its error is reported below.
+                request = command.build_script_input(self._script, remote) + os.fsencode(remote) + b"\n"
+                os.write(stdin.fileno(), request)
+            self._skip_login_output(stdout.fileno())
+            self._listener.bind(str(self.path))
+            self._listener.listen()
+        except BaseException:
+            self._resources.close()
+            raise
+        multiplexer = relay.Multiplexer(stdout, stdin)
+        for work in (self._accept_connections, self._deliver_frames):
+            threading.Thread(target=work, args=(multiplexer,), name=f"ssh {self.login.target}", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop ssh. The thread that reads its output then releases the other resources. Idempotent."""
+        self._process.terminate()
+        try:
+            self._process.wait(EXIT_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+    def _skip_login_output(self, descriptor: int) -> None:
+        clock, output = SystemClock(), b""
+        deadline = clock.monotonic() + command.get_connect_timeout_s(self.login.target) + LOGIN_TIMEOUT_S
+        while command.MARKER not in output:
+            left_s = None if self._may_prompt else deadline - clock.monotonic()
+            if (left_s is not None and left_s <= 0) or not select.select([descriptor], [], [], left_s)[0]:
+                raise Unavailable("the ssh login timed out")
+            if not (data := os.read(descriptor, OUTPUT_BYTES_MAX)):
+                with suppress(subprocess.TimeoutExpired):
+                    self._process.wait(EXIT_TIMEOUT_S)
+                self._stderr.seek(max(0, os.fstat(self._stderr.fileno()).st_size - OUTPUT_BYTES_MAX))
+                raise Unavailable(command.describe_start_failure(self._process.returncode, output, self._stderr.read()))
+            output = output[-OUTPUT_BYTES_MAX:] + data
+
+    def _accept_connections(self, multiplexer: relay.Multiplexer) -> None:
+        with suppress(OSError):
+            while True:
+                multiplexer.open_channel(self._listener.accept()[0])
+
+    def _deliver_frames(self, multiplexer: relay.Multiplexer) -> None:
+        with suppress(OSError), self._resources:
+            multiplexer.run(on_refusal=self._record_failure)
+            self._listener.shutdown(socket.SHUT_RDWR)  # This interrupts ``accept``.
+        self.close()
+        self._record_failure("the ssh connection was lost")
+
+    def _record_failure(self, reason: str) -> None:
+        self.failure = self.failure or reason
+        self._on_failure()
