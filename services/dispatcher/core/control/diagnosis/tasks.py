@@ -213,7 +213,9 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
             return _build_task_finding(
                 view, task, f"{left}: the previous task exited while node {node.name} was down", since=since
             )
-        remedy = f"fix the cause of the failure; check {format_logs_command(service)}{_common_cause_hint(last)}"
+        remedy = (
+            f"fix the cause of the failure; check {format_logs_command(service)}{_common_cause_hint(service, last)}"
+        )
         message = ", ".join(filter(None, (f"{left}: the task failed{times}", describe_exit(last))))
         return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=last)
     if before and before[-1].status.state is TaskState.COMPLETE:
@@ -232,12 +234,17 @@ def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
     return node if 0 <= known_for_s <= min(RECONNECT_REPORT_S, task.status.ran_s) else None
 
 
-def _common_cause_hint(task: Task) -> str:
+def _common_cause_hint(service: Service, task: Task) -> str:
     """Return a hint for a common configuration error, if the task's failure suggests one."""
     if task.status.error.startswith("never healthy"):
         return ", or allow more time for startup with --health-start-period"
     if task.status.exit_code == COMMAND_NOT_FOUND_EXIT_CODE and not task.status.container_id:
-        return "; a native process starts in an empty directory, so use an absolute path or set --workdir"
+        alternative = (
+            "add it to the application's dependencies"
+            if service.spec.task.container.image
+            else "use an absolute path or set --workdir, because a native process starts in an empty directory"
+        )
+        return f"; a program was not found: install it on the nodes, or {alternative}"
     return ""
 
 
