@@ -30,10 +30,12 @@ from swarmbus.operations.stack.apply import (
     list_stack_services,
 )
 from swarmbus.operations.stack.build import Programs
+from swarmbus.operations.stack.declared_variables import add_declared_variables
 from swarmbus.operations.stack.deploy_output import format_app_summary, format_plan_changes, unexpanded_port_warnings
 from swarmbus.operations.stack.deployment import Deployment, SourceDeploySettings
 from swarmbus.operations.stack.options import DeployOptions, load_stack
 from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, is_unscheduled_job
+from swarmbus.operations.stack.variables_record import fetch_variables
 from swarmbus.operations.stack.versions import (
     PROGRAM,
     VERSIONS,
@@ -41,6 +43,7 @@ from swarmbus.operations.stack.versions import (
     parse_image_version,
     rolled_back_spec,
 )
+from swarmbus.spec.apps.app_json import read_app_manifest
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.procfile import RELEASE, collect_command_warnings, render_stack_file
 
@@ -90,11 +93,23 @@ async def load_app_directory(
     )
     existing = await list_stack_services(context, file.name)
     file = await run_blocking(_with_origin_labels, directory, file, existing, replaces=options.take_over)
+    file = await _apply_app_manifest(context, directory, file, existing)
     for remark in (*collect_command_warnings(found.programs, directory), *unexpanded_port_warnings(file.services)):
         context.output.print_to_stderr(f"warning: {remark}")
     release = f"{file.name}_{RELEASE}"
     is_job = any(each.annotations.name == release and is_unscheduled_job(each) for each in file.services)
     return file, SourceDeploySettings(partial(_format_deploy_summary, file, found.file), release if is_job else "")
+
+
+async def _apply_app_manifest(
+    context: Context, directory: Path, file: StackFile, existing: Sequence[Service]
+) -> StackFile:
+    manifest = await run_blocking(read_app_manifest, directory)
+    already_set = (await fetch_variables(context.client, file.name)).values if manifest.variables else {}
+    file, lines = add_declared_variables(file, manifest, (each.spec for each in existing), already_set)
+    for line in lines:
+        context.output.print_to_stderr(line)
+    return file
 
 
 def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Service], *, replaces: bool) -> StackFile:

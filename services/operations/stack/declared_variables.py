@@ -1,0 +1,72 @@
+"""Gives an application's processes the variables that its ``app.json`` declares.
+
+Invariants:
+
+- The stack file and ``swarmctl env set`` take precedence.
+- As on Heroku, only the first deployment adds variables. A deployed application may already depend on a variable being
+  unset, for example because it encrypted data with a fallback key.
+- A generated secret is stored in the service specs, and later deployments reuse it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterable, Sequence
+from secrets import token_hex
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import escape_template, is_app_process, without_app_variables
+from swarmbus.spec.apps.app_json import APP_JSON, AppManifest
+from swarmbus.spec.stack.file import StackFile
+
+SECRET_BYTES: Final = 32
+_SECRET: Final = re.compile(f"[0-9a-f]{{{2 * SECRET_BYTES}}}")
+
+
+def add_declared_variables(
+    file: StackFile, manifest: AppManifest, existing: Iterable[ServiceSpec], already_set: Container[str]
+) -> tuple[StackFile, list[str]]:
+    """Return the stack with the declared variables, and the lines to print.
+
+    ``already_set`` has the names of the variables that ``swarmctl env set`` stored.
+    """
+    deployed = [without_app_variables(each) for each in existing if is_app_process(each)]
+    current, own = _collect_variables(deployed), _collect_variables(list(filter(is_app_process, file.services)))
+    values: dict[str, str] = {}
+    missing = []
+    for name, default, is_generated, is_required in manifest.variables:
+        is_new = not deployed and name not in already_set
+        if is_generated and (secret := _find_generated_secret(deployed, name)):
+            values[name] = secret
+        elif is_generated and is_new and name not in own:
+            values[name] = token_hex(SECRET_BYTES)
+        elif default and not is_generated and (is_new or name in current):
+            values[name] = escape_template(default)
+        elif is_required and name not in already_set and name not in own:
+            missing.append(name)
+    lines = [] if deployed else [f"warning: {each}" for each in manifest.warnings]
+    if not deployed and (added := [name for name in values if name not in own]):
+        lines.append(f"setting variables from {APP_JSON}: {', '.join(added)}")
+    if missing:
+        lines.append(f"warning: {APP_JSON} requires variables that are not set: {', '.join(missing)}")
+        lines.append(f"  hint: swarmctl env set {file.name} {' '.join(f'{name}=VALUE' for name in missing)}")
+
+    def with_values(spec: ServiceSpec) -> ServiceSpec:
+        container, defined = spec.task.container, _collect_variables([spec])
+        env = (*container.env, *(f"{name}={value}" for name, value in values.items() if name not in defined))
+        return replace(spec, task=replace(spec.task, container=replace(container, env=env)))
+
+    return replace(file, services=tuple(with_values(e) if is_app_process(e) else e for e in file.services)), lines
+
+
+def _find_generated_secret(specs: Sequence[ServiceSpec], name: str) -> str:
+    """Return a variable's value if it has the form of a generated secret, which excludes templates."""
+    values = (_collect_variables([spec]).get(name, "") for spec in specs)
+    return next(filter(_SECRET.fullmatch, values), "")
+
+
+def _collect_variables(specs: Sequence[ServiceSpec]) -> dict[str, str]:
+    return dict(entry.partition("=")[::2] for spec in specs for entry in spec.task.container.env)
