@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from swarmbus import BlockingClient
+from swarmbus.operations.ssh.tunnel import open_tunnel
 from tests.process.test_shared_cluster_guide import receive_notifications
+from tests.support.control_server import ServedSocket
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.own_network import in_network
 from tests.support.ssh_machine import MISSING, SshMachine
 from tests.support.swarm import SWARMCTL, clean_environment
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def test_commands_work_and_one_alert_names_node_when_first_host_loses_power(tmp_path: Path) -> None:
+@pytest.fixture
+def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[BridgedHosts, list[SshMachine]]]:
+    """Yield a network whose host 0 is the laptop, and the servers m1 to m3, which the laptop's ssh knows."""
     if reason := unavailable_reason() or MISSING:
         pytest.skip(reason)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     with ExitStack() as stack:
         cables = stack.enter_context(BridgedHosts(4))
         servers = [
@@ -40,11 +47,37 @@ def test_commands_work_and_one_alert_names_node_when_first_host_loses_power(tmp_
         (tmp_path / "config").write_text("".join((server.directory / "config").read_text() for server in servers))
         (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {tmp_path}/config "$@"\n')
         (tmp_path / "ssh").chmod(0o755)
-        in_network(cables.namespace(0), lambda: _set_up_and_lose_first_host(tmp_path, cables, servers))
+        yield cables, servers
 
 
-def _set_up_and_lose_first_host(laptop: Path, cables: BridgedHosts, servers: list[SshMachine]) -> None:
-    environment = {**clean_environment(), "PATH": f"{laptop}:{os.environ['PATH']}", "XDG_CONFIG_HOME": str(laptop)}
+def test_connected_client_switches_manager_when_its_host_stops_responding(
+    tmp_path: Path, network: tuple[BridgedHosts, list[SshMachine]]
+) -> None:
+    cables, address = network[0], f"ssh://m1,m2{tmp_path}/control.sock"
+
+    def lose_host() -> None:
+        notices: list[str] = []
+        with (
+            open_tunnel(address, address, notices.append) as socket,
+            BlockingClient(socket, timeout_s=scaled(12)) as client,
+        ):
+            before = client.nodes.list()
+            cables.disconnect(int(notices[0][-1]))
+            assert client.nodes.list() == before
+
+    with closing(ServedSocket(tmp_path / "control.sock")):
+        in_network(cables.namespace(0), lose_host)
+
+
+def test_commands_work_and_one_alert_names_node_when_first_host_loses_power(
+    network: tuple[BridgedHosts, list[SshMachine]],
+) -> None:
+    cables, servers = network
+    in_network(cables.namespace(0), lambda: _set_up_and_lose_first_host(cables, servers))
+
+
+def _set_up_and_lose_first_host(cables: BridgedHosts, servers: list[SshMachine]) -> None:
+    environment = clean_environment()
 
     def swarmctl(line: str) -> subprocess.CompletedProcess[str]:
         done = subprocess.run((*SWARMCTL, *line.split()), env=environment, capture_output=True, text=True, check=False)

@@ -26,6 +26,8 @@ SSH_FAILED = 255
 """The exit code of ssh if the connection fails."""
 CONNECT_TIMEOUT_S = 10
 """Applies unless the user's configuration sets ``ConnectTimeout``."""
+KEEPALIVE_S = 5
+"""The interval between keepalive messages. ssh exits after four intervals without a response."""
 PYTHON_MIN = (3, 11)
 _NO_PYTHON = 127
 _OVERRIDES = {
@@ -44,7 +46,9 @@ _PROMPT_ERRORS = {
 """The errors that a prompt may resolve, with the hints for when there is no terminal."""
 
 
-def build_script_command(target: str, script: bytes, *, may_prompt: bool = False) -> list[str]:
+def build_script_command(
+    target: str, script: bytes, *, may_prompt: bool = False, keepalive_s: int = KEEPALIVE_S
+) -> list[str]:
     """Return the command that runs a script on the host at ``target``, or on this host if ``target`` is empty.
 
     The command's standard input must start with the result of ``build_script_input``.
@@ -54,7 +58,8 @@ def build_script_command(target: str, script: bytes, *, may_prompt: bool = False
         return ["sh", "-c", bootstrap]
     # Override only options that this ssh lists, because an older ssh rejects the others.
     options = [f"-o{name}={value}" for name, value in _OVERRIDES.items() if name in read_ssh_config(target)]
-    options += [f"-oConnectTimeout={get_connect_timeout_s(target)}", "-oServerAliveInterval=5"]
+    options += [f"-oConnectTimeout={get_connect_timeout_s(target)}", "-oServerAliveCountMax=3"]
+    options += [f"-oServerAliveInterval={keepalive_s}"]
     options += [] if may_prompt else ["-oBatchMode=yes"]
     return ["ssh", "-T", *options, *ssh_target_args(target), f"sh -c '{bootstrap}'"]
 

@@ -29,7 +29,7 @@ class SshLink:
     """A link to one node. ``close`` can be called from any thread, and interrupts ``wait_until_ready``."""
 
     def __init__(
-        self, login: NodeLogin, path: Path, on_failure: Callable[[], None], *, may_prompt: bool = False
+        self, login: NodeLogin, path: Path, on_failure: Callable[[], None], *, may_prompt: bool, keepalive_s: int
     ) -> None:
         """Start ssh. ``path`` is the local socket. ``on_failure`` is called if a link that was ready stops working."""
         self.login, self.path = login, path
@@ -37,7 +37,7 @@ class SshLink:
         """The reason that the link has stopped working, if it has."""
         self._on_failure, self._may_prompt = on_failure, may_prompt
         self._script = command.bundle_modules_as_script((relay,))
-        argv = command.build_script_command(login.target, self._script, may_prompt=may_prompt)
+        argv = command.build_script_command(login.target, self._script, may_prompt=may_prompt, keepalive_s=keepalive_s)
         self._resources = ExitStack()
         # Use a file for the errors, because a persistent ControlMaster can keep a pipe open long after ssh has exited.
         self._stderr = self._resources.enter_context(TemporaryFile())  # noqa: SIM115 - the exit stack closes it

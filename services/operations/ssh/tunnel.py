@@ -31,7 +31,7 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.ssh.addresses import NodeLogin, parse_ssh_address
-from swarmbus.operations.ssh.command import should_retry_with_prompt, suggest_login_fixes
+from swarmbus.operations.ssh.command import KEEPALIVE_S, should_retry_with_prompt, suggest_login_fixes
 from swarmbus.operations.ssh.known_nodes import KnownCluster, edit_known_nodes, load_known_nodes
 from swarmbus.operations.ssh.link import SshLink
 
@@ -40,6 +40,8 @@ NEXT_MANAGER_DELAY_S = 1.0
 RESPONSE_TIMEOUT_S = 10.0
 LEADER_TIMEOUT_S = 2.0
 """How long a manager has to reach the leader, and how long other managers then have to do better."""
+FAILOVER_KEEPALIVE_S = 2
+"""Applies if there are other managers to try, so that a dead host is detected within a request's timeout."""
 RECONNECT_DELAY_S = 1.0
 OTHER_CLUSTER = "the node belongs to another cluster"
 
@@ -131,7 +133,9 @@ class _Tunnel:
             if self._is_closed.is_set():
                 raise Unavailable("the command has finished")
             path = self.socket.with_name(str(next(self._numbers)))
-            self._links.add(link := SshLink(login, path, self._has_failure.set, may_prompt=may_prompt))
+            keepalive_s = FAILOVER_KEEPALIVE_S if len(self._list_logins()) > 1 else KEEPALIVE_S
+            link = SshLink(login, path, self._has_failure.set, may_prompt=may_prompt, keepalive_s=keepalive_s)
+            self._links.add(link)
         return link
 
     def _try_logins(self, logins: Sequence[NodeLogin]) -> list[_Attempt]:
