@@ -1,6 +1,6 @@
 """Tests the sandbox probe and ``supervisor doctor`` on hosts whose programs are old or restricted.
 
-Wrappers around the real programs, in a private mount namespace, stand in for those hosts.
+Wrappers around the real programs, in a private mount namespace, simulate those hosts.
 """
 
 from __future__ import annotations

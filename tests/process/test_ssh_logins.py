@@ -189,7 +189,7 @@ def test_provisioning_prompts_for_passphrase_on_terminal(host: Host, tmp_path: P
 
 
 def run_on_terminal(command: tuple[str, ...], prompt: bytes, response: bytes) -> str:
-    """Run a command on a terminal, respond to its prompt, and return what it prints after that."""
+    """Run a command on a terminal, respond to its prompt, and return its output after that."""
     controller, terminal = os.openpty()
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
     with subprocess.Popen(("setsid", "--ctty", *command), env=clean_environment(), **streams) as process:

@@ -28,7 +28,7 @@ _REMOTE_HOST = re.compile(r"(?!127\.|::1$|localhost\b)[A-Za-z0-9:][\w.:-]*")
 
 
 class KnownCluster(msgspec.Struct, frozen=True, kw_only=True):
-    """What a context has learned about its cluster."""
+    """The identity and managers of a context's cluster."""
 
     address: str
     """The context's address. If the context is changed, the entry no longer applies."""

@@ -107,7 +107,7 @@ class SshLink:
 
     def _deliver_frames(self, multiplexer: relay.Multiplexer) -> None:
         with suppress(OSError), self._resources:
-            multiplexer.run(on_refusal=self._record_failure)
+            multiplexer.run(on_rejection=self._record_failure)
             self._listener.shutdown(socket.SHUT_RDWR)  # This interrupts ``accept``.
         self.close()
         self._record_failure("the ssh connection was lost")

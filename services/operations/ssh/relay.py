@@ -23,9 +23,9 @@ CHANNELS_MAX = 256
 """Further connections are closed immediately."""
 NO_NODE = "no node is responding"
 DENIED = "the user has no permission to use the control socket, and cannot run sudo without a password"
-_OPEN, _DATA, _CLOSE, _REFUSE = range(4)
+_OPEN, _DATA, _CLOSE, _REJECT = range(4)
 _HEADER = struct.Struct("!BII")
-"""A frame's kind, channel number, and payload length. The payload of ``_REFUSE`` is the reason."""
+"""A frame's kind, channel number, and payload length. The payload of ``_REJECT`` is the reason."""
 
 
 class Multiplexer:
@@ -47,14 +47,14 @@ class Multiplexer:
         self._send(_OPEN, self._last_number)
         self._start_forwarding(self._last_number, connection)
 
-    def run(self, path: str = "", on_refusal: Callable[[str], None] = lambda _: None) -> None:
+    def run(self, path: str = "", on_rejection: Callable[[str], None] = lambda _: None) -> None:
         """Deliver frames until the input closes or is corrupt. The remote end connects new channels to ``path``."""
         while True:
             header = self._reader.read(_HEADER.size)
             if len(header) < _HEADER.size:
                 break
             kind, number, length = _HEADER.unpack(header)
-            if kind > _REFUSE or length > CHUNK_BYTES_MAX:
+            if kind > _REJECT or length > CHUNK_BYTES_MAX:
                 break
             payload = self._reader.read(length)
             if kind == _OPEN and path:
@@ -63,8 +63,8 @@ class Multiplexer:
                 with self._delivery_lock, suppress(KeyError, OSError):  # The connection has closed at this end.
                     self._channels[number].sendall(payload)
             else:
-                if kind == _REFUSE:
-                    on_refusal(payload.decode(errors="replace"))
+                if kind == _REJECT:
+                    on_rejection(payload.decode(errors="replace"))
                 self._shut_down(number)
         for number in list(self._channels):
             self._shut_down(number)
@@ -75,7 +75,7 @@ class Multiplexer:
             connection.connect(path)
         except OSError as error:
             connection.close()
-            self._send(_REFUSE, number, (DENIED if isinstance(error, PermissionError) else NO_NODE).encode())
+            self._send(_REJECT, number, (DENIED if isinstance(error, PermissionError) else NO_NODE).encode())
             return
         self._channels[number] = connection
         self._start_forwarding(number, connection)

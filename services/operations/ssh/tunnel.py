@@ -231,9 +231,9 @@ class _Tunnel:
             attempts += self._try_logins([each for each in self._list_logins() if not attempts or each != failed.login])
         self._use_best(attempts)
 
-    def _close_links_except(self, kept: SshLink | None) -> None:
+    def _close_links_except(self, in_use: SshLink | None) -> None:
         with self._lock:
-            links = [link for link in self._links if link is not kept]
+            links = [link for link in self._links if link is not in_use]
             self._links.difference_update(links)
         for link in links:
             link.close()
