@@ -30,6 +30,7 @@ nav:
   - How-to guides:
       - guides/migrate-from-docker-swarm.md
       - guides/applications.md
+      - guides/deployments.md
       - guides/rolling-updates.md
       - guides/secrets.md
       - guides/volumes.md

@@ -18,13 +18,14 @@ services:
     volumes: [data:/data]
     depends_on: {migrate: {condition: service_completed_successfully}}
     healthcheck: {test: [TCP, "80"], interval: 2s, start_period: 60s}
-    deploy: {update_config: {failure_action: rollback, monitor: 5s}}
+    deploy: {update_config: {failure_action: rollback, monitor: 3s}}
   worker:
     x-driver: process
     build: .
     command: python3 worker.py
     volumes: [data:/data]
     depends_on: {migrate: {condition: service_completed_successfully}}
+    deploy: {update_config: {monitor: 3s}}
   nightly:
     x-driver: process
     build: .

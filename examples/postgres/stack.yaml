@@ -19,7 +19,8 @@ services:
     volumes: ["postgres-data:/var/lib/postgresql/data"]
     shm_size: 256m
     healthcheck:
-      test: [CMD, pg_isready]
+      # Use TCP, because the image's temporary setup server also responds on the Unix socket.
+      test: [CMD, pg_isready, -h, 127.0.0.1]
       interval: 10s
       start_period: 2m
       start_interval: 1s

@@ -20,11 +20,12 @@ from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow, run_blocking
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
 from swarmbus.operations.stack.apply import list_stack_services, with_failed_jobs
-from swarmbus.operations.stack.deployment import Deployment, DeploymentObserver
+from swarmbus.operations.stack.deployment import Deployment
 from swarmbus.operations.stack.directory_deploy import check_app_name, load_app_directory, roll_back
-from swarmbus.operations.stack.options import DeployOptions, load_stack, read_stack_file
+from swarmbus.operations.stack.options import DeployOptions, load_stack, parse_check_path, read_stack_file
 from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction
 from swarmbus.operations.stack.planner import plan_stack
+from swarmbus.operations.stack.service_waiter import DeploymentObserver
 
 StrPath = str | os.PathLike[str]
 
@@ -52,7 +53,7 @@ class DeployResult(Value, frozen=True, kw_only=True):
 
 
 class DeployFailed(FailedPrecondition):
-    """A service failed to start, or its update was paused or rolled back."""
+    """A service failed to start or doesn't work, or its update was paused or rolled back."""
 
     failures: Mapping[str, SwarmError]
     """The error of each service that did not converge, by service name."""
@@ -104,8 +105,10 @@ async def deploy_stack(
         raise InvalidArgument.at("files", "must name a stack file", hint="pass a path, or the file's text as content")
     deployment = _create_deployment(client, options, progress)
     file = await load_stack(deployment.context, sources, options)
-    plan = (await plan_stack(deployment.context, file, options))[1] if dry_run else await deployment.run(file)
-    return await _build_deploy_result(deployment, plan)
+    if not dry_run:
+        return await _build_deploy_result(deployment, await deployment.run(file))
+    _, plan = await plan_stack(deployment.context, file, options)
+    return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan, is_app=False))
 
 
 @Workflow
@@ -123,14 +126,16 @@ async def deploy_directory(
     dry_run: bool = False,
     wait: bool = True,
     timeout_s: float | None = None,
-    stable_s: float = 1.0,
+    stable_s: float | None = None,
+    check_path: str | None = "/",
     progress: ProgressCallback | None = None,
 ) -> DeployResult:
     """Deploy a directory with a Procfile or stack file as ``swarmctl deploy`` does, and wait until it converges.
 
     ``replace_existing`` replaces a different application that has the same name. With ``rollback``, nothing is
-    uploaded: True runs the previous version, and a string runs the version with that name. The other options and the
-    errors are the same as for ``deploy_stack``.
+    uploaded: True runs the previous version, and a string runs the version with that name. ``stable_s`` is how long
+    tasks must run without crashing (default: 15 seconds). ``check_path`` is requested from each HTTP port, unless it is
+    None. The other options and the errors are the same as for ``deploy_stack``.
     """
     path = await run_blocking(Path.resolve, _to_absolute_paths(directory)[0])
     if not path.is_dir():
@@ -141,7 +146,8 @@ async def deploy_directory(
         raise InvalidArgument.at("rollback", "must be a version or True")
     if rollback and (prune or replace_existing or dry_run or ttl_s is not None):
         raise InvalidArgument.at("rollback", "cannot be combined with prune, replace_existing, ttl_s, or dry_run")
-    options = _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s)
+    options = _build_deploy_options(name, environment, ttl_s, timeout_s, stable_s or 0.0)
+    options = replace(options, stable_s=0.0, watch_s=stable_s, check_path=parse_check_path(check_path, "check_path"))
     options = replace(options, prune=prune, take_over=replace_existing, wait=wait and not dry_run)
     deployment = _create_deployment(client, options, progress)
     if rollback:
@@ -152,7 +158,7 @@ async def deploy_directory(
     if not dry_run:
         return await _build_deploy_result(deployment, await deployment.run(file, app))
     _, plan = await plan_stack(deployment.context, file, options)
-    return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan))
+    return await _build_deploy_result(deployment, await with_failed_jobs(deployment.context, plan, is_app=True))
 
 
 def _to_absolute_paths(paths: StrPath | Iterable[StrPath]) -> tuple[Path, ...]:

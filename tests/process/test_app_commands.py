@@ -43,6 +43,7 @@ services:
     environment: {MODE: file, TOKEN: '{{secret "token"}}', LISTEN: ":{{.Task.Port}}"}
     deploy: {update_config: {failure_action: rollback, monitor: 1s}, rollback_config: {monitor: 100ms}}
 """
+DEPLOY = ("deploy", "--stable=0s", "--check-path=none")
 
 
 class App(NamedTuple):
@@ -80,7 +81,7 @@ def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
         node.remote_api, node.wrapper = f"{hosts.address(0)}:4242", hosts.wrapper(0)
         app = App(node.start(), directory)
         assert "not deployed yet" in app.swarmctl("env", "set", "shop", f"KEY={KEY}").stderr
-        app.swarmctl("deploy", "--stable=0s")
+        app.swarmctl(*DEPLOY)
         yield app
 
 
@@ -101,15 +102,15 @@ def test_env_set_restores_variables_when_process_fails(app: App, mode: str) -> N
 @pytest.mark.slow
 def test_variables_survive_deploy_and_rollback(app: App) -> None:
     (app.directory / "version").write_text("two")
-    app.swarmctl("deploy")
+    app.swarmctl(*DEPLOY)
     assert app.read_in_web("KEY") == KEY
     app.swarmctl("env", "set", "shop", "MODE=mine")
-    app.swarmctl("deploy", "--rollback")
+    app.swarmctl(*DEPLOY, "--rollback")
     assert app.read_in_web("MODE") == "mine"
     assert "shop_release has another version" in app.swarmctl("env", "unset", "shop", "MODE").stderr
     assert app.read_in_web("MODE") == "file"
     (app.directory / "version").write_text("one")
-    app.swarmctl("deploy")
+    app.swarmctl(*DEPLOY)
 
 
 def test_run_relays_streams_and_exit_code_with_environment_of_application(app: App) -> None:
@@ -142,7 +143,7 @@ def test_run_works_without_running_task_and_is_not_pruned_by_deploy(app: App) ->
     command = app.build_command("run", "shop", "echo started && cat")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=clean_environment()) as client:
         assert client.stdout.readline() == b"started\n"
-        app.swarmctl("deploy", "--prune")
+        app.swarmctl(*DEPLOY, "--prune")
         assert client.communicate(b"still running")[0] == b"still running"
     assert client.returncode == 0
     assert "not found" in app.swarmctl("run", "shop", "no-such-program", code=127).stderr.replace(

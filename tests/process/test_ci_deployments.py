@@ -6,9 +6,11 @@ import json
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from swarmbus import BlockingClient, SwarmError, deploy_stack
 from swarmbus.client.credential import read_credential
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, NetworkSpec, SecretSpec
@@ -203,3 +205,40 @@ def test_quota_fails_plan_and_deploy_before_anything_changes(node: tuple[SwarmNo
         assert run("deploy", "web", 2, "--detach")[0] == 0
         assert run("deploy", "renamed", 2, "--detach", "--prune")[0] == 0, "the old service must be removed first"
         assert admin.quotas.get("team-*").usage.tasks == 2
+
+
+@pytest.mark.parametrize("stacks", [(), ("half",)], ids=["operator", "limited"])
+def test_rejected_deployment_changes_nothing(
+    node: tuple[SwarmNode, str], tmp_path: Path, stacks: tuple[str, ...]
+) -> None:
+    credential, limits = tmp_path / "credential", [f"--stack={each}" for each in stacks]
+    node[0].swarmctl("user", "create", f"half{len(stacks)}", "--role=operator", *limits, "-o", str(credential))
+    fake = "x-driver: fake, image: x"
+
+    def deploy(client: BlockingClient, version: int, more: str = "", **options: Any) -> None:
+        content = (
+            f"services: {{web: {{{fake}, configs: [conf], secrets: [key], networks: [n{version}]}}, {more}}}\n"
+            f"configs: {{conf: {{content: v{version}}}}}\nsecrets: {{key: {{content: v{version}}}}}\n"
+            f"networks: {{n{version}: }}"
+        )
+        deploy_stack(client, content=content, name="half", resolve_image="never", wait=False, **options)
+
+    with node[0].client() as admin, BlockingClient(str(credential)) as user:
+
+        def list_specs() -> list[object]:
+            kinds = (admin.services, admin.secrets, admin.configs, admin.networks)
+            return [each.spec for kind in kinds for each in kind.list()]
+
+        deploy(user, 1)
+        before = list_specs()
+        port = f"{{{fake}, ports: ['7001:80']}}"
+        for client, more, error in (
+            (user, f"bad: {{{fake}, volumes: ['/etc/localtime:/etc/localtime:ro']}}", "half_bad: .* host access"),
+            (user, f"a: {port}, bad: {port}", "half_bad: .* already published"),
+            (admin, f"bad: {{{fake}, ports: [{{target: 80, published: 7001, x-ingress: {{host: a.test, tls: auto}}}}]}}", "ACME"),
+            (admin, "bad: {x-driver: process, command: run, environment: {API_HOST: web}}", "will not resolve"),
+        ):  # fmt: skip
+            for dry_run in (True, False):
+                with pytest.raises(SwarmError, match=error):
+                    deploy(client, 2, more, dry_run=dry_run)
+        assert list_specs() == before

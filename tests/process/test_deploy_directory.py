@@ -34,7 +34,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[SwarmNode, SwarmNode]]:
 
 def deploy(node: SwarmNode, directory: Path, *args: str) -> subprocess.CompletedProcess[str]:
     """Run ``swarmctl deploy`` in a directory."""
-    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "-s", node.control_socket, *args)
+    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "--stable=0s", "-s", node.control_socket, *args)
     return subprocess.run(command, cwd=directory, env=clean_environment(), capture_output=True, text=True, check=False)
 
 

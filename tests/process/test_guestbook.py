@@ -25,7 +25,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "guestbook"
 
 
 def deploy(node: SwarmNode, directory: Path, *args: str) -> subprocess.CompletedProcess[str]:
-    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "-s", node.control_socket, *args)
+    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "--stable=0s", "-s", node.control_socket, *args)
     return subprocess.run(command, cwd=directory, env=clean_environment(), capture_output=True, text=True, check=False)
 
 

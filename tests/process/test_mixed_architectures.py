@@ -32,7 +32,7 @@ PYTHONHOME=$home exec "$home/lib/own" "$@"
 
 
 def deploy(node: SwarmNode, directory: Path, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
-    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "-s", node.control_socket)
+    command = (str(Path(sys.executable).parent / "swarmctl"), "deploy", "--stable=0s", "-s", node.control_socket)
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
 

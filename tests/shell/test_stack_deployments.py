@@ -16,9 +16,9 @@ from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, VOLUMES
 from swarmbus.kit.state.transaction import build_update_op
-from swarmbus.operations.stack.deployment import _with_remaining_timeout
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.plan import PlanAction, ServiceStep
+from swarmbus.operations.stack.rollout import with_remaining_timeout
 from tests.support.control_server import ControlServer, ServedSocket
 from tests.support.convergence import a_service_spec
 
@@ -151,7 +151,7 @@ def test_deploy_does_not_wait_for_service_whose_dependency_failed(
 def test_deploy_shares_one_scheduling_timeout_among_services_without_dependencies() -> None:
     for depends_on, idle_s in ((), 10), ((Dependency(service="db"),), 60):
         step = ServiceStep(verb=PlanAction.CREATE, name="web", spec=a_service_spec(depends_on=depends_on))
-        assert _with_remaining_timeout(DeployOptions(), step, waited_s=50).idle_s == idle_s
+        assert with_remaining_timeout(DeployOptions(), step, waited_s=50).idle_s == idle_s
 
 
 def test_plan_exit_code_indicates_pending_changes(served: ControlServer, tmp_path: Path) -> None:

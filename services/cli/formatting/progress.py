@@ -61,6 +61,7 @@ class PlainTextDisplay:
         self._output = output
         self._printed: set[str] = set()
         self._last = ""
+        self._is_job_preparing = False
 
     def show(self, progress: Progress) -> None:
         overall = format_overall_progress(progress)
@@ -75,6 +76,11 @@ class PlainTextDisplay:
             if key not in self._printed:
                 self._printed.add(key)
                 self._output.print_to_stderr(f"{progress.name}: {line}")
+                self._is_job_preparing = progress.job and _DOWNLOADING.search(line) is not None
+        # A job's counts don't change when its task starts, so the download would seem to continue.
+        if self._is_job_preparing and any(slot.state is TaskState.RUNNING for slot in progress.slots):
+            self._output.print_to_stderr(f"{progress.name}: running")
+            self._is_job_preparing = False
 
 
 class TerminalDisplay:

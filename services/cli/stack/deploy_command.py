@@ -22,12 +22,13 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.operations.stack.apply import (
     with_failed_jobs,
 )
-from swarmbus.operations.stack.deployment import Deployment, DeploymentObserver
+from swarmbus.operations.stack.deployment import Deployment
 from swarmbus.operations.stack.options import DeployOptions
 from swarmbus.operations.stack.plan import (
     format_plan,
 )
 from swarmbus.operations.stack.planner import plan_stack
+from swarmbus.operations.stack.service_waiter import DeploymentObserver
 from swarmbus.operations.stack.startup_watch import StartupFailed
 from swarmbus.spec.stack.file import StackFile
 
@@ -80,9 +81,9 @@ def get_deploy_exit_code(deployment: Deployment) -> CommandExitCode:
 
 
 async def show_plan(
-    context: Context, flags: argparse.Namespace, file: StackFile, options: DeployOptions, *, repeats_jobs: bool = False
+    context: Context, flags: argparse.Namespace, file: StackFile, options: DeployOptions, *, is_app: bool = False
 ) -> CommandExitCode:
-    """Print the plan in the requested format. With ``repeats_jobs``, the plan reruns failed jobs."""
+    """Print the plan in the requested format. The plan of an application reruns all failed jobs."""
     from swarmbus.cli.stack.dry_run import DryRun, load_visible_objects  # noqa: PLC0415 - slow to import, because it loads the dispatcher's logic
     from swarmbus.cli.stack.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
@@ -92,11 +93,8 @@ async def show_plan(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"
         )
     else:
-        plan = DryRun(await load_visible_objects(context.client, plan), context.clock.wall()).of(
-            file, plan, prune=options.prune
-        )
-    if repeats_jobs:
-        plan = await with_failed_jobs(context, plan)
+        plan = DryRun(await load_visible_objects(context.client, plan), context.clock.wall()).of(file, plan)
+    plan = await with_failed_jobs(context, plan, is_app=is_app)
     if flags.format == "markdown" and not flags.json:
         context.output.print_line(format_plan_as_markdown(plan))
     else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
@@ -13,20 +12,27 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias
 from swarmbus.cli.stack.deploy_command import create_deployment, get_deploy_exit_code, show_plan
 from swarmbus.cli.subcommands.stack import add_deploy_wait_flags, add_shared_plan_flags, add_ttl_flag
-from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
-from swarmbus.kit.model.objects import Service
-from swarmbus.operations.stack.apply import get_manager_address, list_stack_services
-from swarmbus.operations.stack.deploy_output import list_published_urls
+from swarmbus.client.parsing import parse_duration_s
+from swarmbus.kit.errors import InvalidArgument, Unavailable
+from swarmbus.operations.stack.apply import list_stack_services
+from swarmbus.operations.stack.deploy_output import format_deploy_result
 from swarmbus.operations.stack.directory_deploy import check_app_name, find_stack_file, load_app_directory, roll_back
-from swarmbus.operations.stack.options import DeployOptions
-from swarmbus.operations.stack.versions import format_short_image
+from swarmbus.operations.stack.options import DeployOptions, parse_check_path
+from swarmbus.operations.stack.plan import is_unscheduled_job
 from swarmbus.spec.stack.procfile import PROCFILE
 
 
 def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--name", metavar="NAME", help="application name (default: from the stack file, then the directory name)"
+    )
+    parser.add_argument(
+        "-c",
+        "--compose-file",
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="stack file to use instead of the directory's own; if repeated, later files override earlier ones",
     )
     add_boolean_flag(parser, "--print", help="print the stack file generated from the Procfile, without deploying")
     add_boolean_flag(
@@ -44,7 +50,13 @@ def _add_arguments(parser: CommandParser) -> None:
     )
     add_hidden_flag_alias(parser, "--take-over", "--replace")
     add_ttl_flag(parser)
-    add_deploy_wait_flags(parser)
+    add_deploy_wait_flags(parser, is_app=True)
+    parser.add_argument(
+        "--check-path",
+        metavar="PATH",
+        default="/",
+        help="path to request from the new version, which fails on a server error; none skips the request (default /)",
+    )
     add_boolean_flag(parser, "--plan", help="show what would change, without deploying")
     add_shared_plan_flags(parser)
 
@@ -64,7 +76,7 @@ def _validate_flags(flags: argparse.Namespace) -> None:
         raise InvalidArgument.at(
             "--plan", f"cannot be combined with {rollback_flag or '--print'}", hint="remove one of them"
         )
-    for other in ("print", "prune", "replace", "ttl"):
+    for other in ("print", "prune", "replace", "ttl", "compose_file"):
         if getattr(flags, other) and (rollback_flag or (flags.print and other != "print")):
             name = f"--{other.replace('_', '-')}"
             raise InvalidArgument.at(
@@ -76,43 +88,48 @@ async def _deploy_application(context: Context, flags: argparse.Namespace) -> Co
     _validate_flags(flags)
     context.output.on_interrupt = "interrupted: no service was changed"
     if flags.print:
-        found = await find_stack_file(context, Path(), flags.name or "")
-        if not found.programs:
-            raise InvalidArgument.at(
-                "--print", f"requires a {PROCFILE}", found.file, "this directory already has a stack file"
-            )
-        context.output.out.write(found.text)
+        await _print_stack_file(context, flags.name or "")
         return CommandExitCode.OK
     options = DeployOptions(
-        name=flags.name or "", environment=os.environ, prune=flags.prune, take_over=flags.replace, ttl=flags.ttl
+        name=flags.name or "",
+        environment=os.environ,
+        prune=flags.prune,
+        take_over=flags.replace,
+        ttl=flags.ttl,
+        watch_s=None if flags.stable is None else parse_duration_s(flags.stable, "--stable"),
+        check_path=parse_check_path(flags.check_path, "--check-path"),
     )
+    files = [Path(each) for each in flags.compose_file]
     if flags.plan:
-        file, _ = await load_app_directory(context, Path(), options)
-        return await show_plan(context, flags, file, options, repeats_jobs=True)
+        file, _ = await load_app_directory(context, Path(), options, files)
+        return await show_plan(context, flags, file, options, is_app=True)
+    flags.stable = "0s"  # The watch for early crashes replaces the stability check of each service.
     deployment = create_deployment(context, flags, options, is_app=True)
     if flags.rollback or flags.to:
-        await roll_back(deployment, Path(), flags.to or "")
-        return get_deploy_exit_code(deployment)
-    plan = await deployment.run(*await load_app_directory(context, Path(), options))
+        plan = await roll_back(deployment, Path(), flags.to or "")
+    else:
+        plan = await deployment.run(*await load_app_directory(context, Path(), options, files))
     if not deployment.failures:
+        # Omit the jobs after a rollback, because they still have the newer version.
         services = await list_stack_services(context, plan.stack)
+        running = [each for each in services if not is_unscheduled_job(each.spec)] or services
         context.output.print_line(
-            _format_deploy_summary(plan.stack, services, await get_manager_address(context), flags)
+            format_deploy_result(plan.stack, running, deployment.addresses, is_ready=not flags.detach)
         )
     return get_deploy_exit_code(deployment)
 
 
-def _format_deploy_summary(name: str, services: Sequence[Service], address: str, flags: argparse.Namespace) -> str:
-    """Return a summary of the running version and the addresses of its published ports."""
-    images = {each.spec.task.container.image for each in services}
-    versions = sorted(format_short_image(image) for image in images if is_in_builtin_registry(image))
-    ports = [(each.name, where) for each in services for where in list_published_urls(each, address)]
-    verb, runs = ("will be available", "is starting") if flags.detach else ("is available", "is running")
-    summary = f"{versions[0] if len(versions) == 1 else name} {runs}"
-    subjects: Mapping[str, str] = (
-        {} if len({service for service, _ in ports}) > 1 else {ports[0][0]: "It"} if ports else {}
-    )
-    return ". ".join((summary, *(f"{subjects.get(service, service)} {verb} at {where}" for service, where in ports)))
+async def _print_stack_file(context: Context, name: str) -> None:
+    try:
+        found = await find_stack_file(context, Path(), name)
+    except Unavailable as error:
+        context.output.print_to_stderr(f"warning: using 1 replica for each process: {error}")
+        found = await find_stack_file(context, Path(), name, is_offline=True)
+    if not found.programs:
+        raise InvalidArgument.at(
+            "--print", f"requires a {PROCFILE}", found.file, "this directory already has a stack file"
+        )
+    context.output.out.write(found.text)
 
 
 COMMANDS = (

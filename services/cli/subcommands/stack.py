@@ -118,7 +118,7 @@ def _add_deploy_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser)
 
 
-def add_deploy_wait_flags(parser: CommandParser) -> None:
+def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> None:
     add_boolean_flag(
         parser, "-d", "--detach", help="exit immediately instead of waiting for the tasks to reach their desired state"
     )
@@ -127,8 +127,8 @@ def add_deploy_wait_flags(parser: CommandParser) -> None:
     parser.add_argument(
         "--stable",
         metavar="DURATION",
-        default="1s",
-        help="how long tasks must keep running before the command reports success (default 1s)",
+        default=None if is_app else "1s",
+        help=f"how long tasks must keep running before the command reports success (default {15 if is_app else 1}s)",
     )
 
 

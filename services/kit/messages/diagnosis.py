@@ -71,6 +71,8 @@ class Finding(Value, frozen=True, kw_only=True):
     """Whether the problem requires user action and won't resolve with time."""
     backups_of: str = ""
     """The volumes whose backups are unreachable because of this node."""
+    certificate: str = ""
+    """The secret of a TLS certificate that has never been issued, so that its port can't serve HTTPS yet."""
 
 
 class WhyRequest(Value, frozen=True, kw_only=True):

@@ -69,6 +69,13 @@ def is_different_app(stored_label: str, local: AppOrigin) -> bool:
     return not set(other.repositories) & set(local.repositories)
 
 
+def is_same_app(stored_label: str, local: AppOrigin) -> bool:
+    """Return whether an origin label certainly belongs to the local application."""
+    repository, location = _split_origin_label(stored_label)
+    url, _, subdirectory = repository.partition(_SUBDIRECTORY_SEPARATOR)
+    return location == local.location or (url in local.repositories and subdirectory == local.subdirectory)
+
+
 def update_origin_label(stored_label: str, local: AppOrigin) -> str:
     """Return the origin label to store when the same application is redeployed.
 

@@ -146,9 +146,11 @@ async def remove_stack_resource(context: Context, noun: str, name: str) -> None:
             await context.client.networks.remove(name)
 
 
-async def with_failed_jobs(context: Context, plan: DeploymentPlan) -> DeploymentPlan:
-    """Return the plan with steps that rerun its failed jobs."""
-    return replace(plan, steps=tuple([await _rerun_if_failed(context, step) for step in plan.steps]))
+async def with_failed_jobs(context: Context, plan: DeploymentPlan, *, is_app: bool) -> DeploymentPlan:
+    """Return the plan with steps that rerun failed jobs: all of an application's, and otherwise those that block a step."""
+    awaited = {need.service for step in plan.steps if step.verb is not PlanAction.LEAVE for need in step.after}
+    steps = [await _rerun_if_failed(context, step) if is_app or step.name in awaited else step for step in plan.steps]
+    return replace(plan, steps=tuple(steps))
 
 
 async def _rerun_if_failed(context: Context, step: ServiceStep) -> ServiceStep:
@@ -215,12 +217,6 @@ async def list_stack_services(context: Context, stack: str, *, with_one_off: boo
     """Return a stack's services, by default without the temporary services of ``swarmctl run``."""
     services = await context.client.services.list(Filters(labels={STACK_LABEL: stack}))
     return tuple(each for each in services if with_one_off or not is_one_off(each.spec))
-
-
-async def get_manager_address(context: Context) -> str:
-    """Return the address of a manager, at which published ports can be reached."""
-    nodes = await context.client.nodes.list(stale=True)
-    return next((node.status.addr for node in nodes if node.manager_status is not None and node.status.addr), "")
 
 
 async def fetch_networks_by_name(context: Context) -> dict[str, Network]:

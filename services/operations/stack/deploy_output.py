@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.operations.stack.addresses import PublishedAddress, describe_address
 from swarmbus.operations.stack.plan import IMAGE, SIGNS, DeploymentPlan, FieldDifference, PlanAction
 from swarmbus.operations.stack.versions import format_short_image
 
@@ -88,14 +89,16 @@ def unexpanded_port_warnings(specs: Iterable[ServiceSpec]) -> Iterator[str]:
             )
 
 
-def list_published_urls(service: Service, address: str) -> Iterator[str]:
-    """Yield the URLs of a service's published ports. ``address`` is the address of a node."""
-    for port in service.endpoint.ports if service.endpoint is not None else ():
-        if port.publish_mode is not PublishMode.INGRESS or not port.published_port:
-            continue
-        http = port.ingress.http
-        host = http.hosts[0].partition("/")[0] if http is not None and http.hosts else ""
-        scheme = "https" if port.ingress.tls_secret or port.ingress.tls_auto else "http"
-        is_default_port = port.published_port == {"http": 80, "https": 443}[scheme]
-        url = f"{scheme}://{host or address}" + ("" if is_default_port else f":{port.published_port}")
-        yield url if host else f"{url}, and on the same port of every node"
+def format_deploy_result(
+    name: str, services: Iterable[Service], addresses: Sequence[PublishedAddress], *, is_ready: bool
+) -> str:
+    """Return the line that states which version runs, and where it can be reached."""
+    images = {each.spec.task.container.image for each in services}
+    versions = sorted(format_short_image(image) for image in images if is_in_builtin_registry(image))
+    summary = f"{versions[0] if len(versions) == 1 else name} {'is running' if is_ready else 'is starting'}"
+    is_single = len({each.service for each in addresses}) == 1
+    sentences = (
+        describe_address(each, "It" if is_single and not each.is_local else each.service, is_ready=is_ready)
+        for each in sorted(addresses, key=lambda each: each.is_local)
+    )
+    return ". ".join((summary, *sentences))

@@ -18,6 +18,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.stack.app_detection import (
     AppDefinition,
@@ -25,7 +26,13 @@ from swarmbus.operations.stack.app_detection import (
     detect_app_definition,
     read_app_definition,
 )
-from swarmbus.operations.stack.app_source import detect_app_origin, format_origin, is_different_app, update_origin_label
+from swarmbus.operations.stack.app_source import (
+    detect_app_origin,
+    format_origin,
+    is_different_app,
+    is_same_app,
+    update_origin_label,
+)
 from swarmbus.operations.stack.apply import (
     list_stack_services,
 )
@@ -33,7 +40,7 @@ from swarmbus.operations.stack.build import Programs
 from swarmbus.operations.stack.declared_variables import add_declared_variables
 from swarmbus.operations.stack.deploy_output import format_app_summary, format_plan_changes, unexpanded_port_warnings
 from swarmbus.operations.stack.deployment import Deployment, SourceDeploySettings
-from swarmbus.operations.stack.options import DeployOptions, load_stack
+from swarmbus.operations.stack.options import DeployOptions, check_stack_name, load_stack, read_stack_file
 from swarmbus.operations.stack.plan import DeploymentPlan, PlanAction, ServiceStep, is_unscheduled_job
 from swarmbus.operations.stack.variables_record import fetch_variables
 from swarmbus.operations.stack.versions import (
@@ -45,29 +52,30 @@ from swarmbus.operations.stack.versions import (
 )
 from swarmbus.spec.apps.app_json import read_app_manifest
 from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.procfile import RELEASE, collect_command_warnings, render_stack_file
+from swarmbus.spec.stack.procfile import collect_command_warnings, render_stack_file
 
-_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
 _NAMED: Final = re.compile(r"""(?m)^name:\s*["']?([\w.-]+)["']?\s*(?:#.*)?$""")
 _LISTED_MAX: Final = 5
 
 
 def check_app_name(name: str) -> None:
     """Raise InvalidArgument if a name is not valid for an application."""
-    if not _NAME.fullmatch(name):
-        hint = "use letters, digits, - and _, and start and end with a letter or digit"
-        raise InvalidArgument.at("--name", "is not a valid name", name or "nothing", hint)
+    check_stack_name(name, "--name")
 
 
-async def find_stack_file(context: Context, directory: Path, name: str) -> AppDefinition:
-    """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file."""
+async def find_stack_file(context: Context, directory: Path, name: str, *, is_offline: bool = False) -> AppDefinition:
+    """Return the stack file of a directory. For a Procfile, the text is that of the equivalent stack file.
+
+    That file has the replica counts from the cluster, unless ``is_offline`` is set.
+    """
     found = await run_blocking(read_app_definition, directory)
     if found is not None and not found.programs:
         return found
     name = name or _stack_name_from_directory(directory)
-    existing = await list_stack_services(context, name)
+    existing = () if is_offline else await list_stack_services(context, name)
     if found is None:
-        found = await run_blocking(detect_app_definition, directory, await _explain_no_docker(context, existing))
+        no_docker = "" if is_offline else await _explain_no_docker(context, existing)
+        found = await run_blocking(detect_app_definition, directory, no_docker)
     replicas = _get_current_replica_counts(name, existing)
     return found._replace(text=render_stack_file(name, found.programs, replicas, found.container_port))
 
@@ -82,23 +90,29 @@ async def _explain_no_docker(context: Context, existing: Sequence[Service]) -> s
 
 
 async def load_app_directory(
-    context: Context, directory: Path, options: DeployOptions
+    context: Context, directory: Path, options: DeployOptions, files: Sequence[Path] = ()
 ) -> tuple[StackFile, SourceDeploySettings]:
-    """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name."""
-    found = await find_stack_file(context, directory, options.name)
+    """Return the arguments for ``Deployment.run``. Raises FailedPrecondition if another application has the name.
+
+    ``files`` are stack files to merge and use instead of the directory's own.
+    """
+    sources = [await run_blocking(read_stack_file, str(directory / each)) for each in files]
+    if sources:
+        found = AppDefinition(", ".join(map(str, files)), "", {})
+    else:
+        found = await find_stack_file(context, directory, options.name)
+        sources = [(str(directory / found.file), found.text)]
     for note in found.notes:
         context.output.print_to_stderr(note)
-    file = await load_stack(
-        context, [(str(directory / found.file), found.text)], options, default_stack_name(directory)
-    )
+    file = await load_stack(context, sources, options, default_stack_name(directory))
     existing = await list_stack_services(context, file.name)
     file = await run_blocking(_with_origin_labels, directory, file, existing, replaces=options.take_over)
     file = await _apply_app_manifest(context, directory, file, existing)
     for remark in (*collect_command_warnings(found.programs, directory), *unexpanded_port_warnings(file.services)):
         context.output.print_to_stderr(f"warning: {remark}")
-    release = f"{file.name}_{RELEASE}"
-    is_job = any(each.annotations.name == release and is_unscheduled_job(each) for each in file.services)
-    return file, SourceDeploySettings(partial(_format_deploy_summary, file, found.file), release if is_job else "")
+    if found.programs:
+        file = replace(file, retired=frozenset(each.name for each in existing if is_app_process(each.spec)))
+    return file, SourceDeploySettings(partial(_format_deploy_summary, file, found.file))
 
 
 async def _apply_app_manifest(
@@ -119,7 +133,8 @@ def _with_origin_labels(directory: Path, file: StackFile, existing: Sequence[Ser
     """
     origin, known = detect_app_origin(directory), _find_origin_label(existing)
     if not replaces:
-        if existing and {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing):
+        is_disjoint = {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing)
+        if existing and is_disjoint and not is_same_app(known, origin):
             others = ", ".join(sorted(each.name.removeprefix(f"{file.name}_") for each in existing)[:_LISTED_MAX])
             raise _name_conflict_error(
                 file.name, f"stack {file.name} has the services {others}, and this directory defines none of them"
@@ -190,19 +205,19 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
                 f"{name}: rolling back from {parse_image_version(now)} to {parse_image_version(then)}. Secrets and databases are "
                 "unchanged"
             )
-    context.output.on_interrupt = (
-        "interrupted: some services may already be rolled back. Run the command again to finish"
-    )
-    changed = [
-        await context.client.services.update(each.id, partial(rolled_back_spec, image=wanted[each.id]))
+    steps = tuple(
+        ServiceStep(
+            verb=PlanAction.UPDATE,
+            name=each.name,
+            service_id=each.id,
+            old=each.spec,
+            spec=rolled_back_spec(each.spec, wanted[each.id]),
+        )
         for each in services
-    ]
-    for service in changed if options.wait else ():
-        await deployment.wait(service, options, is_app=True)
-    moved = (each for each in services if each.spec.task.container.image != wanted[each.id])
-    return DeploymentPlan(
-        stack=name, steps=tuple(ServiceStep(verb=PlanAction.UPDATE, name=each.name) for each in moved)
     )
+    await deployment.roll_out(DeploymentPlan(stack=name, steps=steps), built=[each.name for each in services])
+    moved = {each.name for each in services if each.spec.task.container.image != wanted[each.id]}
+    return DeploymentPlan(stack=name, steps=tuple(step for step in steps if step.name in moved))
 
 
 def _local_app_name(directory: Path) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from pathlib import Path
@@ -20,6 +21,7 @@ from swarmbus.spec.stack.variables import read_env_file
 from swarmbus.spec.text_files import make_unreadable_file_problem
 
 FILE_BYTES_MAX: Final = 4 << 20
+_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?")
 
 
 class DeployOptions(Value, frozen=True, kw_only=True):
@@ -38,9 +40,29 @@ class DeployOptions(Value, frozen=True, kw_only=True):
     wait: bool = True
     timeout_s: float | None = None
     stable_s: float = 1.0
+    watch_s: float | None = None
+    """How long an application's tasks must run without crashing. None selects a time for each service."""
+    check_path: str = "/"
+    """The path that is requested from an application's HTTP ports. If it is empty, no request is sent."""
     idle_s: float = IDLE_S
     quiet: bool = False
     """Whether to omit the plan's notices, such as warnings about volume data."""
+
+
+def check_stack_name(name: str, option: str) -> None:
+    """Raise InvalidArgument if a name is not valid for a stack or an application."""
+    if not _NAME.fullmatch(name):
+        hint = "use letters, digits, - and _, and start and end with a letter or digit"
+        raise InvalidArgument.at(option, "is not a valid name", name or "nothing", hint)
+
+
+def parse_check_path(text: str | None, option: str) -> str:
+    """Return the value for ``DeployOptions.check_path``. Raises InvalidArgument."""
+    if text is None or text == "none":
+        return ""
+    if not text.startswith("/"):
+        raise InvalidArgument.at(option, "must start with /", text or "nothing", "use none to skip the request")
+    return text
 
 
 def read_stack_file(name: str, stream: IO[bytes] | None = None) -> tuple[str, str]:
@@ -69,6 +91,9 @@ async def load_stack(
     context: Context, sources: Iterable[tuple[str, str]], options: DeployOptions, default_name: str = ""
 ) -> StackFile:
     """Parse and merge the results of ``read_stack_file``, and report the warnings. Raises InvalidArgument."""
+    if options.name:
+        # Check the name as it appears in the names of services, where it may end with - or _.
+        check_stack_name(options.name.rstrip("-_"), "stack name")
     environment = await run_blocking(read_stack_variables, options)
     profiles = [*options.profiles, *filter(None, environment.get("COMPOSE_PROFILES", "").split(","))]
     file = await run_blocking(

@@ -21,7 +21,15 @@ from swarmbus.kit.model.languages.flatten import flatten_json, to_json_value
 from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.specs import GlobalJob, HealthCheck, ReplicatedJob, ServiceSpec, UpdateConfig, format_mode
+from swarmbus.kit.model.specs import (
+    Dependency,
+    GlobalJob,
+    HealthCheck,
+    ReplicatedJob,
+    ServiceSpec,
+    UpdateConfig,
+    format_mode,
+)
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.status.display_text import format_status_message
@@ -66,6 +74,10 @@ class ServiceStep(Value, frozen=True, kw_only=True):
 
     It is postponed if no other change would replace the service's tasks.
     """
+    after: tuple[Dependency, ...] = ()
+    """The services of earlier steps that must meet a condition before this step is applied."""
+    after_backing: tuple[str, ...] = ()
+    """The services that a release job may need. It waits for them, but runs even if they fail."""
 
 
 class ManualChange(Value, frozen=True, kw_only=True):

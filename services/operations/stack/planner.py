@@ -6,29 +6,29 @@ The digests of built images and the IDs of new objects aren't known at planning 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.client.client import Client
 from swarmbus.kit.errors import (
     AlreadyExists,
     NotFound,
     PermissionDenied,
-    Unimplemented,
+    reject,
 )
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
+from swarmbus.kit.messages.deployments import PlannedConfig
+from swarmbus.kit.model.languages.image_names import is_in_builtin_registry
 from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.context import Context, run_blocking
 from swarmbus.operations.images.resolution import resolve_image_digests
+from swarmbus.operations.stack.admission import admit_plan
 from swarmbus.operations.stack.apply import (
     concurrent_change_error,
     fetch_networks_by_name,
@@ -41,7 +41,9 @@ from swarmbus.operations.stack.backups import plan_backups
 from swarmbus.operations.stack.build import package_apps, specs_for_plan
 from swarmbus.operations.stack.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.stack.drift import find_manual_changes
+from swarmbus.operations.stack.host_names import find_unresolvable_names
 from swarmbus.operations.stack.options import DeployOptions
+from swarmbus.operations.stack.order import find_release_job, order_steps
 from swarmbus.operations.stack.plan import (
     DeploymentPlan,
     PlanAction,
@@ -54,7 +56,6 @@ from swarmbus.operations.stack.ttl import with_expiry
 from swarmbus.operations.stack.variables_record import AppVariables, add_variables, fetch_variables
 from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.file import StackFile
-from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.networks import describe_driver_choices, plan_network_changes, select_network_drivers
 from swarmbus.spec.stack.secrets_configs import plan_secret_or_config_changes
 
@@ -98,11 +99,17 @@ class DeploymentPlanner:
     """Plans one deployment."""
 
     def __init__(
-        self, context: Context, options: DeployOptions, nodes: tuple[Node, ...], snapshot: ClusterSnapshot
+        self,
+        context: Context,
+        options: DeployOptions,
+        nodes: tuple[Node, ...],
+        snapshot: ClusterSnapshot,
+        expiry: StackEnd | None,
     ) -> None:
         self._context = context
         self._options = options
         self._nodes = nodes
+        self._expiry = expiry
         self.snapshot = snapshot
 
     async def build_plan(self, file: StackFile) -> DeploymentPlan:
@@ -118,7 +125,8 @@ class DeploymentPlanner:
         wanted = {(each.noun, each.name) for each in file.payloads} | {("config", expiry_record_name(file.name))}
         wanted |= {key for key, each in payloads.items() if parse_record_revision(each.spec.annotations)}
         gone = filter_keys_by_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
-        steps = await run_blocking(self._plan_services, file, file.services, prune=prune)
+        steps = await run_blocking(self._plan_services, file, file.services, prune=True)
+        steps = tuple(step for step in steps if step.spec is not None or prune or step.name in file.retired)
         new = tuple(step.name for step in steps if step.verb is PlanAction.CREATE)
         if taken := await self._context.client.services.list(Filters(names=new)) if new else ():
             if taken[0].spec.annotations.labels.get(STACK_LABEL) == file.name:
@@ -133,7 +141,7 @@ class DeploymentPlanner:
             remarks=tuple(describe_driver_choices(joined, networks, self._nodes)),
             versions={each.id: each.number for each in self.snapshot.payloads},
         )
-        return await self._check_volumes_and_quotas(plan, file)
+        return await self._order_and_check(plan, file)
 
     async def refresh_plan(self, plan: DeploymentPlan, file: StackFile, *, exclusive: bool = False) -> DeploymentPlan:
         """Return the plan with the uploaded images of ``file``, or a new plan if the cluster has changed.
@@ -149,13 +157,17 @@ class DeploymentPlanner:
                 )
         specs = [each for each in file.services if each.annotations.name in file.builds]
         uploaded = {step.name: step for step in self._plan_services(file, specs, prune=False)}
-        updated = replace(plan, steps=tuple(uploaded.get(step.name, step) for step in plan.steps))
+        steps = (
+            replace(uploaded.get(step.name, step), after=step.after, after_backing=step.after_backing)
+            for step in plan.steps
+        )
+        updated = replace(plan, steps=tuple(steps))
         # A new image replaces a service's tasks, which lets the service join the default network. Plan again in that
         # case, because the existing plan may not create that network.
         joins_network = updated.default_network_warning != plan.default_network_warning
         if joins_network or before.get_specs_by_id(file.name) != self.snapshot.get_specs_by_id(file.name):
             return await self.build_plan(file)
-        return plan if updated == plan else await self._check_volumes_and_quotas(updated, file)
+        return plan if updated == plan else await self._order_and_check(updated, file)
 
     def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
         ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
@@ -169,19 +181,42 @@ class DeploymentPlanner:
         )
         return plan_services(wanted, self.snapshot.services, prune=prune, by_default=file.by_default)
 
-    async def _check_volumes_and_quotas(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
-        """Add the volume warnings for the changed services to the plan, and order its steps so that no quota is
-        exceeded.
-        """
-        changed = (step.spec for step in plan.steps if step.verb is not PlanAction.LEAVE and step.spec is not None)
-        notices = await self._context.client.volumes.notices(*changed)
+    async def _order_and_check(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
+        """Put the plan's steps in order, and add its warnings. Raises the error that would reject one of its writes."""
+        client = self._context.client
+        changed = [step.spec for step in plan.steps if step.verb is not PlanAction.LEAVE and step.spec is not None]
+        reject(find_unresolvable_names(file, changed))
+        notices = (each.replace(NO_PIN_OPTION, "x-pin: false") for each in await client.volumes.notices(*changed))
+        planned = {step.name for step in plan.steps}
+        leftovers = (
+            f"{each.name} is not in the file, and keeps running its old version; use --prune to remove it"
+            for each in self.snapshot.services
+            if each.name not in planned and is_in_builtin_registry(each.spec.task.container.image)
+        )
+        coming = {each.name for each in file.payloads if each.noun == "secret" and each.data is not None}
         plan = replace(
-            plan, notices=(*file.remarks, *(each.replace(NO_PIN_OPTION, "x-pin: false") for each in notices))
+            plan,
+            steps=order_steps(plan.steps, file, await self._list_running_services(file)),
+            backups=await plan_backups(self._context, file.backups, file.services, coming),
+            notices=(*file.remarks, *notices, *leftovers),
         )
-        has_expiry = ("config", expiry_record_name(file.name)) in select_current_versions(self.snapshot.payloads)
-        return await _fit_to_quotas(
-            self._context.client, plan, creates_expiry=self._options.ttl is not None and not has_expiry
+        return await admit_plan(client, plan, file, self._plan_expiry_write(file.name))
+
+    async def _list_running_services(self, file: StackFile) -> set[str]:
+        """Return the names of the services that have a running task, if that matters for the order of the steps."""
+        names = {each.id: each.name for each in self.snapshot.services}
+        statuses = (
+            await self._context.client.services.statuses(tuple(names)) if names and find_release_job(file) else ()
         )
+        return {names[each.service_id] for each in statuses if each.running}
+
+    def _plan_expiry_write(self, stack: str) -> PlannedConfig | None:
+        if self._expiry is None:
+            return None
+        name = expiry_record_name(stack)
+        exists = ("config", name) in select_current_versions(self.snapshot.payloads)
+        spec = ConfigSpec(annotations=Annotations(name=name, labels=self._expiry.labels))
+        return PlannedConfig(action="update" if exists else "create", spec=spec)
 
 
 async def prepare_deployment(
@@ -201,7 +236,7 @@ async def prepare_deployment(
     nodes = await context.client.nodes.list()
     check_nodes_can_confine(file, nodes)
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
-    return file, end, DeploymentPlanner(context, options, nodes, await read_snapshot(context, file))
+    return file, end, DeploymentPlanner(context, options, nodes, await read_snapshot(context, file), end)
 
 
 async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, DeploymentPlan]:
@@ -211,34 +246,8 @@ async def plan_stack(context: Context, file: StackFile, options: DeployOptions) 
     async with package_apps(context, file.builds, file.services, existing.values()) as programs:
         file = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
     plan = await planner.build_plan(file)
-    coming = {each.name for each in file.payloads if each.noun == "secret" and each.data is not None}
-    backups = await plan_backups(context, file.backups, file.services, coming)
-    plan = replace(plan, backups=backups, by_hand=await find_manual_changes(context, plan))
+    plan = replace(plan, by_hand=await find_manual_changes(context, plan))
     stacks = await context.get_permitted_stacks()
     if stacks and not matches_any_stack(file.name, stacks):
         raise PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {file.name}")
     return file, replace(plan, effects=None) if stacks else plan
-
-
-async def _fit_to_quotas(client: Client, plan: DeploymentPlan, *, creates_expiry: bool) -> DeploymentPlan:
-    """Order the plan's steps so that no quota is exceeded. If that is impossible, raise FailedPrecondition with the
-    numbers.
-
-    ``creates_expiry`` is whether the deployment also creates the config that records when the stack expires.
-    """
-    created = Counter(step.noun for step in plan.payloads if step.verb == "create")
-    changed = (step for step in plan.steps if step.verb is not PlanAction.LEAVE)
-    deployment = CheckQuotasRequest(
-        stack=plan.stack,
-        services=tuple(PlannedService(name=step.name, spec=step.spec) for step in changed),
-        new_secrets=created["secret"],
-        new_configs=created["config"] + creates_expiry,
-        new_networks=created[NETWORK],
-    )
-    if deployment == CheckQuotasRequest(stack=plan.stack):
-        return plan
-    try:
-        first = await client.quotas.check(deployment)
-    except Unimplemented:  # Skip the check: a cluster whose manager is too old to support it can't have quotas.
-        return plan
-    return replace(plan, steps=tuple(sorted(plan.steps, key=lambda step: step.name not in first)))

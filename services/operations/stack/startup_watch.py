@@ -20,10 +20,13 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.operations.context import Context
 from swarmbus.operations.stack.app_detection import PORT_HINT
+from swarmbus.operations.stack.http_check import HttpResult
 from swarmbus.operations.stack.versions import format_short_image
 
 LINES: Final = 12
 """The number of log lines shown for a failed task. This is enough for an error report in most programming languages."""
+JOB_LINES: Final = 50
+"""The number of log lines shown for a failed job, whose earlier output shows how far a migration got."""
 UNRESPONSIVE_S: Final = 8.0
 """If an application doesn't respond within this time, it may be listening on the wrong port."""
 FAILURES_MAX: Final = 3
@@ -39,10 +42,17 @@ class StartupFailed(FailedPrecondition):
     """A task failed to start. The notes are formatted lines with its output and with hints."""
 
 
+class ResponseFailed(StartupFailed):
+    """A task runs, but responds to HTTP with a server error or not at all."""
+
+
 class ServiceStartupMonitor:
     """Shows the startup progress of one service, and detects tasks that keep failing."""
 
-    def __init__(self, context: Context, service: Service, show: Callable[[Progress], None]) -> None:
+    def __init__(
+        self, context: Context, service: Service, show: Callable[[Progress], None], failures_max: int = FAILURES_MAX
+    ) -> None:
+        self._failures_max = failures_max
         self._context = context
         self._show = show
         check = service.spec.task.container.health_check
@@ -62,6 +72,8 @@ class ServiceStartupMonitor:
         self.last = progress
         self.failed_task = progress.failed_task
         if progress.stage is Stage.FAILED:
+            failed = (each.task_id for each in progress.slots if each.state in {TaskState.FAILED, TaskState.REJECTED})
+            self.failed_task = self.failed_task or next(failed, "")
             return
         self._show(progress if progress.ended else replace(progress, message=""))
         if self._is_watched and not progress.job:
@@ -85,7 +97,7 @@ class ServiceStartupMonitor:
             if before == slot.task_id or not slot.reason:
                 continue
             self._failures[slot_key] += 1
-            if self._failures[slot_key] >= FAILURES_MAX or slot.reason.startswith(_UNHEALTHY):
+            if self._failures[slot_key] >= self._failures_max or slot.reason.startswith(_UNHEALTHY):
                 self.failed_task = before
                 raise FailedPrecondition(f"{progress.name} failed to start: {slot.reason}")
 
@@ -109,13 +121,9 @@ class ServiceStartupMonitor:
         except NotFound:  # The task was removed in the meantime.
             reason = self.last.message
         else:
-            nodes = await self._context.fetch_node_names()
-            node_name = nodes.get(task.node_id, task.node_id) if task.node_id else "no node"
-            reason = f"task {name}.{task.slot or node_name} on {node_name} {_describe_exit(task)}"
-        log_lines = await self._context.client.last_log_lines(task_id, LINES)
+            reason = await _describe_task_exit(self._context, name, task)
         error = StartupFailed(f"{name}: {'rolled back' if is_rolled_back else 'failed'}: {reason}")
-        for line in log_lines:
-            error.add_note(f"    {_COLORS.sub('', line)}")
+        await _add_log_lines(self._context, error, task_id, JOB_LINES if self.last.job else LINES)
         if self._needs_port and _UNHEALTHY in reason:
             error.add_note(f"  hint: {PORT_HINT}")
         error.add_note(f"  hint: run `swarmctl logs {task_id}` for the full output")
@@ -125,6 +133,37 @@ class ServiceStartupMonitor:
         elif self._is_watched and not self.last.job:
             error.add_note(f"the cluster keeps retrying; run `swarmctl why {name}` for the current status")
         return error
+
+
+async def describe_crash(context: Context, name: str, task: Task) -> StartupFailed:
+    """Return the error for a task that exited soon after its service had converged."""
+    reason = await _describe_task_exit(context, name, task)
+    error = StartupFailed(f"{name}: failed after {task.status.ran_s:.0f} s: {reason}")
+    await _add_log_lines(context, error, task.id, LINES)
+    error.add_note(f"  hint: run `swarmctl logs {task.id}` for the full output")
+    return error
+
+
+async def describe_http_failure(context: Context, name: str, task_id: str, result: HttpResult) -> ResponseFailed:
+    """Return the error for a task whose HTTP response shows that the application doesn't work."""
+    error = ResponseFailed(f"{name}: failed: {result}")
+    await _add_log_lines(context, error, task_id, LINES)
+    if not result.status:
+        error.add_note(f"  hint: {PORT_HINT}")
+    error.add_note(f"  hint: run `swarmctl logs {task_id}` for the full output")
+    error.add_note("  hint: if this result is expected, use --check-path PATH, or --check-path none")
+    return error
+
+
+async def _add_log_lines(context: Context, error: StartupFailed, task_id: str, count: int) -> None:
+    for line in await context.client.last_log_lines(task_id, count):
+        error.add_note(f"    {_COLORS.sub('', line)}")
+
+
+async def _describe_task_exit(context: Context, name: str, task: Task) -> str:
+    nodes = await context.fetch_node_names()
+    node_name = nodes.get(task.node_id, task.node_id) if task.node_id else "no node"
+    return f"task {name}.{task.slot or node_name} on {node_name} {_describe_exit(task)}"
 
 
 def _describe_exit(task: Task) -> str:

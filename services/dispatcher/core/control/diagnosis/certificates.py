@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from datetime import UTC, datetime
 
+from msgspec.structs import replace
+
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.diagnosis import Finding
 from swarmbus.kit.model.networking.ingress import WILDCARD, get_acme_hosts_by_secret
@@ -79,8 +81,9 @@ def _has_acme_challenge_for_hosts(view: StoreView, hosts: Iterable[str]) -> bool
 
 def diagnose_certificates(view: StoreView, service: Service, now: float) -> Iterator[Finding]:
     """Yield findings for a service's certificates that are pending or cannot be renewed."""
-    for _, finding in find_pending_certificates(view, service, now):
-        yield finding
+    for secret, finding in find_pending_certificates(view, service, now):
+        is_issued = any(each.name.lower() == secret for each in view.secrets.values())
+        yield finding if is_issued else replace(finding, certificate=secret)
 
 
 def find_pending_certificates(view: StoreView, service: Service, now: float) -> Iterator[tuple[str, Finding]]:

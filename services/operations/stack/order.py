@@ -1,0 +1,140 @@
+"""Puts the service steps of a plan in order, and determines what each step waits for. Does no I/O.
+
+The cluster delays a task until its ``depends_on`` conditions are met, but by then the service's spec has changed and
+its old tasks may have stopped. A deployment therefore doesn't change a service until the jobs that it needs have
+succeeded. These *gating jobs* are the job named ``release`` and every job that a service waits for to complete.
+
+Invariant: a step waits only for services whose steps come before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.languages.image_names import split_image
+from swarmbus.kit.model.networking.ingress import effective_port, find_port_sharing_conflict
+from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.states import DependencyCondition
+from swarmbus.operations.stack.plan import PlanAction, ServiceStep, is_unscheduled_job
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.procfile import RELEASE
+
+Specs = Mapping[str, ServiceSpec]
+
+
+def find_release_job(file: StackFile) -> str:
+    """Return the name of the job that must succeed before the application changes, or an empty string."""
+    name = f"{file.name}_{RELEASE}"
+    return name if any(each.annotations.name == name and is_unscheduled_job(each) for each in file.services) else ""
+
+
+def order_steps(steps: Sequence[ServiceStep], file: StackFile, running: Container[str]) -> tuple[ServiceStep, ...]:
+    """Return the steps in execution order. ``running`` names the services that have a running task."""
+    specs = {each.annotations.name: each for each in file.services}
+    release, needs = find_release_job(file), _collect_transitive_dependencies(specs)
+    awaited = {
+        need.service
+        for each in specs.values()
+        for need in each.depends_on
+        if need.condition is DependencyCondition.COMPLETED
+    }
+    gates = [name for name in specs if name == release or (name in awaited and is_unscheduled_job(specs[name]))]
+    # An update of a backing service that works waits for the release like any other change.
+    backing = _find_backing_services(file, specs, needs, release) if release else ()
+    updated = {step.name for step in steps if step.verb is PlanAction.UPDATE and step.name in running}
+    backing = [name for name in backing if name in needs[release] or name not in updated]
+    before_release = {release, *(each for name in (release, *backing) if name for each in (name, *needs[name]))}
+
+    def add_waits(step: ServiceStep) -> ServiceStep:
+        waits = dict(needs.get(step.name, {})) if step.spec else dict.fromkeys(gates, DependencyCondition.COMPLETED)
+        if step.name not in gates:
+            waits = {name: DependencyCondition.COMPLETED for name in waits if name in gates}
+        if release and step.name not in before_release:
+            waits[release] = DependencyCondition.COMPLETED
+        return replace(
+            step,
+            after=tuple(Dependency(service=name, condition=condition) for name, condition in waits.items()),
+            after_backing=tuple(backing) if step.name == release else (),
+        )
+
+    by_name = {step.name: add_waits(step) for step in steps}
+    stages: dict[str, int] = {}
+
+    def get_stage(name: str) -> int:
+        if name not in stages:
+            step = by_name[name]
+            waited_for = (*(each.service for each in step.after), *step.after_backing)
+            earlier = (*(get_stage(each) + 1 for each in waited_for), *map(get_stage, needs.get(name, ())))
+            stages[name] = max(earlier, default=0)
+        return stages[name]
+
+    ordered = sorted(by_name.values(), key=lambda step: (step.spec is None, get_stage(step.name)))
+    return _free_ports_first(ordered)
+
+
+def move_steps_early(steps: Sequence[ServiceStep], names: Collection[str]) -> tuple[ServiceStep, ...]:
+    """Move the named steps ahead of others, but not ahead of a service that they wait for."""
+    ordered = list(steps)
+    for step in reversed([each for each in steps if each.name in names]):
+        ordered.remove(step)
+        needs = {*(each.service for each in step.after), *step.after_backing}
+        ordered.insert(max((index + 1 for index, each in enumerate(ordered) if each.name in needs), default=0), step)
+    return tuple(ordered)
+
+
+def _collect_transitive_dependencies(specs: Specs) -> dict[str, dict[str, DependencyCondition]]:
+    """Return each service's direct and indirect dependencies, indirect ones first. ``specs`` has dependencies first."""
+    found: dict[str, dict[str, DependencyCondition]] = {}
+    for name, spec in specs.items():
+        own = found[name] = {}
+        for need in spec.depends_on:
+            for service, condition in (*found[need.service].items(), (need.service, need.condition)):
+                if own.get(service, DependencyCondition.STARTED) is DependencyCondition.STARTED:
+                    own[service] = condition
+    return found
+
+
+def _find_backing_services(
+    file: StackFile, specs: Specs, needs: Mapping[str, Collection[str]], release: str
+) -> list[str]:
+    """Return the services that the release job may use without declaring it, such as a database.
+
+    They are the long-running services that neither run the job's code nor depend on a service that does.
+    """
+
+    def identify_code(name: str) -> object:
+        if (build := file.builds.get(name)) is not None:
+            return build.folder, build.options
+        return split_image(specs[name].task.container.image)[0] or name
+
+    app = {name for name in specs if identify_code(name) == identify_code(release)}
+    return [
+        name
+        for name, spec in specs.items()
+        if not isinstance(spec.mode, ReplicatedJob | GlobalJob) and app.isdisjoint((name, *needs[name]))
+    ]
+
+
+def _free_ports_first(steps: list[ServiceStep]) -> tuple[ServiceStep, ...]:
+    """Move the removal of a service ahead of the step that publishes one of its ports, as after a rename."""
+    for removal in [step for step in steps if step.spec is None]:
+        taker = next((step for step in steps if _has_port_conflict(removal.old, step.spec)), None)
+        if taker is not None:
+            steps.remove(removal)
+            steps.insert(steps.index(taker), replace(removal, after=taker.after))
+    return tuple(steps)
+
+
+def _has_port_conflict(holder: ServiceSpec | None, taker: ServiceSpec | None) -> bool:
+    if holder is None or taker is None:
+        return False
+    return any(
+        find_port_sharing_conflict(
+            effective_port(held, holder.annotations.labels), effective_port(wanted, taker.annotations.labels)
+        )
+        for held in holder.endpoint.ports
+        for wanted in taker.endpoint.ports
+        if held.published_port and (held.published_port, held.protocol) == (wanted.published_port, wanted.protocol)
+    )
