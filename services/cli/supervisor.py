@@ -12,7 +12,7 @@ import difflib
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from getpass import getpass
@@ -25,6 +25,7 @@ from swarmbus import VERSION
 from swarmbus.cli.formatting.output import run_with_safe_streams
 from swarmbus.cli.framework.help_pages import format_help_page, setting_metavar
 from swarmbus.cli.framework.parser import add_boolean_flag, add_hidden_flag_alias, create_help_formatter
+from swarmbus.cli.node.ignored_settings import find_ignored_settings
 from swarmbus.cli.node.progress import open_cli_message_bus, query_status
 from swarmbus.cli.node.secret_arguments import reexec_without_secrets, setting_name_to_flag
 from swarmbus.kit.bus.api import LocalAddress
@@ -37,6 +38,7 @@ from swarmbus.kit.model.security.tokens import parse_token
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.text_files import read_input_line
+from swarmbus.spec.flags.checking_parser import CheckingParser
 from swarmbus.supervisor.config import OPTIONS, SECRETS, NodeSettings, parse_grace_period_s
 
 _EPILOG = f'You can also set each option as an environment variable {ENVIRONMENT_PREFIX}<NAME>, such as {ENVIRONMENT_PREFIX}STATE_DIR, or as\na key in a TOML settings file, such as state_dir = "/var/lib/swarmbus". Flags override the environment, which overrides the file.'
@@ -44,7 +46,7 @@ _EPILOG = f'You can also set each option as an environment variable {ENVIRONMENT
 RAFT_TOOL = "swarmbus.raft.tool"
 
 
-class _Parser(argparse.ArgumentParser):
+class _Parser(CheckingParser):
     """Reports each usage error in one line, with a suggestion for a misspelled flag."""
 
     def __init__(self, **settings: Any) -> None:
@@ -56,7 +58,7 @@ class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         self.exit(ExitCode.USAGE, f"{self.prog}: {message}; see `{self.prog} --help`\n")
 
-    def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:  # type: ignore[override]
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """Reject unknown arguments here, where the subcommand's flags are available for suggestions."""
         known, unknown = super().parse_known_args(args, namespace)
         if unknown:
@@ -78,7 +80,11 @@ def main() -> NoReturn:
 def run(given: Sequence[str]) -> int:
     """Run a command line and return the exit code. Secrets are removed from this process's arguments."""
     parsed = build_argument_parser().parse_args(given)
-    reexec_without_secrets({name: value for name in SECRETS if (value := getattr(parsed, f"set_{name}", None))})
+    secrets = {name: value for name in SECRETS if (value := getattr(parsed, f"set_{name}", None))}
+    # Secrets cause a restart without their flags, so the warnings about other flags are printed after that restart.
+    secret_flags = [f"{setting_name_to_flag(name)} " for name in secrets]
+    _print_warnings(each for each in parsed.warnings if not secrets or any(flag in f"{each} " for flag in secret_flags))
+    reexec_without_secrets(secrets)
     try:
         code, reason = parsed.verb(parsed)
     except SwarmError as error:
@@ -86,6 +92,11 @@ def run(given: Sequence[str]) -> int:
     if reason:
         sys.stderr.write(f"supervisor: {reason}\n")
     return int(code)
+
+
+def _print_warnings(warnings: Iterable[str]) -> None:
+    sys.stderr.writelines(f"supervisor: warning: {each}\n" for each in warnings)
+    sys.stderr.flush()
 
 
 def build_argument_parser() -> argparse.ArgumentParser:
@@ -157,6 +168,8 @@ def build_argument_parser() -> argparse.ArgumentParser:
             metavar=setting_metavar("engine_addr"),
             help="container engine that runs the node's tasks (default: the engine that the node last used)",
         )
+    leave_parser.declare_conflict("--unlock-key", "--unlock-key-file")
+    down.declare_requirement("--engine-addr", requires="--tasks")
     for verb in (down, status, unlock, leave_parser):
         _add_setting_flag(verb, "state_dir")
     _add_raft_subcommand(subcommands)
@@ -166,9 +179,11 @@ def build_argument_parser() -> argparse.ArgumentParser:
 _SHORT = {"state_dir": "-d", "log_level": "-l"}
 
 
-def _add_setting_flags(parser: argparse.ArgumentParser) -> None:
+def _add_setting_flags(parser: CheckingParser) -> None:
     for name in OPTIONS:
         _add_setting_flag(parser, name)
+    for flag in map(setting_name_to_flag, SECRETS):
+        parser.declare_conflict(flag, f"{flag}-file")
 
 
 def _add_setting_flag(parser: argparse.ArgumentParser, name: str) -> None:
@@ -223,6 +238,12 @@ def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
     return settings
 
 
+def _load_startup_settings(parsed: argparse.Namespace) -> NodeSettings:
+    settings = _load_node_settings(parsed)
+    _print_warnings(find_ignored_settings(settings, {each.name for each in parsed.given.values()}))
+    return settings
+
+
 def _use_flag_name_in_problem(problem: Problem) -> Problem:
     if problem.path not in {*OPTIONS, "settings_file"}:
         return problem
@@ -252,7 +273,7 @@ def _run_up_command(parsed: argparse.Namespace) -> tuple[int, str]:
     if not parsed.detach:
         from swarmbus.supervisor.settings_subprocess import SettingsSubprocess  # noqa: PLC0415 - keeps --help fast
 
-        return _run_node(SettingsSubprocess(partial(_load_node_settings, parsed)).wait_for_settings)
+        return _run_node(SettingsSubprocess(partial(_load_startup_settings, parsed)).wait_for_settings)
     if parsed.set_unlock_key_file or os.environ.get(f"{ENVIRONMENT_PREFIX}UNLOCK_KEY_FILE"):
         # Read the unlock key file now. An upgrade restarts the node with the same arguments and environment, and the
         # file may no longer exist by then.
@@ -261,7 +282,7 @@ def _run_up_command(parsed: argparse.Namespace) -> tuple[int, str]:
         reexec_without_secrets(secrets | {f"{name}_file": "" for name in SECRETS})
     from swarmbus.cli.node.detached import run_detached  # noqa: PLC0415 - only needed for --detach
 
-    return run_detached(partial(_load_node_settings, parsed), _run_node)
+    return run_detached(partial(_load_startup_settings, parsed), _run_node)
 
 
 def _run_node(get_settings: Callable[[], NodeSettings]) -> tuple[int, str]:

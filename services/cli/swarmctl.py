@@ -147,6 +147,7 @@ def _find_subcommand(group: CommandGroup, argv: list[str], output: CommandOutput
 def _parse_and_run_command(parser: CommandParser, command: Command, argv: list[str], output: CommandOutput) -> int:
     values = _parse_arguments(parser, command.tail, argv)
     _reject_credential_arguments(values)
+    output.print_warnings(values.warnings)
     from swarmbus.cli.framework.runner import run  # noqa: PLC0415 - help and usage errors don't need it
 
     return run(parser.prog, command, values, output)

@@ -27,6 +27,7 @@ from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.raft.shell.inspection import MemberLogPosition, RaftFileInspector, retry_on_deleted_files
 from swarmbus.raft.shell.recovery_advice import compute_recovery_advice, format_recovery_advice
+from swarmbus.spec.flags.checking_parser import CheckingParser
 
 LINES_MAX = 50
 STATE_DIR = "/var/lib/swarmbus"
@@ -46,6 +47,7 @@ class NoResponseReason(StrEnum):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parsed = build_parser().parse_args(arguments)
+    sys.stderr.writelines(f"raft: warning: {each}\n" for each in parsed.warnings)
     try:
         output: str = retry_on_deleted_files(lambda: parsed.verb(parsed))
     except SwarmError as error:
@@ -60,9 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="supervisor raft", description="Inspect this manager's Raft log and snapshots."
-    )
+    parser = CheckingParser(prog="supervisor raft", description="Inspect this manager's Raft log and snapshots.")
     subparsers = parser.add_subparsers(title="commands", required=True)
     for name, handler, help_text in (
         (
@@ -145,8 +145,8 @@ def _format_offline_status(status: MemberLogPosition, reason: NoResponseReason) 
 
 def _run_log_command(parsed: argparse.Namespace) -> str:
     inspection = _inspect_raft_files(parsed)
-    last = parsed.last or inspection.log.entries.last_index
-    first = parsed.first or last - LINES_MAX + 1
+    last = inspection.log.entries.last_index if parsed.last is None else parsed.last
+    first = last - LINES_MAX + 1 if parsed.first is None else parsed.first
     lines = list(inspection.summarize_entries(first, last))
     if parsed.json:
         return _format_json(lines)

@@ -57,6 +57,7 @@ def make_list_flags_adder(*keys: str) -> Callable[[CommandParser], None]:
 def add_filter_flag(parser: CommandParser, keys: Iterable[str]) -> None:
     help_text = f"filter the output; KEY is one of {', '.join(keys)} (repeatable)"
     add_repeatable_flag(parser, "-f", "--filter", metavar="KEY=VALUE", help=help_text)
+    parser.declare_multivalued("--filter")
 
 
 def list_name_suffixes(name: str) -> tuple[str, ...]:

@@ -68,6 +68,10 @@ class CommandOutput:
         )
         self.err.flush()
 
+    def print_warnings(self, warnings: Iterable[str]) -> None:
+        for warning in warnings:
+            self.print_to_stderr(f"warning: {warning}")
+
     def print_task_output(self, text: str, data: bytes, *, is_error: bool = False) -> None:
         """Print ``text`` followed by a task's raw output. Call ``flush`` before and after."""
         stream = self.err if is_error else self.out

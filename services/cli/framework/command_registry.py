@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from swarmbus.cli.framework.command_context import Context
 
 NO_RESOLVE = "--no-resolve"
-"""Every command accepts this flag, although it has no effect on those that don't translate IDs to names."""
+"""Every command accepts this flag, although it only causes a warning on those that don't support it."""
 Run = Callable[["Context", argparse.Namespace], Awaitable[int | None]]
 """A command's implementation. It returns the exit code (usually an ``Outcome``), or None on success."""
 
@@ -81,6 +81,7 @@ def build_command_parser(group: CommandGroup, command: Command) -> CommandParser
     command.arguments(parser)
     if NO_RESOLVE not in parser.flags:
         parser.add_argument(NO_RESOLVE, action="store_true", help=argparse.SUPPRESS)
+        parser.declare_unused(NO_RESOLVE)
     return parser
 
 

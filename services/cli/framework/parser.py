@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn
 
 from swarmbus.cli.framework.docker_hints import explain_unsupported_flag, find_equivalent_flag
+from swarmbus.spec.flags.checking_parser import CheckingParser
 from swarmbus.spec.suggestions import did_you_mean as did_you_mean
 
 SETTING = "BOOL"
@@ -20,7 +21,7 @@ class UsageError(Exception):
         self.hint = hint
 
 
-class CommandParser(argparse.ArgumentParser):
+class CommandParser(CheckingParser):
     """Parses one command's arguments. Raises UsageError."""
 
     def __init__(self, prog: str, description: str, *, usage: str | None = None) -> None:
@@ -48,6 +49,7 @@ class CommandParser(argparse.ArgumentParser):
         raise UsageError(_simplify_error(message), f"see `{self.prog} --help`")
 
     def read(self, arguments: Sequence[str]) -> argparse.Namespace:
+        values: argparse.Namespace
         values, unknown = self.parse_known_args(self._join_dashed_flag_values(arguments))
         if unknown:
             self._reject_unknown(unknown[0])
@@ -163,7 +165,7 @@ def add_json_flag(parser: argparse.ArgumentParser) -> None:
     add_boolean_flag(parser, "--json", help="print JSON")
 
 
-def add_format_flags(parser: argparse.ArgumentParser, *short: str) -> None:
+def add_format_flags(parser: CommandParser, *short: str) -> None:
     """Add ``--json`` and ``--format``.
 
     Only inspect commands pass the short flag ``-f`` for ``--format``, because list commands use ``-f`` for
@@ -176,18 +178,23 @@ def add_format_flags(parser: argparse.ArgumentParser, *short: str) -> None:
         metavar="TEMPLATE",
         help="format the output with a template such as '{{.ID}} {{.Name}}', or as json",
     )
+    parser.declare_conflict("--json", "--format")
 
 
-def add_inspect_flags(parser: argparse.ArgumentParser) -> None:
+def add_inspect_flags(parser: CommandParser) -> None:
     """Add the flags of inspect commands. Docker's ``--pretty`` is accepted, but is already the default."""
     add_format_flags(parser, "-f")
     add_boolean_flag(parser, "--pretty", help="print human-readable output (default)")
+    for other in ("--json", "--format"):
+        parser.declare_ignored("--pretty", with_flag=other)
 
 
-def add_list_output_flags(parser: argparse.ArgumentParser) -> None:
+def add_list_output_flags(parser: CommandParser) -> None:
     add_format_flags(parser)
     add_boolean_flag(parser, "-q", "--quiet", help="print only IDs")
     add_boolean_flag(parser, "--no-trunc", help="don't truncate IDs and commands")
+    for other in ("--json", "--format"):
+        parser.declare_conflict(other, "--quiet")
 
 
 def add_no_resolve_flag(parser: argparse.ArgumentParser) -> None:
@@ -207,4 +214,5 @@ def add_convergence_wait_flags(parser: CommandParser) -> None:
         default="1s",
         help="how long tasks must keep running before the command reports success (default 1s)",
     )
+    parser.declare_ignored("--timeout", "--stable", with_flag="--detach")
     add_json_flag(parser)

@@ -130,6 +130,7 @@ def _add_update_arguments(parser: CommandParser) -> None:
     )
     add_boolean_flag(parser, "--rotate-unlock-key", help="rotate the unlock key and print the new one")
     add_json_flag(parser)
+    parser.declare_clearable("--log-driver")
 
 
 def _add_join_token_arguments(parser: CommandParser) -> None:

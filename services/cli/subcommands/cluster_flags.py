@@ -199,6 +199,7 @@ SETTINGS = (
 def add_setting_flags(parser: CommandParser) -> None:
     for each in SETTINGS:
         parser.add_argument(each.flag, metavar=each.value, help=each.text)
+    parser.declare_clearable(*(each.flag for each in SETTINGS if each.read is _parse_as_string))
     add_hidden_flag_alias(parser, "--evictions-max", "--max-evictions")
     add_hidden_flag_alias(parser, "--moves-max", "--rebalance-parallelism")
     add_hidden_flag_alias(parser, "--moves-interval", "--rebalance-interval")

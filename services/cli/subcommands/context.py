@@ -80,6 +80,8 @@ async def _use_context(context: Context, flags: argparse.Namespace) -> None:
 
 
 async def _remove_context(context: Context, flags: argparse.Namespace) -> None:
+    if flags.name == LOCAL_CONTEXT:
+        context.output.print_warnings([f"the context {LOCAL_CONTEXT} is built in and cannot be removed"])
     contexts = _load_contexts_requiring_name(flags.name)
     _delete_credential(contexts, flags.name)
     contexts.addresses.pop(flags.name, None)

@@ -59,6 +59,8 @@ def _add_arguments(parser: CommandParser) -> None:
     )
     add_boolean_flag(parser, "--plan", help="show what would change, without deploying")
     add_shared_plan_flags(parser)
+    for other in ("--plan", "--print"):
+        parser.declare_ignored("--detach", "--quiet", "--timeout", "--stable", with_flag=other)
 
 
 def _validate_flags(flags: argparse.Namespace) -> None:

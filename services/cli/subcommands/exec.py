@@ -16,6 +16,7 @@ from swarmbus.client import parsing
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.spec.error_collector import ErrorCollector
+from swarmbus.spec.flags.checking_parser import find_unset_variables
 
 
 def _add_arguments(parser: CommandParser) -> None:
@@ -42,7 +43,7 @@ async def _exec_in_task(context: Context, flags: argparse.Namespace) -> int:
     if not argv:
         raise UsageError("a task and a command are required", f"use `swarmctl exec TASK COMMAND`; TASK: {TASK_HELP}")
     terminal, with_input = flags.tty or flags.both, flags.interactive or flags.both
-    env = parse_command_env(flags.env, terminal=terminal)
+    env = parse_command_env(context, flags.env, terminal=terminal)
     task = (await find_task(context, flags.words[0])).task
     act = RunCommand(argv=argv, env=env, dir=flags.workdir, user=flags.user, terminal=terminal, input=with_input)
     async with context.client.exec.open(task.id, act) as session:
@@ -57,13 +58,14 @@ def get_command_exit_code(context: Context, session: ExecSession) -> int:
     return session.exit_code
 
 
-def parse_command_env(entries: list[str], *, terminal: bool) -> tuple[str, ...]:
+def parse_command_env(context: Context, entries: list[str], *, terminal: bool) -> tuple[str, ...]:
     """Return the variables of ``--env``, and the local ``TERM`` for a command with a terminal."""
     reading = ErrorCollector()
     env = tuple(
         f"{name}={value}" for name, value in reading.parse_each(parsing.pair, _resolve_env_variables(entries), "--env")
     )
     reading.raise_if_errors()
+    context.output.print_warnings(find_unset_variables("--env", entries))
     if terminal and not any(entry.startswith("TERM=") for entry in env):
         return f"TERM={os.environ.get('TERM', 'xterm')}", *env
     return env

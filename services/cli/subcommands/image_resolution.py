@@ -26,6 +26,7 @@ def add_image_arguments(parser: CommandParser) -> None:
     add_boolean_flag(
         parser, "--no-resolve-image", help="don't pin the image to a digest (same as --resolve-image never)"
     )
+    parser.declare_ignored("--resolve-image", with_flag="--no-resolve-image")
 
 
 def parse_image_resolve_mode(flags: argparse.Namespace, default: str) -> str:

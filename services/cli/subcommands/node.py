@@ -37,6 +37,7 @@ from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Availability, Role, TaskState
 from swarmbus.kit.runtime import lazy_event_loop
 from swarmbus.spec.error_collector import ErrorCollector
+from swarmbus.spec.flags.checking_parser import find_missing_removals
 
 SELF = "self"
 
@@ -79,6 +80,8 @@ def _add_inspect_arguments(parser: CommandParser) -> None:
     parser.add_argument("node", metavar="NODE", help="node ID, hostname, or ID prefix")
     add_boolean_flag(parser, "-a", "--all", help="include stopped tasks")
     add_inspect_flags(parser)
+    for other in ("--json", "--format"):
+        parser.declare_ignored("--all", with_flag=other)
 
 
 async def _inspect_node(context: Context, flags: argparse.Namespace) -> None:
@@ -149,6 +152,12 @@ async def _update_node(context: Context, flags: argparse.Namespace) -> None:
             desired_role=role or spec.desired_role,
         )
 
+    if flags.label_rm:
+        labels = {**(await context.client.nodes.get(flags.node)).spec.annotations.labels, **added}
+        context.output.print_warnings(find_missing_removals("--label-rm", flags.label_rm, labels))
+        context.output.print_warnings(
+            f"--label-add {key} is overridden by --label-rm" for key in added if key in flags.label_rm
+        )
     node = await context.client.nodes.update(flags.node, apply_flags_to_spec)
     context.output.print_line(node.id)
     if availability is Availability.DRAIN:
@@ -178,6 +187,7 @@ def _add_drain_arguments(parser: CommandParser) -> None:
     )
     add_boolean_flag(parser, "-q", "--quiet", help="wait without showing progress")
     parser.add_argument("--timeout", metavar="DURATION", help="stop waiting after this time (default: no timeout)")
+    parser.declare_ignored("--timeout", with_flag="--detach")
 
 
 async def _drain_nodes(context: Context, flags: argparse.Namespace) -> CommandExitCode:

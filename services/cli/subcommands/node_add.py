@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
 from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
@@ -56,6 +57,7 @@ def parse_supervisor_options(arguments: list[str]) -> dict[str, str]:
         parsed = build_argument_parser().parse_args(["up", *arguments])
     except SystemExit:  # argparse has already printed the error.
         raise UsageError("invalid node options", "see `supervisor up --help`") from None
+    CommandOutput().print_warnings(parsed.warnings)
     given = {name.removeprefix("set_"): value for name, value in vars(parsed).items() if name.startswith("set_")}
     given = {name: ",".join(value) if isinstance(value, list) else value for name, value in given.items() if value}
     unsupported = [name for name in given if name in _UNSUPPORTED_OPTIONS or name in SECRETS]

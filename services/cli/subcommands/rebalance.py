@@ -42,6 +42,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.add_argument("--delay", metavar="DURATION", help="delay between batches of task moves (default 0s)")
     add_hidden_flag_alias(parser, "--rest", "--delay")
     add_json_flag(parser)
+    parser.declare_ignored("--delay", with_flag="--plan")
 
 
 async def _rebalance_tasks(context: Context, flags: argparse.Namespace) -> None:

@@ -62,7 +62,7 @@ async def _update_resource(context: Context, flags: argparse.Namespace) -> None:
         raise UsageError(
             "there is nothing to change: no update flags were given", "see `swarmctl resource update --help`"
         )
-    relabel = build_label_updater(flags)
+    relabel = build_label_updater(context, flags)
     payload = None if flags.file is None else read_file_or_stdin(flags.file)
 
     def apply_flags_to_spec(spec: ResourceSpec) -> ResourceSpec:

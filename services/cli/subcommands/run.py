@@ -33,7 +33,7 @@ async def _run_one_off_command(context: Context, flags: argparse.Namespace) -> i
     if not argv:
         raise UsageError("a command is required", f"for a shell, use `swarmctl run {flags.app} -- sh`")
     terminal = flags.tty or (not flags.no_tty and sys.stdin.isatty() and sys.stdout.isatty())
-    env = parse_command_env(flags.env, terminal=terminal)
+    env = parse_command_env(context, flags.env, terminal=terminal)
     command = RunCommand(argv=argv, env=env, dir=flags.workdir, terminal=terminal, input=True)
     async with open_one_off_command(context, flags.app, command, flags.process or "") as session:
         await relay_session(session, with_input=True, terminal=terminal)

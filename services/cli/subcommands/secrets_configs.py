@@ -19,6 +19,7 @@ from swarmbus.kit.model.languages.time_format import format_timestamp
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, DriverConfig, SecretSpec
 from swarmbus.kit.runtime.text_files import format_secret_path, read_file, read_stream
+from swarmbus.spec.flags.checking_parser import find_missing_removals
 
 STANDARD_INPUT = "-"
 _READ_BYTES_MAX = 16 << 20
@@ -108,6 +109,7 @@ class SecretOrConfigCommands:
             metavar="FILE",
             help="file to read the data from (alternative to the FILE argument)",
         )
+        parser.declare_ignored("FILE", with_flag="--file")
         if self.noun == "secret":
             driver = "executable on the nodes that provides the secret; see docs/reference/driver-protocols.md"
             parser.add_argument("-d", "--driver", default="", metavar="DRIVER", help=driver)
@@ -170,7 +172,7 @@ class SecretOrConfigCommands:
             raise UsageError(
                 "there is nothing to change: no update flags were given", f"see `swarmctl {self.noun} update --help`"
             )
-        relabel = build_label_updater(flags)
+        relabel = build_label_updater(context, flags)
         api = self._get_client_api(context)
         if isinstance(api, Secrets):
             result: Secret | Config = await api.update(
@@ -191,11 +193,12 @@ def add_label_update_flags(parser: CommandParser) -> None:
     add_repeatable_flag(parser, "--label-rm", metavar="KEY", help="remove a label")
 
 
-def build_label_updater(flags: argparse.Namespace) -> Callable[[Annotations], Annotations]:
+def build_label_updater(context: Context, flags: argparse.Namespace) -> Callable[[Annotations], Annotations]:
     """Return a function that applies the label flags. Raises InvalidArgument for an invalid label."""
     added = parse_labels(flags.label_add, "--label-add")
 
     def apply_label_changes(old: Annotations) -> Annotations:
+        context.output.print_warnings(find_missing_removals("--label-rm", flags.label_rm, old.labels))
         remaining = {key: value for key, value in old.labels.items() if key not in flags.label_rm}
         return replace(old, labels={**remaining, **added})
 

@@ -70,14 +70,15 @@ def _add_create_arguments(parser: CommandParser) -> None:
 async def _create_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode  # noqa: PLC0415 - slow to import
     from swarmbus.operations.images.resolution import ALWAYS, resolve_image_digests  # noqa: PLC0415 - slow to import
+    from swarmbus.spec.flags.ignored import find_ignored_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.service import build_spec_from_create_flags  # noqa: PLC0415 - loads the spec validation rules
     from swarmbus.spec.flags.swarm import fetch_known_ids  # noqa: PLC0415
 
     wait_options = WaitOptions(flags)
     known = await fetch_known_ids(context.client, flags)
-    (spec,) = await resolve_image_digests(
-        context, [build_spec_from_create_flags(flags, known)], {}, parse_image_resolve_mode(flags, ALWAYS)
-    )
+    spec = build_spec_from_create_flags(flags, known)
+    context.output.print_warnings(find_ignored_flags(None, spec, flags, known))
+    (spec,) = await resolve_image_digests(context, [spec], {}, parse_image_resolve_mode(flags, ALWAYS))
     notices = await context.client.volumes.notices(spec)
     service = await context.client.services.create(spec)
     return await waiting.report_change_and_wait(context, service, wait_options, notices=notices)
@@ -92,6 +93,7 @@ def _add_update_arguments(parser: CommandParser) -> None:
 
 async def _update_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.subcommands.image_resolution import build_image_updater  # noqa: PLC0415 - slow to import
+    from swarmbus.spec.flags.ignored import find_flags_ignored_by_rollback, find_ignored_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.service import apply_update_flags  # noqa: PLC0415 - slow to import
     from swarmbus.spec.flags.swarm import fetch_known_ids  # noqa: PLC0415
 
@@ -103,13 +105,14 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
         before = await services.get(flags.service)
         if apply_update_flags(before.spec, flags, known) != before.spec:
             raise UsageError("--rollback restores the previous spec and cannot be combined with other changes")
+        context.output.print_warnings(find_flags_ignored_by_rollback(flags))
         service = await services.rollback(before.id)
     else:
         before = await services.get(flags.service)
-        with_its_image = await build_image_updater(
-            context, before.spec, apply_update_flags(before.spec, flags, known), flags
-        )
-        notices = await context.client.volumes.notices(apply_update_flags(before.spec, flags, known))
+        wanted = apply_update_flags(before.spec, flags, known)
+        context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
+        with_its_image = await build_image_updater(context, before.spec, wanted, flags)
+        notices = await context.client.volumes.notices(wanted)
         service = await services.update(
             flags.service, lambda spec: with_its_image(apply_update_flags(spec, flags, known))
         )
@@ -203,6 +206,8 @@ def _add_inspect_arguments(parser: CommandParser) -> None:
     _add_service_argument(parser)
     add_boolean_flag(parser, "-a", "--all", help="include stopped tasks")
     add_inspect_flags(parser)
+    for other in ("--json", "--format"):
+        parser.declare_ignored("--all", with_flag=other)
     add_no_resolve_flag(parser)
 
 

@@ -6,6 +6,8 @@ A repeatable flag is ``--env`` for create, and ``--env-add`` and ``--env-rm`` fo
 
 from __future__ import annotations
 
+import re
+
 from msgspec import Struct
 
 from swarmbus.cli.framework.parser import (
@@ -360,6 +362,17 @@ SHARED_LIST_FLAGS = (
     ),
 )
 """Repeatable flags that have the same name for create and update."""
+_CLEARABLE = (
+    "--entrypoint",
+    "--args",
+    "--hostname",
+    "--user",
+    "--workdir",
+    "--stop-signal",
+    "--log-driver",
+    "--schedule",
+)
+"""The flags of ``service update`` for which an empty value restores the default."""
 
 
 def add_service_create_flags(parser: CommandParser) -> None:
@@ -373,7 +386,7 @@ def add_service_create_flags(parser: CommandParser) -> None:
         "--driver", metavar="DRIVER", help="driver that runs the tasks: docker, process, oci, or fake (default docker)"
     )
     add_repeatable_flag(parser, "--env-file", metavar="FILE", help="file of environment variables")
-    _add_common_flags(parser)
+    _add_common_flags(parser, is_update=False)
     for repeatable in REPEATABLE_FLAGS:
         dest = repeatable.name.replace("-", "_")
         names = (repeatable.short, f"--{repeatable.name}") if repeatable.short else (f"--{repeatable.name}",)
@@ -384,9 +397,11 @@ def add_service_create_flags(parser: CommandParser) -> None:
 
 
 def add_service_update_flags(parser: CommandParser) -> None:
+    parser.description = f"{parser.description} A setting keeps its current value unless you pass its flag."
     add_boolean_flag(parser, "--force", help="replace all tasks even when nothing changes")
     add_boolean_flag(parser, "--rollback", help="roll back to the previous spec")
-    _add_common_flags(parser)
+    _add_common_flags(parser, is_update=True)
+    parser.declare_clearable(*_CLEARABLE)
     for repeatable in REPEATABLE_FLAGS:
         add_repeatable_flag(parser, f"--{repeatable.name}-add", metavar=repeatable.value, help=repeatable.add_text)
         add_repeatable_flag(parser, f"--{repeatable.name}-rm", metavar=repeatable.key, help=repeatable.remove_text)
@@ -394,9 +409,15 @@ def add_service_update_flags(parser: CommandParser) -> None:
     add_convergence_wait_flags(parser)
 
 
-def _add_common_flags(parser: CommandParser) -> None:
+def _remove_default(text: str) -> str:
+    """Remove the default from a flag's help, because an update keeps the value of each flag that is omitted."""
+    text = re.sub(r" \(default (\d+): ([^)]*)\)", r" (\1: \2)", text)
+    return re.sub(r" \(default\b[^)]*\)", "", text)
+
+
+def _add_common_flags(parser: CommandParser, *, is_update: bool) -> None:
     for flag, metavar, text in SCALARS:
-        parser.add_argument(*flag.split(), metavar=metavar, help=text)
+        parser.add_argument(*flag.split(), metavar=metavar, help=_remove_default(text) if is_update else text)
     for flag, text in SWITCHES:
         parser.add_argument(*flag.split(), nargs="?", const="true", metavar="=BOOL", help=text)
     for flag, metavar, text in SHARED_LIST_FLAGS:

@@ -130,6 +130,12 @@ def add_deploy_wait_flags(parser: CommandParser, *, is_app: bool = False) -> Non
         default=None if is_app else "1s",
         help=f"how long tasks must keep running before the command reports success (default {15 if is_app else 1}s)",
     )
+    parser.declare_ignored(
+        "--timeout",
+        "--stable",
+        with_flag="--detach",
+        effect="has no effect, except on a release job and what it needs,",
+    )
 
 
 def _add_plan_arguments(parser: CommandParser) -> None:
@@ -152,6 +158,7 @@ def add_shared_plan_flags(parser: CommandParser) -> None:
         "that might be secret",
     )
     add_json_flag(parser)
+    parser.declare_conflict("--json", "--format")
 
 
 async def _show_stack_plan(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -164,6 +171,7 @@ async def _show_stack_plan(context: Context, flags: argparse.Namespace) -> Comma
 def _add_config_arguments(parser: CommandParser) -> None:
     _add_compose_file_arguments(parser)
     add_boolean_flag(parser, "--skip-interpolation", help="don't interpolate variables")
+    parser.declare_ignored("--env-file", with_flag="--skip-interpolation")
 
 
 async def _print_merged_stack_file(context: Context, flags: argparse.Namespace) -> None:

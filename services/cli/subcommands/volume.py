@@ -55,6 +55,7 @@ def _add_list_arguments(parser: CommandParser) -> None:
         parser, "--local", help="show only local volumes; required to list them with --json, --format, or --quiet"
     )
     add_boolean_flag(parser, "--cluster", help="show only cluster volumes")
+    parser.declare_ignored("--cluster", with_flag="--local")
 
 
 async def _list_volumes(context: Context, flags: argparse.Namespace) -> None:

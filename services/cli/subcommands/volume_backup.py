@@ -68,6 +68,7 @@ def _add_backup_arguments(parser: CommandParser) -> None:
     )
     add_repeatable_flag(parser, "--secret-rm", metavar="NAME", help="remove a credential variable from the backup job")
     add_boolean_flag(parser, "-d", "--detach", help="do not wait for the first backup")
+    parser.declare_clearable("--before", "--after")
 
 
 async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:

@@ -169,9 +169,10 @@ def _normalize_capability_name(name: str) -> str:
 def _apply_env_flags(reading: ErrorCollector, env: Iterable[str], flags: argparse.Namespace) -> tuple[str, ...]:
     """Replace variables by name, preserving their order.
 
-    A name without a value is read from the caller's environment.
+    A name without a value is read from the caller's environment. Other entries are unchanged, even if a later entry
+    overrides them, as a variable of ``swarmctl env`` does.
     """
-    by_name = {line.partition("=")[0]: line for line in env}
+    by_name: dict[str, str] = {}
     lines = [line for name in flags.env_file for line in read_env_file_lines(reading, name, "--env-file")]
     for line in (*lines, *flags.env_add):
         name, equals, _ = line.partition("=")
@@ -179,9 +180,12 @@ def _apply_env_flags(reading: ErrorCollector, env: Iterable[str], flags: argpars
             by_name[name] = line
         elif name in os.environ:
             by_name[name] = f"{name}={os.environ[name]}"
-    for name in flags.env_rm:
-        by_name.pop(name, None)
-    return tuple(by_name.values())
+    old = [(line.partition("=")[0], line) for line in env]
+    last = {name: index for index, (name, _) in enumerate(old)}
+    entries = [
+        (name, by_name.pop(name, line) if last[name] == index else line) for index, (name, line) in enumerate(old)
+    ]
+    return tuple(line for name, line in (*entries, *by_name.items()) if name not in flags.env_rm)
 
 
 def read_env_file_lines(reading: ErrorCollector, name: str, path: str) -> list[str]:

@@ -60,14 +60,21 @@ def apply_update_flags(
 def _apply_service_flags(
     reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> ServiceSpec:
-    container = _with_image_and_command(reading, spec.task.container, spec.task.driver, flags)
-    spec = replace(spec, task=replace(spec.task, container=container))
-    spec = apply_scalar_flags(reading, apply_list_flags(reading, spec, flags), flags)
-    spec = apply_cluster_reference_flags(reading, spec, flags, known)
+    spec = apply_flags_unchecked(reading, spec, flags, known)
     if flags.with_registry_auth:
         spec = add_registry_auth(spec)
     reading.raise_if_errors(validate_service_spec(spec))
     return spec
+
+
+def apply_flags_unchecked(
+    reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
+) -> ServiceSpec:
+    """Return the spec with the flags that create and update share, without validating the result."""
+    container = _with_image_and_command(reading, spec.task.container, spec.task.driver, flags)
+    spec = replace(spec, task=replace(spec.task, container=container))
+    spec = apply_scalar_flags(reading, apply_list_flags(reading, spec, flags), flags)
+    return apply_cluster_reference_flags(reading, spec, flags, known)
 
 
 def _with_image_and_command(
