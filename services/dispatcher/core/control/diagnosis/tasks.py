@@ -39,6 +39,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Dependency
 from swarmbus.kit.model.states import Availability, DependencyCondition, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 EXITED_WITH_ZERO = "exited with code 0"
 FOREGROUND_REMEDY = (
@@ -241,8 +242,8 @@ def _common_cause_hint(service: Service, task: Task) -> str:
     if task.status.exit_code == COMMAND_NOT_FOUND_EXIT_CODE and not task.status.container_id:
         alternative = (
             "add it to the application's dependencies"
-            if service.spec.task.container.image
-            else "use an absolute path or set --workdir, because a native process starts in an empty directory"
+            if is_app_process(service.spec)
+            else "use an absolute path or set --workdir"
         )
         return f"; a program was not found: install it on the nodes, or {alternative}"
     return ""
