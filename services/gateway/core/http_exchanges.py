@@ -27,6 +27,7 @@ from swarmbus.gateway.core.http_headers import (
     parse_allowed_upgrades,
     with_hsts,
 )
+from swarmbus.gateway.core.http_hooks import Admission
 from swarmbus.gateway.core.http_messages import (
     CHUNKED,
     LAST_CHUNK,
@@ -59,6 +60,8 @@ class HttpConnectionState(Enum):
     """The next request's headers haven't arrived completely."""
     ADMITTING = auto()
     """The request's headers have arrived. The caller must route ``request``, and then call ``forward_request`` or ``reject``."""
+    DEFERRED = auto()
+    """The route's policy is checking the request. The caller must then call ``forward_request`` or ``reject``."""
     DIALING = auto()
     """A connection to a task is being established."""
     AWAITING_RESPONSE = auto()
@@ -77,9 +80,8 @@ class HttpConnectionState(Enum):
     CLOSED = auto()
 
 
-AWAITING_REQUEST, ADMITTING, DIALING, AWAITING_RESPONSE, FORWARDING_RESPONSE, CLOSING, SWITCHED, LINGERING, CLOSED = (
-    HttpConnectionState
-)
+AWAITING_REQUEST, ADMITTING, DEFERRED, DIALING, AWAITING_RESPONSE, FORWARDING_RESPONSE = list(HttpConnectionState)[:6]
+CLOSING, SWITCHED, LINGERING, CLOSED = list(HttpConnectionState)[6:]
 """The states are copied to module-level names, which are faster to look up. Each request checks them many times."""
 TERMINAL_STATES = SWITCHED, LINGERING, CLOSED
 """The states in which this state machine has no more work."""
@@ -157,6 +159,7 @@ class HttpProxyStateMachine:
         "_response",
         "_settings",
         "acts",
+        "admission",
         "client",
         "moved",
         "request",
@@ -186,6 +189,8 @@ class HttpProxyStateMachine:
         """The backend that ``task`` is connected to."""
         self.request: Request | None = None
         """The request that is being handled."""
+        self.admission: Admission | None = None
+        """The policy's decisions for ``request``, if its route has a policy."""
         self.moved = 0
         """The number of bytes forwarded in both directions."""
         self._requester = requester
@@ -241,7 +246,7 @@ class HttpProxyStateMachine:
                 request = client.reader.request()
                 if request is None:
                     return self._wait_for_request_headers()
-                self.request = request
+                self.request, self.admission = request, None
                 self.state = ADMITTING
                 return True
             if self.state is CLOSING or self.state in TERMINAL_STATES:
@@ -279,12 +284,17 @@ class HttpProxyStateMachine:
         self._body_left = settings.http_body_bytes_max or _ANY_LENGTH
         if request.length > self._body_left:
             self.reject(_body_too_large_error())
-        elif not self._is_task_connection_reusable():
+        elif self.admission is not None or not self._is_task_connection_reusable():
             self._queue_dial_action(DialBackendAction())
         elif was_idle and (request.length or not self._may_repeat):
             self._queue_dial_action(DialBackendAction(first=self.target))
         else:
             self._send_request()
+
+    def defer_request(self) -> None:
+        """Hold the request while the route's policy checks it."""
+        self._release_task_connection()
+        self.state = DEFERRED
 
     def reject(self, response: GatewayResponse) -> None:
         """Send an error response and close. If a response has already started, close the connection instead."""
@@ -297,12 +307,21 @@ class HttpProxyStateMachine:
         self._queue_access_log_entry(response.status)
         self._release_task_connection()
         self.request = None
+        lines = self._apply_policy(response.encoded_headers)
         with_body = request is None or request.method != b"HEAD"
-        own = response.http2_frames or local_response_bytes(
-            response.status, response.encoded_headers, response.text.encode(), with_body=with_body
-        )
+        own = response.http2_frames or local_response_bytes(response.status, lines, response.body, with_body=with_body)
         self.client.send(own)
         self.state = CLOSING
+
+    def _apply_policy(self, lines: bytes) -> bytes:
+        """Return a final response's header lines as the route's policy rewrites them."""
+        admission, self.admission = self.admission, None
+        if admission is None or admission.rewrite_response is None:
+            return lines
+        return admission.rewrite_response(lines, "" if self.target is None else self.target.task_id)
+
+    def _build_error_page(self, status: int) -> GatewayResponse:
+        return error_page(status, b"" if self.admission is None else self.admission.error_page)
 
     def _forward_request_body(self) -> bool:
         client, reader, request, task = self.client, self.client.reader, self.request, self.task
@@ -334,7 +353,7 @@ class HttpProxyStateMachine:
         self._send_request()
 
     def on_task_unavailable(self) -> None:
-        self.reject(error_page(503))
+        self.reject(self._build_error_page(503))
 
     def _queue_dial_action(self, dial: DialBackendAction) -> None:
         self._release_task_connection()
@@ -382,7 +401,12 @@ class HttpProxyStateMachine:
 
     def _process_response(self, request: Request, task: HttpPeerBuffers, now: float) -> bool:
         closes_or_changes = self._is_stopping or request.is_last or (self._is_encrypted and self._settings.hsts_s)
-        if not closes_or_changes and request.method != b"HEAD" and self.client.reader.is_complete:
+        if (
+            not closes_or_changes
+            and self.admission is None
+            and request.method != b"HEAD"
+            and self.client.reader.is_complete
+        ):
             raw_response = task.reader.read_passthrough_response()
             if raw_response:
                 self._forward_complete_response(raw_response, now)
@@ -426,6 +450,8 @@ class HttpProxyStateMachine:
         # Send the HSTS header only over HTTPS (RFC 6797, section 7.2).
         if self._is_encrypted and self._settings.hsts_s:
             response = response._replace(lines=with_hsts(response.lines, self._settings.hsts_s))
+        if self.admission is not None:
+            response = response._replace(lines=self._apply_policy(response.lines))
         self._response = response
         self._body_bytes = 0
         self.state = FORWARDING_RESPONSE
@@ -465,6 +491,7 @@ class HttpProxyStateMachine:
         chosen = parse_allowed_upgrades(response.known, [protocol.encode() for protocol in self._settings.upgrades])
         if not chosen or not self._get_allowed_upgrade(request) or not self.client.reader.is_complete:
             raise MalformedMessage("the task switched protocols, but the client did not request an upgrade")
+        response = response._replace(lines=self._apply_policy(response.lines))
         self.client.send(serialize_response_headers(response, chunked=False, upgrade=chosen))
         self._queue_access_log_entry(response.status)
         assert self.target is not None, "a task has responded"
@@ -483,7 +510,7 @@ class HttpProxyStateMachine:
             self._may_repeat = False
             self._queue_dial_action(DialBackendAction(is_repeat=True))
         else:
-            self.reject(error_page(502))
+            self.reject(self._build_error_page(502))
 
     def _abort_response(self) -> None:
         """Close the client connection after it has received the available part of a truncated response."""
@@ -511,7 +538,9 @@ class HttpProxyStateMachine:
             self._finish_connection()
         else:
             is_late = self.client.reader.is_complete
-            self.reject(error_page(504) if is_late else BadRequest(408, "timed out waiting for the request body"))
+            self.reject(
+                self._build_error_page(504) if is_late else BadRequest(408, "timed out waiting for the request body")
+            )
 
     def on_header_timeout(self) -> None:
         if self.state is AWAITING_REQUEST:
@@ -561,6 +590,8 @@ class HttpProxyStateMachine:
         )
 
     def _release_task_connection(self) -> None:
+        if self.state is DEFERRED and self.admission is not None:
+            self.admission.cancel()
         if self.task is not None or self.state is DIALING:
             self.acts.append(HttpProxyAction.CLOSE_TASK)
             self.task = None

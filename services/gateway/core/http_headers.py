@@ -72,9 +72,23 @@ class GatewayResponse(Exception):
     """The response as HTTP/2 frames, for a client that only supports HTTP/2."""
 
     def __init__(
-        self, status: int, text: str, location: str = "", kind: str = "text/plain", retry_after_s: int = 0
+        self,
+        status: int,
+        text: str,
+        location: str = "",
+        kind: str = "text/plain",
+        retry_after_s: int = 0,
+        *,
+        headers: bytes = b"",
+        body: bytes | None = None,
     ) -> None:
+        """``headers`` are extra header lines, each preceded by CRLF. ``body`` replaces ``text``.
+
+        If ``kind`` is empty, no Content-Type header is added.
+        """
         super().__init__(text)
+        self.headers = headers
+        self.body = text.encode() if body is None else body
         self.status = status
         self.text = text
         self.kind = kind
@@ -84,7 +98,7 @@ class GatewayResponse(Exception):
 
     @property
     def encoded_headers(self) -> bytes:
-        lines = b"\r\ncontent-type: " + self.kind.encode()
+        lines = (b"\r\ncontent-type: " + self.kind.encode() if self.kind else b"") + self.headers
         if self.location:
             lines += b"\r\nlocation: " + self.location.encode("latin-1")
         if self.retry_after_s:
@@ -99,11 +113,11 @@ class BadRequest(GatewayResponse):
         super().__init__(status, f"{reason}\n")
 
 
-def error_page(status: int) -> GatewayResponse:
-    """Return the error page for requests that no task can serve. The page reveals no internal details."""
+def error_page(status: int, custom_page: bytes = b"") -> GatewayResponse:
+    """Return the error page for requests that no task can serve. The default page reveals no internal details."""
     name = HTTPStatus(status).phrase
     page = f"<!doctype html>\n<title>{name}</title>\n<h1>{name}</h1>\n<p>Please try again in a moment.</p>\n"
-    return GatewayResponse(status, page, kind="text/html")
+    return GatewayResponse(status, page, kind="text/html", body=custom_page or None)
 
 
 def too_many_requests_response(wait_s: float) -> GatewayResponse:

@@ -10,10 +10,13 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Generic, TypeVar
 
 ANY = "*"
+_ESCAPE = re.compile(r"%([0-9A-Fa-f]{2})")
+_IRREGULAR = re.compile(r"[%\\;]|/[/.]")
 OwnerT = TypeVar("OwnerT")
 PathEntries = list[tuple[str, OwnerT]]
 """Pairs of a path prefix and the service that handles it (its owner), with the longest prefix first."""
@@ -25,7 +28,7 @@ class VirtualHosts(Generic[OwnerT]):
 
     def add(self, names: Sequence[str], paths: Sequence[str], owner: OwnerT) -> None:
         """Route these hostnames and paths to an owner. Empty ``names`` or ``paths`` match everything."""
-        entries = sorted(((path.rstrip("/"), owner) for path in paths or ("",)), key=lambda entry: -len(entry[0]))
+        entries = sorted(((_to_prefix(path), owner) for path in paths or ("",)), key=lambda entry: -len(entry[0]))
         for name in names or (ANY,):  # All names share one list to save memory if there are many names and paths.
             self._names.setdefault(name.lower(), []).append(entries)
 
@@ -35,6 +38,10 @@ class VirtualHosts(Generic[OwnerT]):
             if found:
                 return max(found, key=lambda entry: len(entry[0]))[1]
         return None
+
+    def has_paths(self, name: str) -> bool:
+        """Return whether the path of a request can affect which service handles this hostname."""
+        return any(prefix for known in self._matching_entries(name) for entries in known for prefix, _ in entries)
 
     def owner_of_name(self, name: str) -> OwnerT | None:
         """Return a service that handles some path under a hostname. Use this when the request path isn't known yet."""
@@ -46,6 +53,45 @@ class VirtualHosts(Generic[OwnerT]):
         for pattern in (name, ANY + "." + name.partition(".")[2], ANY):
             if pattern in self._names:
                 yield self._names[pattern]
+
+
+def _to_prefix(path: str) -> str:
+    return normalize_path(path.encode().decode("latin-1")).rstrip("/")
+
+
+def normalize_path(path: str) -> str:
+    """Decode a path, and remove its dot segments and repeated slashes. Each character represents one byte."""
+    return _remove_dot_segments(_decode(path)) if _IRREGULAR.search(path) else path
+
+
+def list_path_interpretations(path: str) -> set[str]:
+    """Return the paths that common servers resolve a request's path to.
+
+    Servers differ in whether they remove dot segments, whether an encoded slash or a backslash separates segments, and
+    whether they strip ``;parameters``. A request is safe to route only if all results belong to the same service.
+    """
+    if not _IRREGULAR.search(path):
+        return {path}
+    decoded = _decode(path)
+    lenient = re.sub(r";[^/]*", "", decoded.replace("\\", "/"))
+    with_encoded_slashes = _decode(re.sub(r"(?i)%2f", "%252f", path))
+    found = {_remove_dot_segments(each) for each in (decoded, lenient, with_encoded_slashes)}
+    return found | {re.sub("//+", "/", decoded)}
+
+
+def _decode(path: str) -> str:
+    return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), path)
+
+
+def _remove_dot_segments(path: str) -> str:
+    segments: list[str] = []
+    for segment in path.split("/"):
+        if segment == "..":
+            del segments[-1:]
+        elif segment not in {"", "."}:
+            segments.append(segment)
+    has_trailing_slash = bool(segments) and path.endswith(("/", "/.", "/.."))
+    return "/" + "/".join(segments) + "/" * has_trailing_slash
 
 
 def _match_path_prefix(entries: PathEntries[OwnerT], path: str) -> tuple[str, OwnerT] | None:

@@ -21,9 +21,10 @@ from swarmbus.gateway.core.http_headers import (
     https_redirect,
     too_many_requests_response,
 )
+from swarmbus.gateway.core.http_hooks import Admission
 from swarmbus.gateway.core.http_messages import Request
 from swarmbus.gateway.core.rate_limit import TABLE_BYTES, ClientRateLimiter
-from swarmbus.gateway.core.virtual_hosts import host_and_path
+from swarmbus.gateway.core.virtual_hosts import host_and_path, list_path_interpretations
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.published_port import PublishedPort
 
@@ -39,19 +40,25 @@ def find_service(
     Raises LocalResponse if the gateway sends the response itself, which includes the case that no service matches.
     """
     sole = published.sole_member
-    if is_plain and sole is not None and not (sole.settings.https_port or connections.static_responses):
+    if is_plain and sole is not None and not connections.static_responses:
         return sole
     name, path = host_and_path(request.known.get(b"host", b""), request.target)
     if is_plain and path in connections.static_responses:
         raise GatewayResponse(200, connections.static_responses[path])
-    service = published.virtual_hosts.owner(name, path)
+    service, *others = {published.virtual_hosts.owner(name, each) for each in list_path_interpretations(path)}
+    if others:
+        raise BadRequest(400, "ambiguous path: it belongs to a different service after normalization")
     if service is None or (not is_plain and service.certificate is None):
         raise BadRequest(404, "no service matches this host and path")
-    if is_plain and service.settings.https_port and service.settings.is_uncertified:
-        raise certificate_pending_response(name)
-    if is_plain and service.settings.https_port:
-        raise https_redirect(name, service.settings.https_port, request.target.decode("latin-1"))
     return service
+
+
+def require_https(service: PublishedPort, request: Request) -> None:
+    """Raise the GatewayResponse for a plain HTTP request to a service that is served only over HTTPS."""
+    name, _ = host_and_path(request.known.get(b"host", b""), request.target)
+    if service.settings.is_uncertified:
+        raise certificate_pending_response(name)
+    raise https_redirect(name, service.settings.https_port, request.target.decode("latin-1"))
 
 
 def check_rate_limit(connections: ConnectionTracker, service: PublishedPort, client: str) -> None:
@@ -108,7 +115,7 @@ def _open_rate_limit_table(path: str) -> ClientRateLimiter:
 
 
 class AccessLogEntry:
-    __slots__ = ("_client", "_connections", "_request", "_service", "_started_at", "body_bytes")
+    __slots__ = ("_client", "_connections", "_request", "_service", "_started_at", "admission", "body_bytes")
 
     def __init__(self, connections: ConnectionTracker, service: str, request: Request, client: str) -> None:
         self._connections = connections
@@ -116,6 +123,7 @@ class AccessLogEntry:
         self._request = request
         self._client = client
         self._started_at = connections.loop.now
+        self.admission: Admission | None = None
         self.body_bytes = 0
         """The number of response body bytes that were sent to the client."""
 
@@ -138,6 +146,8 @@ class AccessLogEntry:
                 "bytes": self.body_bytes,
                 "duration_s": round(connections.loop.now - self._started_at, 4),
                 "task": task,
+                "protocol": "HTTP/" + request.version.decode(),
+                **({"user": self.admission.user} if self.admission is not None and self.admission.user else {}),
                 **({"broke_off": True} if broke_off else {}),
             }
         )

@@ -26,6 +26,7 @@ from swarmbus.gateway.core.http_exchanges import (
     WriteAccessLogAction,
 )
 from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http_hooks import Admission
 from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser, Request
 from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address
@@ -36,6 +37,7 @@ from swarmbus.gateway.plane.http_admission import (
     check_rate_limit,
     find_service,
     parse_forwarded_client_ip,
+    require_https,
 )
 from swarmbus.gateway.plane.http_backend import HttpBackendDialer
 from swarmbus.gateway.plane.http_connection import HttpConnection
@@ -275,19 +277,56 @@ class HttpProxyFlow:
         assert request is not None, "there is a request to admit"
         if self._head_timer is not None:
             self._stop_header_timer()
-        self._entry = None
+        self._entry = exchanges.admission = None
         try:
-            service = find_service(connections, self.published, request, is_plain=self._is_plain)
-            self._service, settings = service, service.settings
-            client = self._get_client_ip(request) if settings.logged_as or settings.rate_per_s else ""
-            if settings.logged_as:
-                self._entry = AccessLogEntry(connections, settings.logged_as, request, client)
-            if settings.rate_per_s:
-                check_rate_limit(connections, service, client)
+            self._service = find_service(connections, self.published, request, is_plain=self._is_plain)
+            admission = self._check_request(self._service, request)
         except GatewayResponse as response:
             exchanges.reject(response)
             return
-        exchanges.forward_request(settings, service.pool, connections.loop.now)
+        if admission is not None and admission.is_deferred:
+            admission.on_resume = self._resume_request
+            exchanges.defer_request()
+            self._restart_idle_timer()
+        else:
+            self._forward_request()
+
+    def _check_request(self, service: PublishedPort, request: Request) -> Admission | None:
+        """Apply a service's policy and rate limit. Raises GatewayResponse if the gateway responds itself."""
+        settings, policy, admission = service.settings, service.policy, None
+        client = self._get_client_ip(request) if policy or settings.logged_as or settings.rate_per_s else ""
+        if settings.logged_as:
+            self._entry = AccessLogEntry(self._connections, settings.logged_as, request, client)
+        if policy is not None:
+            admission = self._exchanges.admission = Admission(
+                request,
+                client_ip=client,
+                scheme="http" if self._is_plain else "https",
+                forwarding_lines=self._forwarding.header_lines(request.known),
+            )
+            if self._entry is not None:
+                self._entry.admission = admission
+            policy.check_client(admission)
+        if settings.https_port and self._is_plain:
+            require_https(service, request)
+        if settings.rate_per_s:
+            check_rate_limit(self._connections, service, client)
+        if policy is not None and admission is not None:
+            policy.check_request(admission)
+        return admission
+
+    def _resume_request(self, response: GatewayResponse | None) -> None:
+        if response is None:
+            self._forward_request()
+        else:
+            self._exchanges.reject(response)
+        self._connections.loop.call_soon(self.on_socket_ready)
+
+    def _forward_request(self) -> None:
+        exchanges, service = self._exchanges, self._service
+        if exchanges.admission is not None:
+            exchanges.request = exchanges.admission.request
+        exchanges.forward_request(service.settings, service.pool, self._connections.loop.now)
         self._restart_idle_timer()
 
     def _get_client_ip(self, request: Request) -> str:
@@ -305,7 +344,11 @@ class HttpProxyFlow:
 
     def _dial_backend(self, action: DialBackendAction) -> None:
         self._connections.retried += action.is_repeat
-        self._backend_request = HttpBackendDialer(self, self._connections, self._service, self._source, action.first)
+        first, admission, pool = action.first, self._exchanges.admission, self._service.pool
+        if admission is not None and not action.is_repeat:
+            preferred = pool.targets.get(admission.preferred_task_id)
+            first = preferred if preferred is not None and pool.is_eligible(preferred) else first
+        self._backend_request = HttpBackendDialer(self, self._connections, self._service, self._source, first)
         self._backend_request.dial()
 
     def _write_access_log(self, log: WriteAccessLogAction) -> None:

@@ -12,7 +12,7 @@ import os.path
 from binascii import crc32
 from typing import NamedTuple
 
-VERSION = 18
+VERSION = 19
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 
@@ -83,6 +83,14 @@ class PortSettings(NamedTuple):
     """The protocols that clients may upgrade to, in lowercase."""
     is_uncertified: bool = False
     """Whether ``https_port`` has no certificate yet."""
+    trusted_proxies: list[str] = []
+    """The networks whose forwarding headers, such as X-Forwarded-For, are accepted."""
+    http2: bool = True
+    """Whether clients may use HTTP/2."""
+    h2c: bool = False
+    """Whether tasks use HTTP/2 without TLS."""
+    compress: bool = False
+    """Whether text responses are compressed."""
 
 
 class PortRoute(NamedTuple):

@@ -16,11 +16,14 @@ from __future__ import annotations
 
 import ipaddress
 import sys
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from swarmbus.gateway.core.load_balancer import BackendPool, LoadBalancingPolicy
 from swarmbus.gateway.core.virtual_hosts import VirtualHosts
 from swarmbus.gateway.plane.messages import PortSettings
+
+if TYPE_CHECKING:
+    from swarmbus.gateway.core.http_hooks import RequestPolicy
 
 UNSERVED_S = 300.0
 """How long the failure to serve a client stays in health reports. Older failures may not reflect the current state."""
@@ -48,6 +51,7 @@ class PublishedPort:
         "_hosts",
         "_share",
         "_trusted",
+        "_trusted_proxies",
         "capacity",
         "certificate",
         "idle_s",
@@ -55,6 +59,7 @@ class PublishedPort:
         "listeners",
         "members",
         "open",
+        "policy",
         "pool",
         "settings",
         "shared_port",
@@ -69,6 +74,9 @@ class PublishedPort:
         self.key = key
         self.pool = pool
         self.settings = PortSettings()
+        self.policy: RequestPolicy | None = None
+        """The rules that check and rewrite this route's HTTP requests, if it has any."""
+        self._trusted_proxies: tuple[Network, ...] = ()
         self.listeners: list[PortListener] = []
         self.open = 0
         """The number of open connections."""
@@ -126,6 +134,7 @@ class PublishedPort:
         """Apply new settings. The idle timeout affects all connections, and the other settings only affect new ones."""
         self.settings = settings
         self._trusted = tuple(ipaddress.ip_network(network) for network in settings.proxy_from)
+        self._trusted_proxies = tuple(ipaddress.ip_network(network) for network in settings.trusted_proxies)
         self.idle_s = settings.idle_timeout_s
         self.capacity = settings.connections_max or self._share
         self.pause_or_resume_listeners()
@@ -141,10 +150,15 @@ class PublishedPort:
 
     def expects_proxy_header(self, host: str) -> bool:
         """Return whether connections from this address start with a PROXY header."""
-        if not self._trusted:
-            return False
-        address = ipaddress.ip_address(host)
-        return any(address.version == network.version and address in network for network in self._trusted)
+        return bool(self._trusted) and _contains(self._trusted, host)
+
+    def is_trusted_proxy(self, host: str, *, is_plain: bool) -> bool:
+        """Return whether forwarding headers from this address are accepted.
+
+        On a plain HTTP port, a ``proxy-from`` load balancer sends those headers instead of a PROXY header.
+        """
+        networks = self._trusted_proxies + self._trusted if is_plain else self._trusted_proxies
+        return bool(networks) and _contains(networks, host)
 
     def record_failure_reason(self, reason: str, now: float) -> None:
         self.unserved = reason
@@ -170,3 +184,8 @@ class PublishedPort:
     def pause_or_resume_listeners(self) -> None:
         for listener in self.listeners:
             listener.pause_or_resume()
+
+
+def _contains(networks: tuple[Network, ...], host: str) -> bool:
+    address = ipaddress.ip_address(host)
+    return any(address.version == network.version and address in network for network in networks)

@@ -18,6 +18,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from swarmbus.gateway.plane.optional_packages import PACKAGE_PATH_VARIABLE
 from swarmbus.kit.bus.local_connect import get_peer_credentials
 from swarmbus.kit.runtime.host.processes import watch_exit
 
@@ -55,7 +56,11 @@ def start_worker(path: Path, number: int, *, orphan_s: float) -> int:
                     str(control_socket.fileno()), str(path), str(number), str(orphan_s),
                 ],
                 cwd=path.parent,
-                env={"PYTHONPATH": _SOURCE, "PATH": os.environ.get("PATH", "")},
+                env={
+                    "PYTHONPATH": _SOURCE,
+                    "PATH": os.environ.get("PATH", ""),
+                    PACKAGE_PATH_VARIABLE: os.pathsep.join(filter(os.path.isabs, sys.path)),
+                },
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=report,

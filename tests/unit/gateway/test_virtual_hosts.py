@@ -8,7 +8,7 @@ import ssl
 import pytest
 
 from swarmbus.gateway.core.client_hello import HELLO_BYTES_MAX, InvalidClientHello, parse_server_name
-from swarmbus.gateway.core.virtual_hosts import VirtualHosts, host_and_path
+from swarmbus.gateway.core.virtual_hosts import VirtualHosts, host_and_path, list_path_interpretations
 from tests.support.seeds import SEED
 
 
@@ -122,3 +122,27 @@ def test_tls_client_hello_parser_never_crashes_on_arbitrary_bytes() -> None:
             parse_server_name(bytes(data))
         except InvalidClientHello:
             continue
+
+
+@pytest.mark.parametrize(
+    ("path", "owners"),
+    [
+        ("/admin/x", {"admin"}),
+        ("//admin/x", {"admin"}),
+        ("/%61dmin/x", {"admin"}),
+        ("/admin/a/../b", {"admin"}),
+        ("/projects/a%2Fb;v=1", {"site"}),
+        ("/caf%C3%A9", {"cafe"}),
+        ("/caf\xc3\xa9/menu", {"cafe"}),
+        ("/x/../admin/x", {"admin", "site"}),
+        ("/admin/%2e%2e/x", {"admin", "site"}),
+        ("/x/..;/admin", {"admin", "site"}),
+        ("/x\\..\\admin", {"admin", "site"}),
+        ("/admin%2Fx", {"admin", "site"}),
+    ],
+)
+def test_path_is_matched_in_every_interpretation(path: str, owners: set[str]) -> None:
+    hosts: VirtualHosts[str] = VirtualHosts()
+    for paths, owner in (((), "site"), (("/admin",), "admin"), (("/café",), "cafe")):
+        hosts.add((), paths, owner)
+    assert {hosts.owner("shop", each) for each in list_path_interpretations(path)} == owners
