@@ -29,6 +29,7 @@ nav:
       - get-started/team-cluster.md
   - How-to guides:
       - guides/migrate-from-docker-swarm.md
+      - guides/build.md
       - guides/applications.md
       - guides/deployments.md
       - guides/rolling-updates.md

@@ -72,7 +72,7 @@ def test_source_directory_runs_on_every_node(pair: tuple[SwarmNode, SwarmNode], 
     (directory / "serve").chmod(0o755)
     subprocess.run(("git", "init", "-q", str(directory)), check=True)
     first.swarmctl("stack", "deploy", "-q", "-c", str(file), "s")
-    assert lines_after_greeting(first, "hello built") == ["written", "kept"]
+    assert lines_after_greeting(first, "hello built") == ["written", "changed"]
     before = image(first)
 
     assert "nothing to do" in first.swarmctl("stack", "plan", "-c", str(file), "s")
@@ -82,13 +82,13 @@ def test_source_directory_runs_on_every_node(pair: tuple[SwarmNode, SwarmNode], 
     (directory / "lib/words.sh").write_text("HELLO=goodbye")
     assert "container.image: " in first.swarmctl("stack", "plan", "-c", str(file), "s")
     first.swarmctl("stack", "deploy", "-q", "-c", str(file), "s")
-    assert lines_after_greeting(first, "goodbye built") == ["written", "kept"]
+    assert lines_after_greeting(first, "goodbye built") == ["written", "changed"]
     good = image(first)
 
     (directory / "serve").write_text("#!/bin/sh\nexit 3\n")
     first.swarmctl("stack", "deploy", "-q", "-c", str(file), "s", code=1)
     assert image(first) == good, "a version that fails to run must be rolled back"
-    assert lines_after_greeting(first, "goodbye built") == ["written", "kept"]
+    assert lines_after_greeting(first, "goodbye built") == ["written", "changed"]
     for node in pair:
         trees_dir = node.state_dir / "worker" / "programs" / "trees"
         assert len(list(trees_dir.glob("*.json"))) == 3

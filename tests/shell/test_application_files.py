@@ -8,6 +8,7 @@ import hashlib
 import io
 import json
 import os
+import platform
 import resource
 import shutil
 import subprocess
@@ -22,12 +23,12 @@ import pytest
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.drivers.api import NoRoom, Rejected, Temporary
-from swarmbus.agent.drivers.app_cache import UNUSED_S, AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.app_cache import LINKED_BYTES_MIN, UNUSED_S, AppCache, CachedAppDirectories
 from swarmbus.agent.drivers.app_unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images import source_files as sender
-from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_application
+from swarmbus.operations.images.app_image import CHUNK_BYTES_MIN, pack_application, pack_files
 from tests.support.image_nodes import ImageNode, chunk_boundary_names, served
 from tests.support.python_trees import FOREIGN_ARCH, NATIVE_ARCH, patch_executable
 from tests.support.small_disk import SmallDisk, is_possible
@@ -99,16 +100,41 @@ def test_tasks_get_isolated_copies_of_application_files(images: Images, tmp_path
         assert (work / "run").read_text() == "one"
         assert os.access(work / "run", os.X_OK)
         assert os.readlink(work / "link") == "lib/a"
-        assert (work / "lib/a").stat().st_uid == os.geteuid()
-        if user is None:
-            (work / "lib/a").write_text("changed")
-        else:
-            assert (work / "lib").stat().st_uid == user.uid, "the task must own the directory that contains the files"
-            assert not (work / "lib/a").stat().st_mode & 0o022, "the task must not be able to modify the files"
+        assert (work / "lib/a").stat().st_uid == (work / "lib").stat().st_uid == (user.uid if user else os.geteuid())
+        (work / "lib/a").write_text("changed")
     again = tmp_path / "again"
     again.mkdir()
     cache.copy_app_to_task_directory(again, tree, None)
     assert (again / "lib/a").read_text() == "a"
+
+
+def test_task_files_are_newer_after_rollback_and_databases_are_writable(images: Images, tmp_path: Path) -> None:
+    app = make_app_dir(tmp_path, page="good")
+    (app / "db.sqlite3").write_bytes(b"SQLite format 3\0".ljust(LINKED_BYTES_MIN, b"\0"))
+    (app / "video").write_bytes(bytes(LINKED_BYTES_MIN))
+    cache = programs(tmp_path)
+    tree = cache.get(images.upload(app), lambda _: None).app
+    for each in cache.cached_directory_path(tree).iterdir():
+        os.utime(each, (1, 1))
+    user = User(65534, 65534, ()) if os.geteuid() == 0 else None
+    (work := tmp_path / "work").mkdir()
+    cache.copy_app_to_task_directory(work, tree, user)
+    assert all(each.stat().st_mtime > 1 for each in work.iterdir())
+    assert (work / "db.sqlite3").stat().st_uid == (user.uid if user else os.geteuid())
+    assert (work / "video").stat().st_uid == os.geteuid(), "a task must not be able to modify a shared file"
+
+
+def test_image_provides_task_defaults_and_runtime_without_python(images: Images, tmp_path: Path) -> None:
+    app = make_app_dir(tmp_path, run="one")
+    (tmp_path / "runtime/bin").mkdir(parents=True)
+    (tmp_path / "runtime/bin/tool").write_text("tool")
+    runtimes = {platform.machine(): [tmp_path / "runtime"]}
+    with pack_files(app, ["run"], runtimes, env={"A": "1"}, path=["bin"]) as image, image.open_archive() as archive:
+        name = images.store_archive(io.BytesIO(archive.read()))
+    cache = programs(tmp_path)
+    found = cache.get(name, lambda _: None)
+    assert (found.env, found.path) == ((("A", "1"),), ("bin",))
+    assert (cache.cached_directory_path(found.python) / "bin/tool").read_text() == "tool"
 
 
 def test_application_is_downloaded_once_for_concurrent_tasks(images: Images, tmp_path: Path) -> None:

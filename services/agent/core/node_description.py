@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus import VERSION
 from swarmbus.kit.errors import Problem, reject
-from swarmbus.kit.model.networking.engine_names import normalize_architecture
+from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import EngineDescription, NodeDescription
 from swarmbus.kit.model.specs import GenericResource, Platform, Resources
@@ -26,6 +26,8 @@ class HostFacts(Struct, frozen=True, kw_only=True):
     os: str
     nano_cpus: int
     memory_bytes: int
+    glibc: str = ""
+    """The version of glibc, or empty if the host has another C library."""
 
 
 class DriverFacts(Struct, frozen=True, kw_only=True):
@@ -55,6 +57,8 @@ def describe_node(
     ordered = sorted(drivers.items())
     engines = [facts.engine for _, facts in ordered if facts.engine is not None]
     engine = engines[0] if engines else BUILTIN_ENGINE
+    if host.glibc and "process" in drivers:
+        engine = replace(engine, labels={**engine.labels, GLIBC_LABEL: host.glibc})
     plugins = [OVERLAY_PLUGIN] if has_overlay else []
     if has_overlay and any(facts.can_confine for _, facts in ordered):
         plugins.append(CONFINEMENT_PLUGIN)

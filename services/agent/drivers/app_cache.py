@@ -75,6 +75,9 @@ PARALLEL_LAYERS: Final = 4
 
 Locating a small layer on other nodes takes longer than transferring it.
 """
+LINKED_BYTES_MIN: Final = 16 << 20
+"""The size from which tasks share a read-only file instead of getting a copy."""
+_SQLITE: Final = b"SQLite format 3\0"
 MEGABYTE: Final = 1_000_000
 _READ_BYTES: Final = 1 << 20
 _PARTIAL_PREFIX: Final = ".half-"
@@ -220,10 +223,13 @@ class AppCache:
     def copy_app_to_task_directory(self, directory: Path, tree: str, user: User | None) -> None:
         """Copy an application's files into a task's directory.
 
-        If the agent runs as root and the task doesn't, hard links are created instead of copies. That is safe because
-        only root can modify the cached files.
+        The files get the current time, so that a web server never reports those of an earlier version as unmodified
+        after a rollback.
+
+        If the agent runs as root and the task doesn't, files that are slow to copy are hard links instead, which the
+        task can replace but not modify. That is safe because only root can modify the cached files.
         """
-        is_link = os.geteuid() == 0 and user is not None and user.uid != 0
+        can_link = os.geteuid() == 0 and user is not None and user.uid != 0
         top = self._trees / tree
         for folder, folders, files in os.walk(top):
             target_dir = directory / Path(folder).relative_to(top)
@@ -235,10 +241,11 @@ class AppCache:
             for each in (*files, *(each for each in folders if os.path.islink(os.path.join(folder, each)))):
                 source, target = Path(folder, each), target_dir / each
                 target.unlink(missing_ok=True)  # Remove any file that an interrupted earlier attempt left here.
-                if is_link:
-                    os.link(source, target, follow_symlinks=False)
+                if can_link and _is_worth_linking(top, source):
+                    os.link(source, target)
+                    os.utime(target)
                 else:
-                    shutil.copy2(source, target, follow_symlinks=False)
+                    shutil.copy(source, target, follow_symlinks=False)
                     if user is not None:
                         os.chown(target, user.uid, user.gid, follow_symlinks=False)
 
@@ -491,6 +498,19 @@ def _reject_symlinked_directories(layer: Path, tree: Path, program: str) -> None
     for folder, _, _ in os.walk(layer):
         if (path := tree / Path(folder).relative_to(layer)).is_symlink():
             raise Rejected(f"{program} has a directory below a symbolic link: {path.relative_to(tree)}")
+
+
+def _is_worth_linking(top: Path, path: Path) -> bool:
+    """Return whether a file is an installed dependency, or is large and not a SQLite database."""
+    status = path.lstat()
+    if not stat.S_ISREG(status.st_mode):
+        return False
+    if "node_modules" in path.relative_to(top).parts:
+        return True
+    if status.st_size < LINKED_BYTES_MIN:
+        return False
+    with path.open("rb") as file:
+        return file.read(len(_SQLITE)) != _SQLITE
 
 
 def _create_hard_link(source: str, target: str) -> None:

@@ -247,12 +247,14 @@ class AgentApp(DeferredReadinessMixin):
 
 def read_host_facts(settings: AgentSettings) -> HostFacts:
     """Return the host's name, platform, CPUs, and memory, with overrides from the settings."""
+    library, version = platform.libc_ver()
     return HostFacts(
         hostname=settings.hostname or socket.gethostname(),
         architecture=platform.machine(),
         os=platform.system(),
         nano_cpus=settings.nano_cpus or len(os.sched_getaffinity(0)) * NANO,
         memory_bytes=settings.memory_bytes or _read_memory_capacity(),
+        glibc=version if library == "glibc" else "",
     )
 
 

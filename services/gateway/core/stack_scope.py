@@ -27,6 +27,7 @@ from swarmbus.kit.messages.rebalance import Move
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.languages.wildcards import NameSet
+from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL
 from swarmbus.kit.model.networking.network_rules import OVERLAY_PLUGIN
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -311,6 +312,7 @@ def _strip_node_details(node: Node) -> Node:
     is_manager = node.role is Role.MANAGER
     description, status = node.description, node.status
     plugins = tuple(each for each in description.engine.plugins if each in {OVERLAY_PLUGIN, CONFINEMENT_PLUGIN})
+    labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}
     return Node(
         id=node.id,
         meta=node.meta,
@@ -318,7 +320,7 @@ def _strip_node_details(node: Node) -> Node:
         description=NodeDescription(
             hostname=description.hostname,
             platform=description.platform,
-            engine=EngineDescription(plugins=plugins),
+            engine=EngineDescription(plugins=plugins, labels=labels),
             drivers=description.drivers,
         ),
         status=NodeStatus(

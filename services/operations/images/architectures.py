@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
-from swarmbus.kit.model.networking.engine_names import normalize_architecture
+from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, Placement, Platform, ServiceSpec
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -45,6 +45,8 @@ class TargetArchitectures(NamedTuple):
     """Node names by architecture."""
     services: tuple[str, ...] = ()
     """The services whose tasks run on these nodes."""
+    glibc: Mapping[str, int] = {}
+    """The minor version of the oldest glibc by architecture, or 0 if a node doesn't report its version."""
 
 
 def choose_architectures(
@@ -61,15 +63,19 @@ def choose_architectures(
     own = {normalize_architecture(each.architecture) for each in compiled}
     eligible = _eligible_nodes(nodes, specs)
     found: dict[str, list[str]] = {}
+    glibc: dict[str, list[int]] = {}
     for node in [node for node in eligible if node.description.platform.architecture in own] or eligible:
         found.setdefault(node.description.platform.architecture, []).append(node.name)
+        minor = node.description.engine.labels.get(GLIBC_LABEL, "").partition(".")[2]
+        glibc.setdefault(node.description.platform.architecture, []).append(int(minor) if minor.isdecimal() else 0)
     if not found.keys() & PLATFORMS:
         raise FailedPrecondition(
             f"Python packages are available only for {', '.join(PLATFORMS)}, but the nodes use "
             f"{', '.join(sorted(found))}"
         )
     services = tuple(spec.annotations.name for spec in specs)
-    return TargetArchitectures({each: tuple(found[each]) for each in sorted(found.keys() & PLATFORMS)}, services)
+    names = {each: tuple(found[each]) for each in sorted(found.keys() & PLATFORMS)}
+    return TargetArchitectures(names, services, {each: min(glibc[each]) for each in names})
 
 
 def check_command_executables(

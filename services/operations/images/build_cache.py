@@ -12,6 +12,7 @@ import shutil
 import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
@@ -24,6 +25,7 @@ UNUSED_S: Final = 30 * 86400.0
 ENTRIES_MAX: Final = 20
 """The number of entries that a cache retains, not counting those that a concurrent deployment may be using."""
 IN_USE_S: Final = 3 * 3600.0
+_FLUSHED_FILES_MAX: Final = 100
 
 
 def get_cache_directory() -> Path:
@@ -49,7 +51,9 @@ def hash_files(directory: Path, names: Iterable[str]) -> str:
     return compute_cache_key(entries)
 
 
-def get_or_build_directory(cache: Path, key: str, clock: Clock, build: Callable[[Path], object]) -> Path:
+def get_or_build_directory(
+    cache: Path, key: str, clock: Clock, build: Callable[[Path], object], *, entries_max: int = ENTRIES_MAX
+) -> Path:
     """Return the cache entry with this key. If it doesn't exist, call ``build`` to fill an empty directory first."""
     cache.mkdir(mode=0o700, parents=True, exist_ok=True)
     entry = cache / key
@@ -60,7 +64,7 @@ def get_or_build_directory(cache: Path, key: str, clock: Clock, build: Callable[
         try:
             build(staging)
             staging.chmod(0o755)
-            os.sync()  # Flush before renaming, so that a power failure can't leave an incomplete entry.
+            _flush_directory(staging)  # Flush before renaming, so that a power failure can't leave an incomplete entry.
             staging.rename(entry)
         except OSError:
             if not entry.exists():  # If it exists, another process built the same entry concurrently.
@@ -68,15 +72,30 @@ def get_or_build_directory(cache: Path, key: str, clock: Clock, build: Callable[
         finally:
             shutil.rmtree(staging, ignore_errors=True)
         os.utime(entry)
-    _prune_cache(cache, clock.wall())
+    _prune_cache(cache, clock.wall(), entries_max)
     return entry
 
 
-def _prune_cache(cache: Path, now: float) -> None:
+def _flush_directory(directory: Path) -> None:
+    """Write a directory's contents to disk. Flushing all file systems is faster only if there are many files."""
+    paths = [directory, *islice(directory.rglob("*"), _FLUSHED_FILES_MAX)]
+    if len(paths) > _FLUSHED_FILES_MAX:
+        os.sync()
+        return
+    for path in paths:
+        if not path.is_symlink() and (path.is_file() or path.is_dir()):
+            descriptor = os.open(path, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+
+def _prune_cache(cache: Path, now: float, entries_max: int) -> None:
     ages = []
     for entry in cache.iterdir():
         with suppress(FileNotFoundError):  # Another deployment may be pruning the cache concurrently.
             ages.append((now - entry.stat().st_mtime, entry))
     for rank, (age_s, entry) in enumerate(sorted(ages)):
-        if age_s > (UNUSED_S if rank < ENTRIES_MAX else IN_USE_S):
+        if age_s > (UNUSED_S if rank < entries_max else IN_USE_S):
             remove_atomically(entry)

@@ -74,7 +74,7 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
         with TemporaryDirectory(prefix="swarmbus-home-", ignore_cleanup_errors=True) as home:
             variables = _build_environment(toolchains, env, staging, home)
             for command in commands:
-                request.report(f"building: {command.line}")
+                request.report(f"building: {command.label or command.line}")
                 if ignored := _run_command(command, staging, variables):
                     request.report(f"  skipped: {ignored}")
         for name in discarded:
@@ -137,7 +137,7 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str])
     if ignored := next((each for each in command.ignored_errors if each in output), ""):
         return ignored
     tail = "".join(f"\n    {line}" for line in output.rstrip().splitlines()[-OUTPUT_LINES_MAX:])
-    error = FailedPrecondition(f"build command `{command.line}` {outcome}{':' if tail else ''}{tail}")
+    error = FailedPrecondition(f"build command `{command.label or command.line}` {outcome}{':' if tail else ''}{tail}")
     if command.hint:
         error.add_note(command.hint)
     raise error

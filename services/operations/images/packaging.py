@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,16 @@ LANGUAGES: Final[tuple[Language, ...]] = (prepare_node, prepare_go, prepare_pyth
 """The supported languages. In each phase of a build, their commands run in this order."""
 PLACEHOLDER: Final = "unavailable-during-build"
 """Replaces each template in a variable, such as a reference to a secret, because only a node can expand it."""
-_TEMPLATE: Final = re.compile(r"\{\{.*?\}\}", re.DOTALL)
+_URL_PLACEHOLDERS: Final = (
+    (("DATABASE_URL",), "sqlite://:memory:"),
+    (("REDIS_URL", "CACHE_URL", "BROKER_URL"), f"redis://{PLACEHOLDER}"),
+    (("_DSN",), ""),
+)
+"""Placeholders for the variables that frameworks parse when they load their settings, by the end of the name."""
+_REQUIRED_BY_SETTINGS: Final = re.compile(
+    r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)|DISABLE_COLLECTSTATIC"
+)
+_TEMPLATE: Final = re.compile(r"\{\{(?:(?!\}\}).)*\}\}", re.DOTALL)
 
 
 def prepare_toolchains(request: BuildRequest) -> list[Toolchain]:
@@ -50,16 +59,34 @@ def pack_app_files(directory: Path, files: Sequence[str], toolchains: Sequence[T
     )
 
 
-def select_build_variables(specs: Sequence[ServiceSpec], args: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of the services that run an application, overridden by its build arguments.
+def select_build_variables(
+    specs: Sequence[ServiceSpec], app_variables: Mapping[str, str], args: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the variables for a build: those of the services, then of ``swarmctl env``, then the build arguments.
 
-    If services have different values for a variable, the first service's value is used.
+    Later sources override earlier ones. If services have different values for a variable, the first one is used.
     """
-    found: dict[str, str] = {}
-    for spec in specs:
-        for name, _, value in (entry.partition("=") for entry in spec.task.container.env):
-            found.setdefault(name, _TEMPLATE.sub(PLACEHOLDER, value))
-    return found | dict(args)
+    entries = (entry.partition("=") for spec in reversed(specs) for entry in spec.task.container.env)
+    found = {name: value for name, _, value in entries} | dict(app_variables)
+    return {name: _replace_templates(name, value) for name, value in found.items()} | dict(args)
+
+
+def mask_variables(variables: Mapping[str, str], untrusted: Container[str]) -> dict[str, str]:
+    """Remove untrusted values, because a variable such as BASH_ENV can run code on the deploying host.
+
+    Variables that settings commonly require remain defined, with the same placeholder as a secret.
+    """
+    return {
+        name: _replace_templates(name, "{{secret}}") if name in untrusted else value
+        for name, value in variables.items()
+        if name not in untrusted or _REQUIRED_BY_SETTINGS.fullmatch(name)
+    }
+
+
+def _replace_templates(name: str, value: str) -> str:
+    if _TEMPLATE.fullmatch(value):
+        return next((text for suffixes, text in _URL_PLACEHOLDERS if name.endswith(suffixes)), PLACEHOLDER)
+    return _TEMPLATE.sub(PLACEHOLDER, value)
 
 
 def _merge_runtimes(toolchains: Sequence[Toolchain]) -> dict[str, list[Path]]:

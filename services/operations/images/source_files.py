@@ -1,6 +1,7 @@
 """Selects the files of a source directory that make up an application.
 
-In a git checkout, these are the files that git doesn't ignore. Elsewhere, they are all files except tool artifacts.
+In a git checkout, these are the files that git doesn't ignore. Elsewhere, they are all files except tool artifacts
+and those that a .gitignore lists.
 
 Invariants: secrets in the source directory aren't uploaded. A file that can't be uploaded causes an error that names
 it.
@@ -15,6 +16,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument, Problem
@@ -24,6 +26,7 @@ BYTES_MAX: Final = 4 << 30
 FILES_MAX: Final = 100_000
 REPORTED_MAX: Final = 5
 _TOOL_ARTIFACTS: Final = frozenset({".git", "__pycache__", ".venv", "venv", "node_modules"})
+_VIRTUAL_ENVIRONMENT: Final = "pyvenv.cfg"
 _EXAMPLE: Final = ".env.example"
 _DEPLOYMENT_FILES: Final = frozenset(
     f"{name}.{end}" for name in ("stack", "compose", "docker-compose") for end in ("yaml", "yml")
@@ -33,7 +36,7 @@ _DEPLOYMENT_FILES: Final = frozenset(
 They aren't uploaded, so that editing one, for example to change a replica count, doesn't create a new application
 version.
 """
-_EXCLUDE_HINT: Final = "exclude it with .gitignore, which applies only in a git checkout (git init)"
+_EXCLUDE_HINT: Final = "exclude it with .gitignore"
 _UNTRACKED: Final = "?"
 """The ``git ls-files`` tag for an untracked file."""
 _SQLITE: Final = b"SQLite format 3\0"
@@ -72,6 +75,11 @@ def copy_files(directory: Path, names: Iterable[str], target: Path) -> None:
             (target / name).chmod(0o755 if (directory / name).stat().st_mode & stat.S_IXUSR else 0o644)
 
 
+def list_source_files(directory: Path) -> list[str]:
+    """Return the paths of the files that would be uploaded from a directory, without checking the limits."""
+    return [name for name in _select_files(directory, ())[0] if _find_file_problem(directory, name) is None]
+
+
 def list_excluded_secret_files(directory: Path, include: Sequence[str] = ()) -> list[str]:
     """Return the paths of the files that are excluded because they contain keys or passwords."""
     return _select_files(directory, include)[1]
@@ -97,7 +105,12 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
     if _is_git_checkout(directory):
         names = dict(_list_git_files(directory))
     else:
-        names = dict.fromkeys(walk_files(directory, without=_TOOL_ARTIFACTS), False)
+        names = dict.fromkeys(_remove_ignored_files(directory, list(walk_files(directory, "", _TOOL_ARTIFACTS))), False)
+    # A virtual environment can have any name, and works only on this host.
+    environments = tuple(
+        name.removesuffix(_VIRTUAL_ENVIRONMENT) for name in names if name.endswith(f"/{_VIRTUAL_ENVIRONMENT}")
+    )
+    names = {name: is_tracked for name, is_tracked in names.items() if not name.startswith(environments)}
     for each in include:
         names |= dict.fromkeys(_list_included_files(directory, each), True)
     # A settings file is uploaded only if ``include`` names the file itself. It isn't enough that git tracks the file or
@@ -107,19 +120,45 @@ def _select_files(directory: Path, include: Sequence[str]) -> tuple[list[str], l
     secret: list[str] = []
     for name, is_explicit in names.items():
         if name not in _DEPLOYMENT_FILES:
+            last = name.rpartition("/")[2]
             is_secret = (
-                _is_dotenv_file(name)
-                or (is_settings_file(name.rpartition("/")[2]) and name not in named)
+                last == ".env"
+                or ((_is_dotenv_variant(last) or is_settings_file(last)) and name not in named)
                 or (not is_explicit and contains_credentials(directory / name))
             )
             (secret if is_secret else wanted).append(name)
     return sorted(wanted, key=os.fsencode), sorted(secret, key=os.fsencode)
 
 
-def _is_dotenv_file(name: str) -> bool:
-    """Return whether a file is a local ``.env`` file."""
-    last = name.rpartition("/")[2]
-    return last == ".env" or (last.startswith(".env.") and last != _EXAMPLE)
+def _is_dotenv_variant(name: str) -> bool:
+    """Return whether a file name is that of a ``.env`` file for one environment, such as ``.env.production``."""
+    return name.startswith(".env.") and name != _EXAMPLE
+
+
+def _remove_ignored_files(directory: Path, names: Sequence[str]) -> Sequence[str]:
+    """Apply the .gitignore files of a directory that isn't a checkout, using an empty repository somewhere else."""
+    if not any(name.rpartition("/")[2] == ".gitignore" for name in names):
+        return names
+    with TemporaryDirectory() as repository:
+        _run_git(directory, "init", "--quiet", "--bare", "--template=", repository)
+        location = ("--git-dir", repository, "--work-tree", ".", "-c", f"core.excludesFile={os.devnull}")
+        paths = b"".join(os.fsencode(f"./{name}\0") for name in names)
+        output = _run_git(directory, *location, "check-ignore", "--no-index", "-z", "--stdin", paths=paths)
+    ignored = set(map(os.fsdecode, output.split(b"\0")))
+    return [name for name in names if f"./{name}" not in ignored]
+
+
+def _run_git(directory: Path, *args: str, paths: bytes = b"") -> bytes:
+    """Return the output of a git command. With ``paths`` as its input, exit code 1 means that none of them matches."""
+    try:
+        done = subprocess.run(("git", "-C", str(directory), *args), input=paths, capture_output=True, check=False)
+    except FileNotFoundError:
+        reason = "requires git to determine the application's files"
+        raise InvalidArgument.at("build", reason, str(directory), "install git") from None
+    # Fail instead of guessing the file list, because the files that git ignores may contain secrets.
+    if done.returncode not in {0, 1 if paths else 0}:
+        raise InvalidArgument.at("build", f"git failed: {done.stderr.decode(errors='replace').strip()}", str(directory))
+    return done.stdout
 
 
 def _is_git_checkout(directory: Path) -> bool:
@@ -128,18 +167,8 @@ def _is_git_checkout(directory: Path) -> bool:
 
 def _list_git_files(directory: Path) -> Iterator[tuple[str, bool]]:
     """Yield each tracked or unignored file, including files in submodules, and whether git tracks it."""
-    try:
-        done = subprocess.run(
-            ("git", "-C", str(directory), "ls-files", "-z", "-t", "--cached", "--others", "--exclude-standard"),
-            capture_output=True,
-            check=False,
-        )
-    except FileNotFoundError:
-        raise InvalidArgument.at("build", "requires git to determine the application's files", str(directory)) from None
-    # Fail instead of guessing the file list, because the files that git ignores may contain secrets.
-    if done.returncode:
-        raise InvalidArgument.at("build", f"git failed: {done.stderr.decode(errors='replace').strip()}", str(directory))
-    for line in dict.fromkeys(map(os.fsdecode, filter(None, done.stdout.split(b"\0")))):
+    output = _run_git(directory, "ls-files", "-z", "-t", "--cached", "--others", "--exclude-standard")
+    for line in dict.fromkeys(map(os.fsdecode, filter(None, output.split(b"\0")))):
         kind, _, name = line.partition(" ")
         path = directory / name
         if path.is_dir() and not path.is_symlink():

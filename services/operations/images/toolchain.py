@@ -27,6 +27,8 @@ class BuildCommand(Struct, frozen=True):
     """The remedy to print if the command fails."""
     ignored_errors: tuple[str, ...] = ()
     """If the command fails and its output contains one of these texts, it doesn't apply, and the build continues."""
+    label: str = ""
+    """The text that messages show instead of a long ``line``."""
 
 
 class BuildRequest(Struct, frozen=True, kw_only=True):

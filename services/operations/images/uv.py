@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Mapping
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,7 @@ from typing import Final
 from swarmbus.kit.errors import FailedPrecondition
 
 ERROR_CHARACTERS_MAX: Final = 2000
+TIMEOUT_S: Final = 3600.0
 _ENVIRONMENT: Final = {"UV_PYTHON_INSTALL_BIN": "0", "SOURCE_DATE_EPOCH": "315532800"}
 """Environment variables for uv.
 
@@ -34,17 +36,31 @@ def find_uv() -> str:
     return shutil.which("uv") or (str(sibling) if sibling.exists() else "")
 
 
-def run_uv(*args: str) -> str:
-    """Run uv and return its output. Raises UvFailed with uv's error message, or FailedPrecondition if uv is missing."""
+def run_uv(*args: str, env: Mapping[str, str] | None = None, cwd: Path | None = None) -> str:
+    """Run uv and return its output. Raises UvFailed with uv's error message, or FailedPrecondition if uv is missing.
+
+    ``env`` replaces this process's environment.
+    """
     program = find_uv()
     if not program:
         missing = FailedPrecondition("cannot install Python requirements: uv not found")
         missing.add_note("pip install uv")
         raise missing
-    environment = {name: value for name, value in os.environ.items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT
-    done = subprocess.run((program, *args), capture_output=True, text=True, check=False, env=environment)
+    environment = {name: value for name, value in (env or os.environ).items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT
+    subcommand = " ".join(takewhile(lambda arg: not arg.startswith("-"), args))
+    try:
+        done = subprocess.run(
+            (os.path.abspath(program), *args),
+            capture_output=True,
+            errors="replace",
+            check=False,
+            env=environment,
+            cwd=cwd,
+            timeout=TIMEOUT_S,
+        )
+    except subprocess.TimeoutExpired:
+        raise FailedPrecondition(f"uv {subcommand} did not finish within {TIMEOUT_S / 60:.0f} minutes") from None
     if done.returncode:
-        subcommand = " ".join(takewhile(lambda arg: not arg.startswith("-"), args))
         failed = UvFailed(f"uv {subcommand}: {done.stderr.strip()[-ERROR_CHARACTERS_MAX:]}")
         failed.stderr = done.stderr
         raise failed

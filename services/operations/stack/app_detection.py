@@ -9,9 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.runtime.text_files import read_text
-from swarmbus.operations.images.requirements import find_lock
 from swarmbus.spec.apps.detection import list_start_commands
 from swarmbus.spec.apps.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
 from swarmbus.spec.apps.source_tree import StartCommand
@@ -119,19 +117,3 @@ def _read_project_table(directory: Path) -> dict[str, Any]:
 def default_stack_name(directory: Path) -> str:
     """Convert a directory's name to a stack name, which is empty if no valid characters remain."""
     return _INVALID_CHARACTERS.sub("-", directory.absolute().name.lower()).strip("-")
-
-
-def describe_python_runtime(directory: Path, trees: Mapping[str, Path], *, is_new: bool) -> str:
-    """Describe the packages and Python version that an application bundles.
-
-    The description lists the architectures if there are several. For a new application, it explains how to select
-    another Python version.
-    """
-    packages = next(next(iter(trees.values())).glob("lib/python3*/site-packages"))
-    lock = find_lock(directory)
-    summary = format_count(len(list(packages.glob("*.dist-info"))), "package") + (f" from {lock.name}" if lock else "")
-    version = packages.parent.name.removeprefix("python")
-    is_chosen = (directory / ".python-version").exists() or "requires-python" in _read_project_table(directory)
-    hint = "" if is_chosen or not is_new else " (the newest that uv has locally; use .python-version to select another)"
-    architectures = f" for {' and '.join(trees)}" if len(trees) > 1 else ""
-    return f"{summary}, Python {version}{architectures}{hint}"

@@ -35,6 +35,7 @@ from swarmbus.operations.images.build_cache import get_cache_directory
 from swarmbus.operations.images.docker_command import run_docker
 from swarmbus.operations.images.packaging import (
     build_app_files,
+    mask_variables,
     pack_app_files,
     prepare_toolchains,
     select_build_variables,
@@ -54,6 +55,7 @@ from swarmbus.operations.images.source_files import (
 from swarmbus.operations.images.toolchain import BuildRequest, Toolchain
 from swarmbus.operations.stack.app_source import compute_version_name
 from swarmbus.operations.stack.deploy_output import describe_upload
+from swarmbus.operations.stack.variables_record import fetch_variables
 from swarmbus.operations.stack.versions import choose_image_tag
 from swarmbus.spec.stack.build import ImageBuildOptions
 from swarmbus.spec.stack.procfile import PROCFILE, extract_shell_line, read_procfile
@@ -91,7 +93,8 @@ async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpti
             )
             context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
             context.output.print_to_stderr(
-                "  hint: use `swarmctl secret create` to pass secrets to an application, or x-include to upload a key"
+                "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "
+                "to upload it (except .env)"
             )
         if names := await run_blocking(find_sqlite_databases, folder, include):
             listed = ", ".join(names[:REPORTED_MAX])
@@ -228,7 +231,12 @@ async def _package_directory(
     def report(message: str) -> None:
         loop.call_soon_threadsafe(context.output.print_to_stderr, message)
 
-    program, toolchains = await asyncio.to_thread(_build_image, build, owners, nodes, context.clock, report)
+    variables = await fetch_variables(context.client, owners[0].annotations.labels.get(STACK_LABEL, ""))
+    if variables.unapproved:
+        names = ", ".join(sorted(variables.unapproved)[:REPORTED_MAX])
+        report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
+    env = select_build_variables(owners, mask_variables(variables.values, variables.unapproved), dict(build.args))
+    program, toolchains = await asyncio.to_thread(_build_image, build, env, owners, nodes, context.clock, report)
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
     is_deployed = any(split_image(each.task.container.image)[1] == tag for each in existing)
@@ -240,6 +248,7 @@ async def _package_directory(
 
 def _build_image(
     build: ImageBuildOptions,
+    env: Mapping[str, str],
     owners: Sequence[ServiceSpec],
     nodes: Sequence[Node],
     clock: Clock,
@@ -253,7 +262,7 @@ def _build_image(
         directory=folder,
         files=files,
         command=build.command or _read_procfile_build_command(folder),
-        env=select_build_variables(owners, dict(build.args)),
+        env=env,
         start_commands=[extract_shell_line(argv) or shlex.join(argv) for argv in commands],
         cache=get_cache_directory(),
         clock=clock,

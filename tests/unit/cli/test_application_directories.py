@@ -113,6 +113,29 @@ def test_settings_and_state_files_are_skipped_unless_named(tmp_path: Path) -> No
     assert list_application_files(tmp_path, ["./conf/db.env"]) == sorted([*ordinary, "conf/db.env"])
 
 
+def test_gitignore_applies_outside_checkout(tmp_path: Path) -> None:
+    write(tmp_path, _DOT_gitignore="*.log\n!keep.log\n/data/\n", lib___DOT_gitignore="local.py\n")
+    write(tmp_path, a_DOT_log="", keep_DOT_log="", data__a="", lib__data__a="", lib__local_DOT_py="", local_DOT_py="")
+    (tmp_path / ":odd é.log").write_text("")
+    assert list_application_files(tmp_path) == [".gitignore", "keep.log", "lib/.gitignore", "lib/data/a", "local.py"]
+    assert "data/a" in list_application_files(tmp_path, ["data"])
+    assert not (tmp_path / ".git").exists()
+
+
+def test_virtual_environment_with_any_name_is_skipped(tmp_path: Path) -> None:
+    write(tmp_path, app_DOT_py="", env__pyvenv_DOT_cfg="", env__bin__activate="", environs__a="")
+    (tmp_path / "env/bin/python").symlink_to("/usr/bin/python3")
+    assert list_application_files(tmp_path) == ["app.py", "environs/a"]
+    git(tmp_path, "init", "-q")
+    assert list_application_files(tmp_path) == ["app.py", "environs/a"]
+
+
+def test_dotenv_variant_is_uploaded_when_named(tmp_path: Path) -> None:
+    write(tmp_path, app_DOT_py="", _DOT_env="", _DOT_env_DOT_production="")
+    assert list_application_files(tmp_path, ["."]) == ["app.py"]
+    assert list_application_files(tmp_path, [".env.production", ".env"]) == [".env.production", "app.py"]
+
+
 def test_cluster_credentials_are_skipped(tmp_path: Path) -> None:
     write(tmp_path, app_DOT_py='PREFIX = "SWMTKN-1-"', ci='{"type":"swarmbus-credential","user":"ci"}')
     write(tmp_path, token=f"SWMTKN-1-{'a' * 50}-{'b' * 25}\n", unlock=f"SWMKEY-1-{'A' * 43}\n")

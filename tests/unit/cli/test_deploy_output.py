@@ -11,8 +11,7 @@ from swarmbus.client.images import with_image
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec, TaskSpec
-from swarmbus.operations.images.requirements import find_unpinned_packages
-from swarmbus.operations.stack.app_detection import default_stack_name, describe_python_runtime, read_app_definition
+from swarmbus.operations.stack.app_detection import default_stack_name, read_app_definition
 from swarmbus.operations.stack.deploy_output import (
     describe_upload,
     format_app_summary,
@@ -82,21 +81,7 @@ def test_same_change_to_several_services_is_one_line() -> None:
     ]
 
 
-def test_deploy_heading_summarizes_detected_services_and_packages(tmp_path: Path) -> None:
-    packages = tmp_path / "tree/lib/python3.12/site-packages"
-    for each in ("flask-3.1.dist-info", "click-8.1.dist-info", "click"):
-        (packages / each).mkdir(parents=True)
-    folder = write(tmp_path / "shop", {"requirements.txt": "flask"})
-    trees = {"x86_64": tmp_path / "tree"}
-    description = describe_python_runtime(folder, trees, is_new=True)
-    assert description == (
-        "2 packages from requirements.txt, Python 3.12 (the newest that uv has locally; use .python-version to select another)"
-    )
-    assert describe_python_runtime(folder, trees, is_new=False) == "2 packages from requirements.txt, Python 3.12"
-    write(folder, {".python-version": "3.12"})
-    assert describe_python_runtime(folder, trees, is_new=True).endswith("Python 3.12")
-    both = {"aarch64": tmp_path / "tree", **trees}
-    assert describe_python_runtime(folder, both, is_new=True).endswith("Python 3.12 for aarch64 and x86_64")
+def test_deploy_heading_summarizes_detected_services_and_packages() -> None:
     assert (
         format_app_summary("shop", "Procfile", 1, 0, ["3 packages"])
         == "shop: 1 native service from Procfile, 3 packages"
@@ -115,21 +100,6 @@ def test_stack_file_overrides_procfile_unless_it_uses_containers(tmp_path: Path)
     assert read_app_definition(tmp_path).file == "compose.yaml"
     write(tmp_path, {"stack.yaml": "services:"})
     assert read_app_definition(tmp_path).file == "stack.yaml"
-
-
-def test_unpinned_requirements_are_listed(tmp_path: Path) -> None:
-    files = {
-        "requirements.txt": "# ours\nflask\nCelery[redis]>=5 ; python_version > '3'\nclick==8.*\nredis==5.0  # why\n"
-        "-r more/base.txt\n--index-url https://example.org/simple\nown @ https://example.org/own.whl\n./wheels/a.whl\n"
-        "pillow==10.0 \\\n    --hash=sha256:00\nflask_login\n-c fixed.txt\n",
-        "more/base.txt": "requests~=2.0\n-r ../requirements.txt\n",
-        "fixed.txt": "flask-login==1.0\n",
-    }
-    write(tmp_path, files)
-    assert sorted(find_unpinned_packages(tmp_path)) == ["celery", "click", "flask", "requests"]
-    write(tmp_path, {"uv.lock": ""})
-    assert find_unpinned_packages(tmp_path) == []
-    assert find_unpinned_packages(tmp_path / "more") == []
 
 
 def test_application_name_is_derived_from_directory(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ STANDALONE_LABEL: Final = "swarmbus.guest.id"
 """The label of a standalone container on cluster networks. Its value is the task that reserves its addresses."""
 ATTACHMENTS_LABEL: Final = "swarmbus.guest.places"
 """The label that describes a standalone container's network attachments."""
+GLIBC_LABEL: Final = "swarmbus.glibc"
+"""The engine label with the version of a node's glibc, which determines the compiled packages that it can run."""
 
 _ENGINE_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 _ARCHITECTURES: Final = {"amd64": "x86_64", "x64": "x86_64", "arm64": "aarch64", "i386": "i686"}

@@ -1,30 +1,21 @@
-"""Adds Python to the image of an application that has Python dependencies."""
+"""Adds Python to the image of an application that has Python dependencies or names a Python version."""
 
 from __future__ import annotations
 
-from swarmbus.kit.model.status.health_summary import format_count
-from swarmbus.operations.images.python_runtime import build_python_runtimes
-from swarmbus.operations.images.requirements import find_lock, find_unpinned_packages, has_requirements
+import re
+
+from swarmbus.operations.images.python.project_files import find_dependency_file
 from swarmbus.operations.images.toolchain import BuildRequest, Toolchain
+
+_RUNS_PYTHON = re.compile(r"\bpython[\d.]*\b|\.py\b")
 
 
 def prepare_python(request: BuildRequest) -> Toolchain | None:
-    """Return the Python toolchain of an application, or None if it has no Python dependencies."""
-    directory = request.directory
-    if not has_requirements(directory):
+    """Return the Python toolchain of an application, or None if it uses the nodes' Python or none at all."""
+    file = find_dependency_file(request.directory.resolve())
+    names_version = any((request.directory / name).is_file() for name in (".python-version", "runtime.txt"))
+    if file is None and not (names_version and any(map(_RUNS_PYTHON.search, request.start_commands))):
         return None
-    trees = build_python_runtimes(directory, request.cache / "python", request.clock, request.choose_architectures())
-    first = next(iter(trees.values()))
-    packages = next(first.glob("lib/python3*/site-packages"))
-    lock = find_lock(directory)
-    summary = format_count(len(list(packages.glob("*.dist-info"))), "package") + (f" from {lock.name}" if lock else "")
-    summary += f", Python {packages.parent.name.removeprefix('python')}"
-    loose = ", ".join(find_unpinned_packages(directory)[:5])
-    return Toolchain(
-        summary=summary + (f" for {' and '.join(trees)}" if len(trees) > 1 else ""),
-        warnings=(f"requirements.txt does not pin {loose}: the next deployment may get different versions",)
-        if loose
-        else (),
-        runtimes={architecture: (tree,) for architecture, tree in trees.items()},
-        build_path=(first / "bin",),
-    )
+    from swarmbus.operations.images.python.toolchain import build_python_toolchain  # noqa: PLC0415 - slow to import
+
+    return build_python_toolchain(request, file)

@@ -1,0 +1,131 @@
+"""Assembles a Python application's toolchain: its runtimes, its default build commands, and its description."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.operations.images.python.distributions import Target, get_host_architecture
+from swarmbus.operations.images.python.project_files import PYPROJECT
+from swarmbus.operations.images.python.resolver import Resolver
+from swarmbus.operations.images.python.runtime import RuntimeBuilder, find_site_packages
+from swarmbus.operations.images.python.unusable_packages import build_unusable_error
+from swarmbus.operations.images.python.version_choice import choose_interpreter
+from swarmbus.operations.images.python.workspace import Workspace
+from swarmbus.operations.images.toolchain import APP_DIR, BuildCommand, BuildRequest, Toolchain
+
+_LISTED_MAX: Final = 5
+_LOCK_COMMANDS: Final = {
+    "Pipfile": "pipenv lock",
+    "requirements.txt": "mv requirements.txt requirements.in && uv pip compile requirements.in -o requirements.txt",
+}
+_SKIPPED: Final = (
+    "django.contrib.staticfiles is not installed",
+    "STATIC_ROOT is not set",
+    "STATIC_ROOT is outside the application's directory",
+    "static files are in remote storage; run collectstatic in the release process",
+)
+_COLLECT_STATIC: Final = f"""
+import os, sys
+from django.apps import apps
+from django.conf import settings
+from django.contrib.staticfiles.storage import staticfiles_storage
+from django.core.files.storage import FileSystemStorage
+from django.core.management import call_command, get_commands
+if "collectstatic" not in get_commands():
+    sys.exit({_SKIPPED[0]!r})
+if not settings.STATIC_ROOT:
+    sys.exit({_SKIPPED[1]!r})
+if not isinstance(staticfiles_storage, FileSystemStorage):
+    sys.exit({_SKIPPED[3]!r})
+top = os.path.join(os.path.realpath(os.environ[{APP_DIR!r}]), "")
+if not os.path.join(os.path.realpath(settings.STATIC_ROOT), "").startswith(top):
+    sys.exit({_SKIPPED[2]!r})
+call_command("collectstatic", interactive=False)
+if apps.is_installed("compressor") and settings.COMPRESS_ENABLED and settings.COMPRESS_OFFLINE:
+    call_command("compress")
+"""
+"""Runs collectstatic, unless it would write somewhere other than the copy of the application."""
+
+
+def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchain:
+    """Return the toolchain for the dependencies in ``file``. Raises InvalidArgument or FailedPrecondition."""
+    architectures = request.choose_architectures()
+    with TemporaryDirectory(prefix="swarmbus-python-") as scratch:
+        workspace = Workspace(request, Path(scratch))
+        resolver = Resolver(workspace, file)
+        choice = choose_interpreter(workspace.directory, resolver, list(architectures.nodes))
+        builder = RuntimeBuilder(workspace, resolver, choice.interpreter)
+        plans = {each: builder.plan(each, architectures.glibc.get(each, 0)) for each in architectures.nodes}
+        if unusable := {each: plan.unusable for each, plan in plans.items() if plan.unusable}:
+            error = build_unusable_error(unusable, architectures)
+            error.add_note(f"the application uses Python {choice.interpreter.target.full_version} ({choice.reason})")
+            raise error
+        trees = {each: builder.build(plan) for each, plan in plans.items()}
+        packages = find_site_packages(next(iter(trees.values())))
+        first, last = tuple(_find_hook(request, "pre_compile")), tuple(_find_hook(request, "post_compile"))
+        last = (*_list_django_commands(request, packages), *last)
+        local = trees.get(get_host_architecture())
+        if local is None and (first or last or request.command):
+            if (plan := builder.plan("", 0)).unusable:
+                raise build_unusable_error({"": plan.unusable}, architectures)
+            local = builder.build(plan)
+        target = next(iter(plans.values())).target
+        warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
+        warnings += tuple(_warn_about_unpinned_packages(resolver, target))
+    count = format_count(len(list(packages.glob("*.dist-info"))), "package")
+    platforms = f" for {' and '.join(trees)}" if len(trees) > 1 else ""
+    return Toolchain(
+        summary=f"{f'{count} from {file.name}, ' if file else ''}Python {target.minor_version}{platforms} ({choice.reason})",
+        warnings=tuple(dict.fromkeys(warnings)),
+        runtimes={architecture: (tree,) for architecture, tree in trees.items()},
+        build_path=(local / "bin",) if local else (),
+        install_commands=first,
+        finish_commands=last,
+    )
+
+
+def _list_django_commands(request: BuildRequest, packages: Path) -> Iterator[BuildCommand]:
+    """Yield collectstatic for the Django project that is nearest to the application's root, as Heroku does."""
+    scripts = [path for name in request.files if (path := PurePosixPath(name)).name == "manage.py"]
+    is_disabled = request.env.get("DISABLE_COLLECTSTATIC", "").lower() not in {"", "0", "false"}
+    if (
+        not scripts
+        or not any(packages.glob("[Dd]jango-*.dist-info"))
+        or is_disabled
+        or "collectstatic" in request.command
+    ):
+        return
+    script = min(scripts, key=lambda each: len(each.parts))
+    if "django" not in (request.directory / script).read_text(errors="replace").lower():
+        return
+    prefix = f"cd {shlex.quote(str(script.parent))} && " if script.parent.name else ""
+    yield BuildCommand(
+        f"{prefix}python manage.py shell -c {shlex.quote(_COLLECT_STATIC)}",
+        label=f"{prefix}python manage.py collectstatic --noinput",
+        hint="if the settings need a variable, set it with `swarmctl env set`; to skip this step, set "
+        "DISABLE_COLLECTSTATIC=1",
+        ignored_errors=_SKIPPED,
+    )
+
+
+def _find_hook(request: BuildRequest, name: str) -> Iterator[BuildCommand]:
+    """Yield the command for a script that Heroku's Python buildpack runs, if the application has it."""
+    if (path := f"bin/{name}") in request.files:
+        yield BuildCommand(f"chmod +x {path} && {path}", label=path)
+
+
+def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterator[str]:
+    if resolver.file is None:
+        return
+    name, risk = resolver.file.name, "a later deployment may get different versions"
+    if name == PYPROJECT:
+        yield f"{name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
+    elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
+        listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
+        hint = f"\n  hint: `{_LOCK_COMMANDS[name]}` pins them" if name in _LOCK_COMMANDS else ""
+        yield f"{name} does not pin {listed}: {risk}{hint}"

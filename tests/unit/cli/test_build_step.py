@@ -1,0 +1,128 @@
+"""Tests that build commands run once for each set of inputs, in isolation from the deployer's files and variables."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarmbus.client.build import service_spec
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.images.architectures import TargetArchitectures
+from swarmbus.operations.images.build_cache import IN_USE_S, UNUSED_S, get_or_build_directory
+from swarmbus.operations.images.packaging import PLACEHOLDER, build_app_files, mask_variables, select_build_variables
+from swarmbus.operations.images.source_files import list_application_files
+from swarmbus.operations.images.toolchain import BuildCommand, BuildRequest, Toolchain
+
+
+@pytest.fixture
+def app(tmp_path: Path) -> Path:
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/source").write_text("one")
+    return tmp_path / "app"
+
+
+def build(app: Path, command: str, *toolchains: Toolchain, **fields: Any) -> dict[str, str]:
+    """Build an application, and return the files to upload."""
+    request = BuildRequest(
+        directory=app,
+        files=list_application_files(app),
+        command=command,
+        cache=app.parent / "cache",
+        clock=SystemClock(),
+        choose_architectures=lambda: TargetArchitectures({}),
+        report=print,
+        **fields,
+    )
+    directory, files = build_app_files(request, toolchains)
+    return {name: (directory / name).read_text() for name in files}
+
+
+def test_build_output_is_shipped_without_changing_source_directory(app: Path) -> None:
+    (app / ".gitignore").write_text("dist\n")
+    assert build(app, "mkdir dist; mv source dist/page; rm .gitignore") == {"dist/page": "one"}
+    assert sorted(os.listdir(app)) == [".gitignore", "source"]
+
+
+def test_build_sees_no_deployer_variables_or_secret_files(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DEPLOYER_TOKEN", "made-up")
+    monkeypatch.setenv("HOME", str(app))
+    for name in (".env", "prod.env"):
+        (app / name).write_text("TOKEN=made-up")
+    output = build(app, "{ env; cat .env prod.env ~/.env || true; } > seen", env={"OWN": "1"})["seen"]
+    assert "OWN=1" in output
+    assert "made-up" not in output
+
+
+def test_build_runs_again_only_when_an_input_changes(app: Path) -> None:
+    log = app.parent / "runs"
+
+    def count_runs(suffix: str = "", tool: str = "1", **fields: Any) -> int:
+        build(app, f"echo >> {log}{suffix}", Toolchain(summary="", cache_key=tool), **fields)
+        return len(log.read_text())
+
+    assert [count_runs(), count_runs()] == [1, 1]
+    assert [count_runs("; true"), count_runs(tool="2"), count_runs(env={"A": "1"})] == [2, 3, 4]
+    (app / "source").write_text("two")
+    assert count_runs() == 5
+    (app / "source").chmod(0o755)
+    assert count_runs() == 6
+    (app / "source").rename(app / "renamed")
+    assert [count_runs(), count_runs()] == [7, 7]
+
+
+def test_own_command_replaces_only_default_build_commands(app: Path) -> None:
+    install, default, finish = ((BuildCommand(f"echo {name} >> order"),) for name in ("install", "default", "finish"))
+    skipped = BuildCommand("echo not needed; false", ignored_errors=("not needed",))
+    toolchain = Toolchain(
+        summary="",
+        install_commands=install,
+        build_commands=default,
+        finish_commands=(skipped, *finish),
+        discarded=("source",),
+    )
+    assert build(app, "", toolchain) == {"order": "install\ndefault\nfinish\n"}
+    assert build(app, "echo own >> order", toolchain) == {"order": "install\nown\nfinish\n"}
+
+
+@pytest.mark.parametrize("failure", ["exit 3", "(exit 3); true", "(exit 3) | cat"])
+def test_failed_build_reports_output_and_is_not_cached(app: Path, failure: str) -> None:
+    with pytest.raises(FailedPrecondition, match=r"exited with code 3:\n    no such module"):
+        build(app, f"echo no such module >&2; {failure}")
+    assert not list((app.parent / "cache/builds").iterdir())
+
+
+def test_build_output_that_links_outside_is_rejected(app: Path) -> None:
+    with pytest.raises(InvalidArgument, match="link: is a symlink that points outside"):
+        build(app, 'ln -s "$PWD/source" link')
+
+
+def test_build_variables_have_placeholders_for_secrets() -> None:
+    env = {"A": "web", "B": "web", "DATABASE_URL": '{{secret "db"}}', "URL": 'x://{{secret "a"}}:{{secret "b"}}'}
+    specs = [service_spec("web", command=("a",), env=env), service_spec("job", command=("a",), env={"A": "job"})]
+    assert select_build_variables(specs, {"B": "set", "C": "set"}, {"C": "argument"}) == {
+        "A": "web",
+        "B": "set",
+        "C": "argument",
+        "DATABASE_URL": "sqlite://:memory:",
+        "URL": f"x://{PLACEHOLDER}:{PLACEHOLDER}",
+    }
+
+
+def test_untrusted_variable_values_do_not_reach_build() -> None:
+    variables = {"BASH_ENV": "$(command)", "SECRET_KEY": "theirs", "THEME": "dark"}
+    assert mask_variables(variables, {"BASH_ENV", "SECRET_KEY"}) == {"SECRET_KEY": PLACEHOLDER, "THEME": "dark"}
+
+
+def test_cache_evicts_old_and_surplus_entries_unless_in_use(tmp_path: Path) -> None:
+    clock = SystemClock()
+    for name, age_s in {"recent": 60, "surplus": IN_USE_S + 60, "old": UNUSED_S + 60}.items():
+        (tmp_path / name).mkdir()
+        os.utime(tmp_path / name, (clock.wall() - age_s,) * 2)
+    get_or_build_directory(tmp_path, "new", clock, print)
+    assert sorted(os.listdir(tmp_path)) == ["new", "recent", "surplus"]
+    get_or_build_directory(tmp_path, "new", clock, print, entries_max=1)
+    assert sorted(os.listdir(tmp_path)) == ["new", "recent"]
