@@ -69,6 +69,8 @@ _STACK_TREE_PREFIX: Final = "stack-"
 DOWNLOAD_TIMEOUT_S: Final = 330.0
 """Timeout for a download from the node's registry, which can spend up to five minutes finding a blob on other nodes."""
 DESCRIPTION_BYTES_MAX: Final = 4 << 20
+TASK_DEFAULTS_BYTES_MAX: Final = 64 << 10
+KNOWN_IMAGES_MAX: Final = 256
 PARALLEL_APPS: Final = 2
 PARALLEL_LAYERS: Final = 4
 """Number of layers to download concurrently.
@@ -166,6 +168,8 @@ class AppCache:
         for interpreter in _INTERPRETERS if trees.python else ():
             if (executable := self._trees / trees.python / "bin" / interpreter).is_file():
                 self._check_executable(executable, source)
+        if len(self._known) >= KNOWN_IMAGES_MAX:
+            self._known.clear()
         self._known[source.get_cache_key(digest)] = trees
         return trees
 
@@ -372,6 +376,8 @@ class _RegistryRepository:
         self.display_name = image.partition("@")[0].partition("/")[2] or image
         self.sizes: dict[str, int] = {}
         self.stack = find_image_stack(image)
+        if self.stack:
+            self.display_name = self.display_name.partition("/")[2]
 
     def get_cache_key(self, digest: str) -> str:
         """Return the name under which a node caches a blob. It has the form of a digest, and differs between stacks."""
@@ -405,6 +411,8 @@ class _RegistryRepository:
             raise Rejected(f"{self.display_name} is a container image, not an application: {hint}") from None
         if not all(each in self.sizes and _DIGEST.fullmatch(each) for part in found for each in part):
             raise Rejected(f"{self.display_name} references layers that are not in its manifest")
+        if len(json.dumps((defaults.env, defaults.path))) > TASK_DEFAULTS_BYTES_MAX:
+            raise Rejected(f"the default variables of {self.display_name} exceed {TASK_DEFAULTS_BYTES_MAX} bytes")
         return found, defaults
 
     def download_and_verify(self, kind: str, digest: str, target: IO[bytes], max_bytes: int | None = None) -> None:

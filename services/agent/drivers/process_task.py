@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shutil
 import stat
 from collections.abc import AsyncGenerator, Callable, Iterator
 from pathlib import Path
@@ -81,6 +80,7 @@ from swarmbus.agent.drivers.task_ports import (
     port_numbers_by_name,
 )
 from swarmbus.agent.drivers.taskd_client import TaskdClient
+from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.agent.taskd.launch import LAUNCH_FAILED
 from swarmbus.agent.taskd.records import TaskInfo, TaskSpec
 from swarmbus.kit.errors import Internal, InvalidArgument, NotFound, ResourceExhausted, Unavailable
@@ -211,7 +211,7 @@ class ProcessController:
         if prepared is not None:
             self._ports.release(prepared.ports)
         self._files.remove(self._id)
-        shutil.rmtree(self._directory, ignore_errors=True)
+        remove_tree(str(self._directory))
 
     async def close(self) -> None:
         """Do nothing, because there are no local resources."""

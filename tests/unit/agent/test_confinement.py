@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from swarmbus.agent.drivers.confinement import (
     find_missing_requirement,
 )
 from swarmbus.agent.drivers.process_spec import check_task_supported
+from swarmbus.agent.taskd.files import remove_tree
 from swarmbus.agent.taskd.records import TaskSpec as TaskdSpec
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.errors import FailedPrecondition
@@ -80,6 +82,7 @@ def find_problems(task: TaskSpec) -> str:
         (volumes("/var"), "system directory /var/run"),
         (volumes("/lib", source="", kind=MountType.TMPFS), "system directory /lib"),
         (volumes("/data", "/data/link/x"), "inside the volume at /data"),
+        (volumes(*(f"/data{number}" for number in range(65))), "at most 64"),
         (container(isolation="none", image=STACK_APP), "must be confined"),
     ],
 )
@@ -120,6 +123,21 @@ def test_root_programs_get_no_variable_of_confined_task() -> None:
     ]
     assert "/data" not in launch.env[0]
     assert command.argv[4:] == ("/app/sub", "PATH", "LD_PRELOAD", "KEY", "ENV", "--", "ls")
+
+
+def test_task_directory_is_removed_at_any_depth_without_following_links(tmp_path: Path) -> None:
+    (tmp_path / "outside").mkdir()
+    (tmp_path / "outside/file").touch()
+    current = os.open(tmp_path, os.O_RDONLY)
+    for _ in range(2500):  # This exceeds both the recursion limit and the maximum length of a path.
+        os.mkdir("d", dir_fd=current)
+        current, previous = os.open("d", os.O_RDONLY, dir_fd=current), current
+        os.close(previous)
+    os.symlink(tmp_path / "outside", "link", dir_fd=current)
+    os.close(current)
+    remove_tree(str(tmp_path / "d"))
+    assert not (tmp_path / "d").exists()
+    assert (tmp_path / "outside/file").exists()
 
 
 def parse_stack(more: str = "") -> StackFile:

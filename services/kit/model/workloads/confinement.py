@@ -24,7 +24,9 @@ CONFINEMENT_REQUIREMENTS: Final = (
 )
 IMAGE_STORE_VOLUME: Final = "images"
 """The name of the node's volume that holds the cluster's image store."""
-TARGET_DEPTH_MAX: Final = 32
+MOUNTS_MAX: Final = 64
+TARGET_LENGTH_MAX: Final = 255
+"""Limits that keep the command that creates the sandbox small."""
 _SYSTEM_DIRECTORIES: Final = (
     *("/bin", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32"),
     *("/proc", "/sbin", "/sys", "/usr", "/var/run"),
@@ -58,6 +60,9 @@ def find_confinement_problems(task: TaskSpec) -> Iterator[Problem]:
     for kind, references in (("secrets", container.secrets), ("configs", container.configs)):
         if any(each.target is not None and not 0 <= each.target.mode <= 0o777 for each in references):
             yield Problem(path=f"container.{kind}", reason="must not have modes above 0777 in a confined process")
+    if len(container.mounts) > MOUNTS_MAX:
+        yield Problem(path="container.mounts", reason=f"must have at most {MOUNTS_MAX} entries in a confined process")
+        return
     volumes = {normalize_mount_target(each) for each in container.mounts if each.type is not MountType.TMPFS}
     for index, mount in enumerate(container.mounts):
         if reason := _find_mount_problem(mount, volumes):
@@ -69,8 +74,8 @@ def _find_mount_problem(mount: Mount, volumes: set[str]) -> str:
         return "cannot be a bind mount in a confined process"
     if mount.type is MountType.VOLUME and mount.source.lower() == IMAGE_STORE_VOLUME:
         return f"cannot be the volume {IMAGE_STORE_VOLUME}, which holds the cluster's image store"
-    if mount.target.count("/") > TARGET_DEPTH_MAX:
-        return f"cannot be more than {TARGET_DEPTH_MAX} directories deep in a confined process"
+    if len(mount.target) > TARGET_LENGTH_MAX:
+        return f"cannot have a target of more than {TARGET_LENGTH_MAX} characters in a confined process"
     target = normalize_mount_target(mount)
     parents = _list_parents(target)
     for directory in _SYSTEM_DIRECTORIES:
