@@ -126,6 +126,15 @@ def test_node_is_bundled_alongside_python_only_when_command_runs_it(tmp_path: Pa
     assert prepare_node(create_build_request(tmp_path, files, "./run.sh", DISABLE_NODE="1")) is None
 
 
+@pytest.mark.usefixtures("mirror")
+def test_uploaded_node_modules_are_not_reinstalled(tmp_path: Path) -> None:
+    files = package(scripts={"build": "a"}) | {"node_modules/a/index.js": ""}
+    found = prepare_node(create_build_request(tmp_path, files, "npm start"))
+    assert (found.install_commands, found.build_commands) == ((), ())
+    assert "no packages are installed" in found.warnings[0]
+    assert prepare_node(create_build_request(tmp_path, files, "swarmctl serve dist")).build_commands
+
+
 @pytest.mark.parametrize(
     ("files", "wanted", "install"),
     [

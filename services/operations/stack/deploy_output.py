@@ -39,7 +39,7 @@ def describe_upload(sizes: Mapping[str, int], held: Container[str] | None) -> st
     return f"uploading {amount}: {format_count(len(new), 'new layer')}"
 
 
-def format_plan_changes(plan: DeploymentPlan) -> list[str]:
+def format_plan_changes(plan: DeploymentPlan, *, has_unbuilt_images: bool = False) -> list[str]:
     """Return one line per created or removed object, and one per change with all the services that it affects."""
     payloads = (each for each in plan.payloads if each.verb != PlanAction.LEAVE)
     lines = [f"{SIGNS.get(each.verb, '~')} {each.verb} {each.noun} {each.name}" for each in payloads]
@@ -55,7 +55,8 @@ def format_plan_changes(plan: DeploymentPlan) -> list[str]:
         for summary, names in updates.items()
         if summary
     ]
-    return [f"  {line}" for line in lines] or ["nothing has changed"]
+    unchanged = "services are updated if their images change" if has_unbuilt_images else "nothing has changed"
+    return [f"  {line}" for line in lines] or [unchanged]
 
 
 def _format_differences(differences: Iterable[FieldDifference]) -> Iterator[str]:

@@ -171,11 +171,12 @@ def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
 def _format_deploy_summary(file: StackFile, source: str, plan: DeploymentPlan, programs: Programs) -> list[str]:
     toolchains = [toolchain for each in programs.values() for toolchain in each.toolchains]
     lines = [f"warning: {warning}" for each in toolchains for warning in each.warnings]
-    others = len(file.services) - len(file.builds)
+    native = sum(each.folder is not None for each in file.builds.values())
+    others = len(file.services) - native
     return [
         *lines,
-        format_app_summary(file.name, source, len(file.builds), others, (each.summary for each in toolchains)),
-        *format_plan_changes(plan),
+        format_app_summary(file.name, source, native, others, (each.summary for each in toolchains)),
+        *format_plan_changes(plan, has_unbuilt_images=native < len(file.builds)),
     ]
 
 
@@ -195,7 +196,13 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
         each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not is_unscheduled_job(each.spec)
     ]
     if not services:
-        raise NotFound(f"application {name} has no previous version")
+        error = NotFound(f"application {name} has no previous version")
+        for each in existing:
+            if is_app_process(each.spec) and each.spec.task.driver != "process":
+                error.add_note(
+                    f"versions are recorded only for native processes; run `swarmctl service rollback {each.name}`"
+                )
+        raise error
     wanted = {service.id: find_rollback_image(service.spec, version) for service in services}
     for now, then in sorted({(each.spec.task.container.image, wanted[each.id]) for each in services}):
         if now == then:

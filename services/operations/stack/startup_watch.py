@@ -35,6 +35,8 @@ _UNHEALTHY: Final = "never healthy"
 
 The agent has already waited a long time before it reports this error, so one occurrence fails the deployment.
 """
+_COMMAND_NOT_FOUND: Final = 127
+"""The exit code of a shell that can't find a program."""
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -168,6 +170,11 @@ async def _describe_task_exit(context: Context, name: str, task: Task) -> str:
 
 def _describe_exit(task: Task) -> str:
     status = task.status
+    if status.exit_code == _COMMAND_NOT_FOUND and not status.container_id:
+        return (
+            f"exited with code {status.exit_code}: a program was not found; add it to the application's dependencies, "
+            "or install it on the nodes"
+        )
     if "non-zero exit" in status.error or not status.error:
         return f"exited with code {status.exit_code}"
     if status.error.startswith(_UNHEALTHY):

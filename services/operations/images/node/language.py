@@ -41,6 +41,11 @@ from swarmbus.spec.text_files import read_user_file
 
 DISABLE_VARIABLE: Final = "DISABLE_NODE"
 _PROGRAMS: Final = frozenset({"node", "npm", "npx", "yarn", "pnpm"})
+_OTHER_PROGRAMS: Final = frozenset({"python", "python3", "ruby", "bundle", "php", "java"})
+_PREBUILT_WARNING: Final = (
+    "node_modules is among the uploaded files, so no packages are installed and no build script runs; "
+    "to run them, remove it from Git and from x-include"
+)
 _ENV: Final = {"NODE_ENV": "production", "NPM_CONFIG_UPDATE_NOTIFIER": "false"}
 _HOST_VARIABLES: Final = re.compile(r"(?i)npm_config_.*|yarn_(npm_.*|registry)|npm_token|node_auth_token")
 """Matches the deployer's variables that configure access to package registries."""
@@ -56,11 +61,12 @@ def prepare_node(request: BuildRequest) -> Toolchain | None:
     assert package is not None, "the file is among the application's files"
     tokens = list_command_tokens(request)
     is_site = all(line.startswith(f"{SERVE} ") for line in request.start_commands)
-    has_other_language = not {*DEPENDENCY_FILES, GO_MOD}.isdisjoint(request.files)
+    has_other_language = not {*DEPENDENCY_FILES, GO_MOD}.isdisjoint(request.files) or bool(tokens & _OTHER_PROGRAMS)
     runs_node = not is_site and (not has_other_language or _mentions_node(tokens, package))
-    if not (
-        runs_node or package.build_script or package.dependencies or "postinstall" in package.scripts or request.command
-    ):
+    # A site needs node_modules only if it is served from the directory that contains it.
+    keeps_modules = not is_site or "." in tokens
+    has_build = package.build_script or "postinstall" in package.scripts or request.command
+    if not (runs_node or has_build or (package.dependencies and keeps_modules)):
         return None
     warnings: list[str] = []
     manager = choose_package_manager(request.directory, request.files, package)
@@ -69,11 +75,12 @@ def prepare_node(request: BuildRequest) -> Toolchain | None:
     host_env = _select_registry_variables(request, node)
     tools = _install_package_manager(request, manager, node, executables, host_env)
     runtimes = _bundle_runtimes(request, node, warnings) if runs_node else {}
-    # A site needs node_modules only if it is served from the directory that contains it.
-    keeps_modules = not is_site or "." in tokens
-    install, build, finish = _list_commands(request, package, manager, prunes=keeps_modules)
-    if install:
-        warnings += _collect_lock_warnings(request, package, manager)
+    # Uploaded dependencies are used as they are, because they may have been patched or built for the nodes.
+    is_prebuilt = keeps_modules and any(name.startswith("node_modules/") for name in request.files)
+    install, build, finish = (
+        ((), (), ()) if is_prebuilt else _list_commands(request, package, manager, prunes=keeps_modules)
+    )
+    warnings += [_PREBUILT_WARNING] if is_prebuilt else _collect_lock_warnings(request, package, manager)
     source = f" with packages from {manager.lock}" if install and manager.lock else ""
     return Toolchain(
         summary=f"{'' if runtimes else 'built by '}Node.js {format_version(node.version)}{source}",
@@ -229,9 +236,6 @@ def _list_commands(
         )
         return (BuildCommand(f"{manager.name} run {shlex.quote(name)}", hint),) if name in package.scripts else ()
 
-    # Uploaded dependencies are used as they are, because they may have been patched or built for the nodes.
-    if any(name.startswith("node_modules/") for name in request.files):
-        return (), (), ()
     hint = f"if {manager.lock} is out of date, run `{manager.name} install` and deploy again" if manager.lock else ""
     start_lines = (*request.start_commands, package.scripts.get("start", ""))
     started = {token for line in start_lines for token in line.split()}
