@@ -122,6 +122,7 @@ def test_bundled_python_is_relocatable_and_cached(app: Path) -> None:
     toolchain = prepare(app)
     assert toolchain.summary == f"1 package from requirements.txt, Python {VERSION} (from .python-version)"
     tree = toolchain.runtimes[NATIVE_ARCH][0]
+    assert "/usr/share/zoneinfo" in toolchain.task_env["PYTHONTZPATH"].split(":")
     assert build_tree(app) == tree
     moved = Path(shutil.move(tree, app.parent / "elsewhere"))
     assert run(moved, "greet") == "hello"
@@ -321,6 +322,16 @@ def test_uv_lock_uses_private_index_and_is_rejected_when_stale(
         write(app, {"pyproject.toml": settings + f'dependencies = ["{requirement}"]\n'})
         with pytest.raises(InvalidArgument, match=r"uv\.lock: is out of date.*run `uv lock`"):
             prepare(app)
+
+
+def test_wheel_replaced_in_private_index_is_installed(app: Path, private_index: tuple[str, str]) -> None:
+    write(app, {"requirements.txt": f"--extra-index-url {private_index[0].replace('//', '//ci:sesame@')}\ninhouse\n"})
+    assert run(build_tree(app), "inhouse") == "private"
+    write_wheel(app.parent, "inhouse", "replaced")
+    wheel = next((app.parent / "index").rglob("*.whl"))
+    modified = wheel.stat().st_mtime + 60
+    os.utime((app.parent / "wheels" / wheel.name).replace(wheel), (modified, modified))
+    assert run(build_tree(app), "inhouse") == "replaced"
 
 
 def test_poetry_and_pipenv_locks_use_private_index_and_verify_hashes(

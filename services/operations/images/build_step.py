@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
+from threading import Event
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
@@ -35,6 +36,7 @@ HOST_VARIABLES: Final = (
     *("NODE_EXTRA_CA_CERTS", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
 )
 """The deployer's variables that build commands need to find tools and to download files."""
+_POLL_INTERVAL_S: Final = 0.2
 _OUTPUT_BYTES_MAX: Final = 64 << 10
 _DEFAULT_ENV: Final = {"LANG": "C.UTF-8", "SOURCE_DATE_EPOCH": "315532800", "PYTHONDONTWRITEBYTECODE": "1"}
 _LAYOUT: Final = 1
@@ -75,7 +77,7 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
             variables = _build_environment(toolchains, env, staging, home)
             for command in commands:
                 request.report(f"building: {command.label or command.line}")
-                if ignored := _run_command(command, staging, variables):
+                if ignored := _run_command(command, staging, variables, request.canceled):
                     request.report(f"  skipped: {ignored}")
         for name in discarded:
             _remove_path(staging / name)
@@ -107,7 +109,7 @@ def _build_environment(
     return {**host, **env, "PATH": os.pathsep.join(path), "HOME": home, APP_DIR: str(directory)}
 
 
-def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str]) -> str:
+def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str], canceled: Event) -> str:
     """Run a command, and return the ignored error that it failed with, if any. Raises FailedPrecondition."""
     shell = (bash, "-o", "pipefail") if (bash := shutil.which("bash")) else ("/bin/sh",)
     with TemporaryFile() as log:
@@ -121,16 +123,13 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str])
             start_new_session=True,
         )
         try:
-            code = process.wait(TIMEOUT_S)
-            outcome = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
-        except subprocess.TimeoutExpired:
-            code, outcome = 1, f"did not finish within {TIMEOUT_S / 60:.0f} minutes"
+            outcome = _wait_for_command(process, canceled)
         finally:
             # Also stop background processes, which could otherwise change the output after it is cached.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-        if code == 0:
+        if not outcome:
             return ""
         log.seek(max(0, log.seek(0, os.SEEK_END) - _OUTPUT_BYTES_MAX))
         output = log.read().decode(errors="replace").replace(f"{directory}/", "")
@@ -141,6 +140,20 @@ def _run_command(command: BuildCommand, directory: Path, env: Mapping[str, str])
     if command.hint:
         error.add_note(command.hint)
     raise error
+
+
+def _wait_for_command(process: subprocess.Popen[bytes], canceled: Event) -> str:
+    """Return how a command failed, or an empty string if it succeeded.
+
+    The command has its own session, so Ctrl-C doesn't reach it.
+    """
+    for _ in range(round(TIMEOUT_S / _POLL_INTERVAL_S)):
+        if canceled.is_set():
+            return "was interrupted"
+        with suppress(subprocess.TimeoutExpired):
+            code = process.wait(_POLL_INTERVAL_S)
+            return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}" if code else ""
+    return f"did not finish within {TIMEOUT_S / 60:.0f} minutes"
 
 
 def _remove_path(path: Path) -> None:

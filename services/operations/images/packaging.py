@@ -29,6 +29,7 @@ _URL_PLACEHOLDERS: Final = (
 _REQUIRED_BY_SETTINGS: Final = re.compile(
     r"(\w+_)?(KEY|SECRET|TOKEN|PASSWORD|DATABASE_URL|REDIS_URL)|DISABLE_COLLECTSTATIC"
 )
+_SEARCHED_BYTES_MAX: Final = 32 << 20
 _TEMPLATE: Final = re.compile(r"\{\{(?:(?!\}\}).)*\}\}", re.DOTALL)
 
 
@@ -45,7 +46,13 @@ def build_app_files(request: BuildRequest, toolchains: Sequence[Toolchain]) -> t
     for each in toolchains:
         if each.check_output is not None:
             each.check_output(directory)
-    return directory, list_built_files(directory)
+    files = list_built_files(directory)
+    if any(PLACEHOLDER in value for value in request.env.values()):
+        generated = sorted(name for name in set(files) - set(request.files) if "node_modules/" not in name)
+        if found := next((name for name in generated if _contains_placeholder(directory / name)), None):
+            request.report(f"warning: the build wrote the placeholder for a secret to {found}")
+            request.report("  hint: builds can't read secrets; if the value can be uploaded, set it in build.args")
+    return directory, files
 
 
 def pack_app_files(directory: Path, files: Sequence[str], toolchains: Sequence[Toolchain]) -> PackedApplication:
@@ -81,6 +88,11 @@ def mask_variables(variables: Mapping[str, str], untrusted: Container[str]) -> d
         for name, value in variables.items()
         if name not in untrusted or _REQUIRED_BY_SETTINGS.fullmatch(name)
     }
+
+
+def _contains_placeholder(path: Path) -> bool:
+    is_searched = not path.is_symlink() and path.stat().st_size <= _SEARCHED_BYTES_MAX
+    return is_searched and PLACEHOLDER.encode() in path.read_bytes()
 
 
 def _replace_templates(name: str, value: str) -> str:

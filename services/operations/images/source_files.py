@@ -50,6 +50,8 @@ def list_application_files(directory: Path, include: Sequence[str] = ()) -> list
     ``include`` lists files and directories to upload even though git ignores them, such as build output.
     """
     found = _select_files(directory, include)[0]
+    if not found and set(os.listdir(directory)) - {".git"} == {"Procfile"}:
+        found = ["Procfile"]  # An image needs a file, even if its commands use only programs on the nodes.
     check_files(directory, found)
     return found
 

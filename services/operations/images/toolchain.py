@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from threading import Event
 from typing import Final
 
 from msgspec import Struct, field
@@ -50,6 +51,8 @@ class BuildRequest(Struct, frozen=True, kw_only=True):
     """Returns the architectures to build for. Raises FailedPrecondition if none of the nodes has a supported one."""
     report: Callable[[str], None]
     """Prints a progress message."""
+    canceled: Event = field(default_factory=Event)
+    """Set when the deployment is interrupted, which stops the running build command."""
 
 
 class Toolchain(Struct, frozen=True, kw_only=True):

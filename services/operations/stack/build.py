@@ -11,6 +11,7 @@ import shlex
 from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
+from threading import Event
 from typing import NamedTuple, TextIO
 
 from swarmbus.addons.images.archive import read_layer_sizes
@@ -236,7 +237,13 @@ async def _package_directory(
         names = ", ".join(sorted(variables.unapproved)[:REPORTED_MAX])
         report(f"note: build commands don't receive the values of variables that were not set by an admin: {names}")
     env = select_build_variables(owners, mask_variables(variables.values, variables.unapproved), dict(build.args))
-    program, toolchains = await asyncio.to_thread(_build_image, build, env, owners, nodes, context.clock, report)
+    canceled = Event()
+    try:
+        program, toolchains = await asyncio.to_thread(
+            _build_image, build, env, owners, nodes, context.clock, report, canceled
+        )
+    finally:
+        canceled.set()
     version = await asyncio.to_thread(compute_version_name, build.folder, context.clock)
     tag = choose_image_tag(version, program.tag, existing)
     is_deployed = any(split_image(each.task.container.image)[1] == tag for each in existing)
@@ -253,6 +260,7 @@ def _build_image(
     nodes: Sequence[Node],
     clock: Clock,
     report: Callable[[str], None],
+    canceled: Event,
 ) -> tuple[PackedApplication, Sequence[Toolchain]]:
     folder = build.folder
     assert folder is not None, "the caller selects the builds of native processes"
@@ -268,6 +276,7 @@ def _build_image(
         clock=clock,
         choose_architectures=lambda: choose_architectures(nodes, owners, detect_binary_platforms(folder, files)),
         report=report,
+        canceled=canceled,
     )
     toolchains = prepare_toolchains(request)
     built, built_files = build_app_files(request, toolchains)

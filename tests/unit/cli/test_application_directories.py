@@ -136,6 +136,10 @@ def test_dotenv_variant_is_uploaded_when_named(tmp_path: Path) -> None:
     assert list_application_files(tmp_path, [".env.production", ".env"]) == [".env.production", "app.py"]
 
 
+def test_directory_with_only_procfile_can_be_deployed(tmp_path: Path) -> None:
+    assert list_application_files(write(tmp_path, Procfile="web: serve")) == ["Procfile"]
+
+
 def test_cluster_credentials_are_skipped(tmp_path: Path) -> None:
     write(tmp_path, app_DOT_py='PREFIX = "SWMTKN-1-"', ci='{"type":"swarmbus-credential","user":"ci"}')
     write(tmp_path, token=f"SWMTKN-1-{'a' * 50}-{'b' * 25}\n", unlock=f"SWMKEY-1-{'A' * 43}\n")

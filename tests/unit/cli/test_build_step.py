@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import pytest
@@ -93,6 +94,18 @@ def test_failed_build_reports_output_and_is_not_cached(app: Path, failure: str) 
     with pytest.raises(FailedPrecondition, match=r"exited with code 3:\n    no such module"):
         build(app, f"echo no such module >&2; {failure}")
     assert not list((app.parent / "cache/builds").iterdir())
+
+
+def test_interrupted_deployment_stops_build_command(app: Path) -> None:
+    canceled = Event()
+    canceled.set()
+    with pytest.raises(FailedPrecondition, match="was interrupted"):
+        build(app, "sleep 1000", canceled=canceled)
+
+
+def test_placeholder_in_build_output_causes_warning(app: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    build(app, "echo $KEY > bundle.js", env={"KEY": PLACEHOLDER})
+    assert "wrote the placeholder for a secret to bundle.js" in capsys.readouterr().out
 
 
 def test_build_output_that_links_outside_is_rejected(app: Path) -> None:

@@ -42,7 +42,7 @@ def test_requirements_are_read_with_includes_paths_and_hashes(tmp_path: Path, mo
     main = (
         "# ours\nflask\nCelery[redis]>=5 ; python_version > '3'\nclick==8.*\nredis==5.0  # why\n-rmore/base.txt\n"
         "--index-url https://${TOKEN}@example.org/simple\nown @ https://example.org/own.whl\n./wheels/a.whl\n"
-        "pillow==10.0 \\\n    --hash=sha256:00\nflask_login\n-c fixed.txt\n--editable=./lib[extra]\n-f wheels\n"
+        "pillow==10.0 \\\n    --hash=sha256:00\nflask_login\n-c fixed.txt\n--editable=lib[extra]\n-f wheels\n"
         "-e git+https://example.org/a.git#egg=a\n"
     )
     others = {"more/base.txt": "requests~=2.0\n-r ../requirements.txt\n", "fixed.txt": "flask-login==1.0\n"}

@@ -103,6 +103,13 @@ class Package(Struct, frozen=True, kw_only=True):
     def label(self) -> str:
         return f"{self.name} {self.version}".strip()
 
+    @property
+    def refresh_flags(self) -> list[str]:
+        """The option that makes uv check for newer files, if a server can replace them. Local files are hashed instead."""
+        urls = (each.url for each in (*self.wheels, *filter(None, [self.source])))
+        is_immutable = all(url.startswith(("https://files.pythonhosted.org/", "file:", "git+")) for url in urls)
+        return [] if is_immutable else [f"--refresh-package={self.name}"]
+
     def format_requirement(self, file: PackageFile) -> str:
         return f"{self.name} @ {file.url}" + (f" --hash={file.digest}" if file.digest else "")
 

@@ -101,19 +101,15 @@ def read_requirements_file(file: Path, directory: Path) -> RequirementList:
                     pending.append((*included, where))
                 if len(pending) > INCLUDED_FILES_MAX:
                     raise InvalidArgument.at(where, f"includes more than {INCLUDED_FILES_MAX} files")
-            elif name == "--find-links" and not re.match(r"https?://", value):
-                value = re.sub(r"^file:(//)?", "", value)
-                path = (current.parent if (current.parent / value).exists() else directory) / value
-                found.local_files.append(path.resolve())
-                found.options.append(f"--find-links {path.resolve().as_uri()}")
             elif name in {"--requirement", "--constraint"}:
                 found.lines.append(line)
             elif name not in {"", "--editable"}:
-                found.options.append(line)
+                _add_option(found, name, value, (current.parent, directory))
             elif is_constraint:
                 found.constraints.append(_HASH.sub("", line).strip())
             else:
-                found.add(value, directory, where)
+                is_bare_path = name == "--editable" and ":" not in value and not value.startswith((".", "/"))
+                found.add(f"./{value}" if is_bare_path else value, directory, where)
     return found
 
 
@@ -123,6 +119,17 @@ def expand_variables(text: str, where: str) -> str:
         if name not in os.environ:
             raise InvalidArgument.at(where, f"uses the variable {name}, which is not set", hint=f"export {name}")
     return _VARIABLE.sub(lambda found: os.environ[found[1]], text)
+
+
+def _add_option(found: RequirementList, name: str, value: str, bases: tuple[Path, Path]) -> None:
+    """Add an option, whose value can be a directory on this host, relative to one of ``bases``."""
+    is_location = name in {"--find-links", "-i", "--index-url", "--extra-index-url"}
+    if is_location and not re.match(r"https?://", value):
+        relative = re.sub(r"^file:(//)?", "", value)
+        path = ((bases[0] if (bases[0] / relative).exists() else bases[1]) / relative).resolve()
+        found.local_files.append(path)
+        value = path.as_uri()
+    found.options.append(f"{name} {value}".strip())
 
 
 def _iter_logical_lines(text: str) -> Iterator[tuple[int, str]]:

@@ -1,7 +1,8 @@
 """Determines the packages that an application needs on a target, from any supported dependency file.
 
 A resolution is cached, so that unpinned packages keep their versions until an input changes. The exception is a
-requirement whose content can change without notice, such as a Git branch.
+requirement whose content can change without notice, such as a Git branch. Unlike PyPI, a private index can replace a
+file, so the files of its packages are looked up again.
 """
 
 from __future__ import annotations
@@ -139,7 +140,12 @@ class Resolver:
             )
         except _IncompleteResolution as incomplete:
             return incomplete.resolution
-        return Resolution(msgspec.json.decode((entry / "packages.json").read_bytes(), type=list[Package]), [])
+        packages = msgspec.json.decode((entry / "packages.json").read_bytes(), type=list[Package])
+        flags = [flag for each in packages for flag in each.refresh_flags]
+        if not flags or not target.abi:  # A target without an ABI is only a candidate for the Python version.
+            return Resolution(packages, [])
+        pins = [f"{each.name}=={each.version}" for each in packages if each.version and not each.directory]
+        return self._compile(replace(wanted, constraints=[*wanted.constraints, *pins]), target, python, flags)
 
     def _compile(self, wanted: RequirementList, target: Target, python: Path, flags: list[str]) -> Resolution:
         """Run uv's resolver. It stops at the first unavailable package, so exclude that one and repeat."""

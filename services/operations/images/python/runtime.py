@@ -63,6 +63,8 @@ class RuntimePlan(Struct, kw_only=True):
     """One requirement line for each wheel."""
     wheel_hashes: list[str] = field(default_factory=list)
     """The digests of the wheels that are files on this host."""
+    refresh_flags: list[str] = field(default_factory=list)
+    """The options that keep uv from using a cached wheel that a private index has replaced."""
     built: list[Path] = field(default_factory=list)
     """The directories of the packages that were built from source."""
     unusable: list[UnusablePackage] = field(default_factory=list)
@@ -103,6 +105,7 @@ class RuntimeBuilder:
             if (wheel := select_wheel(package, target)) is not None:
                 plan.wheels.append(package.format_requirement(wheel))
                 plan.wheel_hashes += [hash_path(wheel.local_path)] if wheel.local_path else []
+                plan.refresh_flags += package.refresh_flags
             elif package.source is None and not package.directory:
                 plan.unusable.append(describe_missing_wheel(package.name, package.label, target))
             else:
@@ -211,7 +214,8 @@ class RuntimeBuilder:
     def _install(self, plan: RuntimePlan, lines: Sequence[str], packages: Path) -> None:
         if lines:
             options = self._resolver.list_options(plan.target)
-            install_packages(self._workspace, [*options, *lines], packages, self._interpreter, plan.target.uv_options)
+            flags = (*plan.target.uv_options, *plan.refresh_flags)
+            install_packages(self._workspace, [*options, *lines], packages, self._interpreter, flags)
 
     def _add_setuptools(self, plan: RuntimePlan, packages: Path) -> None:
         """Install pkg_resources and distutils, unless the application chose a release of setuptools."""

@@ -47,7 +47,7 @@ def build_package(workspace: Workspace, package: Package, interpreter: Interpret
         line = (
             package.format_requirement(package.source) if package.source else workspace.copy_project(project).as_uri()
         )
-        install_packages(workspace, [*options, line], target, interpreter, ("--no-sources",))
+        install_packages(workspace, [*options, line], target, interpreter, ("--no-sources", *package.refresh_flags))
         if is_editable:
             _import_from_app_files(target, package, project, workspace)
 

@@ -23,6 +23,8 @@ _LOCK_COMMANDS: Final = {
     "Pipfile": "pipenv lock",
     "requirements.txt": "mv requirements.txt requirements.in && uv pip compile requirements.in -o requirements.txt",
 }
+_TIME_ZONE_ENV: Final = {"PYTHONTZPATH": "/usr/share/zoneinfo:/usr/lib/zoneinfo:/usr/share/lib/zoneinfo:/etc/zoneinfo"}
+"""Python's standard search path for time zones. Some interpreters instead search their original directory."""
 _SKIPPED: Final = (
     "django.contrib.staticfiles is not installed",
     "STATIC_ROOT is not set",
@@ -83,6 +85,8 @@ def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchai
         summary=f"{f'{count} from {file.name}, ' if file else ''}Python {target.minor_version}{platforms} ({choice.reason})",
         warnings=tuple(dict.fromkeys(warnings)),
         runtimes={architecture: (tree,) for architecture, tree in trees.items()},
+        task_env=_TIME_ZONE_ENV,
+        build_env=_TIME_ZONE_ENV,
         build_path=(local / "bin",) if local else (),
         install_commands=first,
         finish_commands=last,

@@ -46,7 +46,9 @@ class Workspace:
         self._copies = self._scratch / "sources"
         self._copied: set[Path] = set()
         self.compiler_env = {name: value for name, value in os.environ.items() if _COMPILER_VARIABLES.fullmatch(name)}
-        self._env = {uv: os.environ[pip] for pip, uv in _PIP_VARIABLES.items() if pip in os.environ}
+        # uv created a uv.lock without pip's variables, and would consider it out of date with them.
+        pip_variables = {} if (self.root / "uv.lock").exists() else _PIP_VARIABLES
+        self._env = {uv: os.environ[pip] for pip, uv in pip_variables.items() if pip in os.environ}
         self._env |= select_host_variables() | self.compiler_env
         self._env |= {
             name: value
