@@ -5,6 +5,7 @@ Each function takes the text and the field path for error messages, and raises I
 
 from __future__ import annotations
 
+import csv
 import re
 from collections.abc import Iterable
 from datetime import datetime
@@ -18,7 +19,7 @@ from swarmbus.kit.model.languages.value_parsing import parse_int as parse_int
 from swarmbus.kit.model.languages.value_parsing import parse_signed_int as parse_signed_int
 from swarmbus.kit.model.languages.value_parsing import parse_size_bytes as parse_size_bytes
 from swarmbus.kit.model.languages.value_parsing import reject_value as reject_value
-from swarmbus.kit.model.networking.ingress import OPTION_ALIASES, OPTIONS, apply_ingress_options
+from swarmbus.kit.model.networking.ingress import HEADER_OPTIONS, OPTION_ALIASES, OPTIONS, apply_ingress_options
 from swarmbus.kit.model.specs import IngressConfig, PortConfig, Ulimit
 from swarmbus.kit.model.states import Protocol, PublishMode
 
@@ -26,6 +27,9 @@ RANGE_MAX = 1000
 """The maximum number of ports in a range."""
 _PORT_MAX = 65535
 _DIGITS_MAX = 9
+_QUOTING_HINT = (
+    'if a value contains a comma, quote the whole field: "response-header=Cache-Control: public, max-age=60"'
+)
 _PORT_FIELDS = ("published", "target", "protocol", "mode", "name")
 
 
@@ -129,15 +133,23 @@ def _parse_port_range(numbers: str, path: str, whole_text: str) -> list[int]:
     return list(range(start, end + 1))
 
 
+def _split_csv(text: str, path: str) -> list[str]:
+    """Split a flag's value at commas. As with Docker, a field that contains a comma is enclosed in double quotes."""
+    try:
+        return next(csv.reader([text], strict=True))
+    except csv.Error:
+        reject_value(path, "has invalid quotes or a line break", text, _QUOTING_HINT)
+
+
 def _parse_long_port_syntax(text: str, path: str) -> PortConfig:
-    given = [(key.lower(), value) for key, value in (pair(part, path) for part in text.split(","))]
+    given = [(key.lower(), value) for key, value in (pair(part, path) for part in _split_csv(text, path))]
     fields = {key: value for key, value in given if key in _PORT_FIELDS}
     options = [(key, value) for key, value in given if key not in _PORT_FIELDS]
     for key, _ in options:
         if key not in OPTIONS and key not in OPTION_ALIASES:
-            reject_value(
-                path, f"has an unknown field {key!r}", text, "fields are " + ", ".join((*_PORT_FIELDS, *OPTIONS))
-            )
+            hint = "fields are " + ", ".join((*_PORT_FIELDS, *OPTIONS))
+            may_be_split = any(name in HEADER_OPTIONS for name, _ in options)
+            reject_value(path, f"has an unknown field {key!r}", text, _QUOTING_HINT if may_be_split else hint)
     if "target" not in fields:
         reject_value(path, "has no target port", text, "add target=PORT")
     return PortConfig(

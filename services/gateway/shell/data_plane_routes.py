@@ -11,7 +11,7 @@ from swarmbus.gateway.plane.messages import (
     PortSettings,
 )
 from swarmbus.kit.messages.routes import TASK_PORTS, Backend, Route
-from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls
+from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls, list_hostnames
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 
@@ -29,7 +29,7 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
         ingress.proxy_to.value,
         0 if http is None else http.head_bytes_max,
         0.0 if http is None else http.head_timeout_s,
-        list(ingress.sni if http is None else http.hosts),
+        list(list_hostnames(ingress)),
         [] if http is None else list(http.paths),
         is_tls(ingress),
         route.certificate.decode(errors="replace"),
@@ -45,6 +45,10 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
         [] if http is None else [protocol.lower() for protocol in (WEBSOCKET, *http.upgrades)],
         route.is_uncertified,
     )
+    if http is not None:
+        settings = settings._replace(
+            trusted_proxies=list(http.trusted_proxies), http2=http.http2, h2c=http.h2c, compress=http.compress
+        )
     endpoints = [end for backend in route.backends if (end := _build_backend_endpoint(backend, node_id)) is not None]
     return PortRoute(route.key, endpoints, settings)
 

@@ -406,6 +406,37 @@ class HttpConfig(Value, frozen=True, kw_only=True):
     """Whether nodes log each request."""
     upgrades: tuple[str, ...] = ()
     """Protocols that clients can upgrade to (``Upgrade``), in addition to WebSocket."""
+    trusted_proxies: tuple[str, ...] = ()
+    """The networks, such as a CDN's, whose X-Forwarded headers identify the client."""
+    http2: bool = True
+    """Whether clients can use HTTP/2."""
+    h2c: bool = False
+    """Whether tasks use HTTP/2 without TLS, as gRPC servers do."""
+    compress: bool = False
+    """Whether gateways compress text responses."""
+    redirect_from: tuple[str, ...] = ()
+    """Additional host names, whose requests are redirected to the first of ``hosts``."""
+    request_headers: tuple[str, ...] = ()
+    """Rules for request headers: ``NAME: VALUE`` sets a header, and ``NAME:`` removes it."""
+    response_headers: tuple[str, ...] = ()
+    """Rules for response headers, in the format of ``request_headers``."""
+    strip_prefix: bool = False
+    """Whether the matching prefix in ``paths`` is removed from a request's path."""
+    basic_auth_secret: str = ""
+    """Name of a secret with an htpasswd file. Only its users can send requests."""
+    forward_auth: str = ""
+    """The ``SERVICE:PORT/PATH`` that authorizes each request."""
+    forward_auth_headers: tuple[str, ...] = ()
+    """The headers that are copied from the response of ``forward_auth`` to the request."""
+    error_page_config: str = ""
+    """Name of a config with the HTML for the gateway's own 502, 503, and 504 responses."""
+    maintenance: bool = False
+    """Whether gateways respond to every request with status 503."""
+    sticky_cookie: bool = False
+    """Whether a cookie sends a client to the same task.
+
+    This isn't a ``BalanceAlgorithm``, because older gateways can't decode a route table with an unknown algorithm.
+    """
 
 
 class IngressConfig(Value, frozen=True, kw_only=True):
@@ -438,7 +469,7 @@ class IngressConfig(Value, frozen=True, kw_only=True):
     transparent: bool = False
     """Whether tasks see the client's address as the source address. Their node needs root and nftables."""
     http: HttpConfig | None = None
-    """The HTTP settings. If they are set, the port's connections are parsed as HTTP/1.1.
+    """The HTTP settings. If they are set, the port's connections are parsed as HTTP.
 
     On an HTTP port without ``tls_secret``, ``proxy_from`` lists the proxies whose X-Forwarded headers are trusted.
     """
@@ -463,6 +494,8 @@ class IngressConfig(Value, frozen=True, kw_only=True):
 
     If that field is empty, the secret is named after the first host.
     """
+    allow: tuple[str, ...] = ()
+    """The networks that clients must connect from. Empty means all networks."""
 
 
 class PortConfig(Value, frozen=True, kw_only=True):

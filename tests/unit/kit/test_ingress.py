@@ -64,6 +64,22 @@ EXAMPLES = {
     "hsts": "365d",
     "upgrade": "tcp",
 }
+EDGE_EXAMPLES = {
+    "allow": "10.0.0.0/8",
+    "trusted-proxy": "10.0.0.0/8",
+    "http2": "false",
+    "h2c": "",
+    "compress": "",
+    "redirect-from": "www.example.org",
+    "request-header": "X-Tier: web",
+    "response-header": "Server:",
+    "strip-prefix": "",
+    "basic-auth": "users",
+    "forward-auth": "login:9091/verify",
+    "forward-auth-header": "Remote-User",
+    "error-page": "sorry",
+    "maintenance": "",
+}
 
 
 def http_port(*hosts: str, paths: tuple[str, ...] = (), published: int = 80, **ingress: object) -> PortConfig:
@@ -85,8 +101,8 @@ def service(name: str, port: PortConfig, **labels: str) -> Service:
 
 
 def test_every_port_option_has_effect_and_example() -> None:
-    assert set(EXAMPLES) == set(OPTIONS)
-    for name, value in EXAMPLES.items():
+    assert set(EXAMPLES | EDGE_EXAMPLES) == set(OPTIONS)
+    for name, value in (EXAMPLES | EDGE_EXAMPLES).items():
         assert apply_ingress_options(IngressConfig(), [(name, value)], "x") != IngressConfig(), name
 
 

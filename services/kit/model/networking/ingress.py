@@ -34,6 +34,8 @@ WILDCARD = "*."
 """The prefix of a wildcard hostname, which matches all hosts of a domain."""
 WEBSOCKET = "websocket"
 """Every HTTP port allows upgrades to this protocol."""
+COOKIE = "cookie"
+"""The value of ``balance`` that enables sticky cookies."""
 LABEL_WORK_MAX = 1_000_000
 LABEL_WORK = 10
 """The cost of comparing one port with one label, in the character units of ``LABEL_WORK_MAX``.
@@ -72,8 +74,18 @@ def _parse_tls_auto(text: str, path: str) -> bool:
     return True
 
 
+def _parse_balance_algorithm(text: str, path: str) -> BalanceAlgorithm:
+    """Parse ``balance``. With a sticky cookie, the default algorithm selects the task for a new client."""
+    if text.lower() == COOKIE:
+        return BalanceAlgorithm.P2C
+    try:
+        return parse_enum(BalanceAlgorithm, text, path)
+    except InvalidArgument:
+        reject_value(path, "must be one of " + ", ".join((*BalanceAlgorithm, COOKIE)), text)
+
+
 _SINGLE: Mapping[str, tuple[str, Read]] = {
-    "balance": ("algorithm", lambda text, path: parse_enum(BalanceAlgorithm, text, path)),
+    "balance": ("algorithm", _parse_balance_algorithm),
     "weight-label": ("weight_label", _parse_text_option),
     "local-first": ("local_first", _parse_flag_option),
     "slow-start": ("slow_start_s", parse_duration_s),
@@ -87,7 +99,13 @@ _SINGLE: Mapping[str, tuple[str, Read]] = {
     "plane": ("plane", lambda text, path: parse_enum(DataPlane, text, path)),
 }
 """The port options that take one value, each with the field that stores it and its parser."""
-_LISTS: Mapping[str, str] = {"address": "addresses", "node": "nodes", "proxy-from": "proxy_from", "sni": "sni"}
+_LISTS: Mapping[str, str] = {
+    "address": "addresses",
+    "node": "nodes",
+    "proxy-from": "proxy_from",
+    "sni": "sni",
+    "allow": "allow",
+}
 """The port options that can be repeated, each with the field that stores its values."""
 _HTTP_SINGLE: Mapping[str, tuple[str, Read]] = {
     "http-head-max": ("head_bytes_max", parse_size_bytes),
@@ -98,8 +116,26 @@ _HTTP_SINGLE: Mapping[str, tuple[str, Read]] = {
     "rate-burst": ("rate_burst", parse_int),
     "access-log": ("access_log", _parse_flag_option),
     "hsts": ("hsts_s", parse_duration_s),
+    "http2": ("http2", _parse_flag_option),
+    "h2c": ("h2c", _parse_flag_option),
+    "compress": ("compress", _parse_flag_option),
+    "strip-prefix": ("strip_prefix", _parse_flag_option),
+    "basic-auth": ("basic_auth_secret", _parse_text_option),
+    "forward-auth": ("forward_auth", _parse_text_option),
+    "error-page": ("error_page_config", _parse_text_option),
+    "maintenance": ("maintenance", _parse_flag_option),
 }
-_HTTP_LISTS: Mapping[str, str] = {"host": "hosts", "path": "paths", "upgrade": "upgrades"}
+HEADER_OPTIONS: Mapping[str, str] = {"request-header": "request_headers", "response-header": "response_headers"}
+"""The list options whose values can contain commas. A label has one value on each line."""
+_HTTP_LISTS: Mapping[str, str] = {
+    "host": "hosts",
+    "path": "paths",
+    "upgrade": "upgrades",
+    "trusted-proxy": "trusted_proxies",
+    "redirect-from": "redirect_from",
+    "forward-auth-header": "forward_auth_headers",
+    **HEADER_OPTIONS,
+}
 """Options of HTTP ports. Setting any of them enables HTTP on the port."""
 OPTIONS = (
     "http",
@@ -131,6 +167,7 @@ def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]
     http: dict[str, Any] = {}
     lists: dict[str, list[str]] = {}
     is_http = base.http is not None
+    is_sticky = base.http is not None and base.http.sticky_cookie
     for written, text in options:
         name, where = OPTION_ALIASES.get(written, written), f"{path}: {written}"
         if name == "http":
@@ -138,6 +175,8 @@ def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]
         elif name in _SINGLE:
             field, read = _SINGLE[name]
             fields[field] = read(text, where)
+            if name == "balance":
+                is_sticky = text.lower() == COOKIE
         elif name in _LISTS or name in _HTTP_LISTS:
             lists.setdefault(name, []).append(_parse_text_option(text, where))
         elif name in _HTTP_SINGLE:
@@ -147,8 +186,8 @@ def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]
             reject_value(path, f"has an unknown option {name!r}", text, "options are " + ", ".join(OPTIONS))
     fields |= {field: tuple(lists[name]) for name, field in _LISTS.items() if name in lists}
     http |= {field: tuple(lists[name]) for name, field in _HTTP_LISTS.items() if name in lists}
-    if is_http or http:
-        fields["http"] = replace(base.http or HttpConfig(), **http)
+    if is_http or http or is_sticky:
+        fields["http"] = replace(base.http or HttpConfig(), **http, sticky_cookie=is_sticky)
     return replace(base, **fields)
 
 
@@ -186,11 +225,16 @@ def apply_labels_to_port(port: PortConfig, labels: Mapping[str, str]) -> PortCon
                     label,
                     f"use {to_stored_label_key(label)}",
                 )
-            many = option in _LISTS or option in _HTTP_LISTS
-            options += [(option, text.strip()) for text in (labels[label].split(",") if many else (labels[label],))]
+            options += [(option, text.strip()) for text in _split_label_value(option, labels[label])]
     if options:
         port = replace(port, ingress=apply_ingress_options(port.ingress, options, "annotations.labels"))
     return _with_default_tls_secret(port)
+
+
+def _split_label_value(option: str, value: str) -> list[str]:
+    if option in HEADER_OPTIONS:
+        return [line for line in value.split("\n") if line.strip()] or [""]
+    return value.split(",") if option in _LISTS or option in _HTTP_LISTS else [value]
 
 
 def effective_port(port: PortConfig, labels: Mapping[str, str]) -> PortConfig:
@@ -217,7 +261,12 @@ def _with_default_tls_secret(port: PortConfig) -> PortConfig:
 
 
 def get_certificate_hostnames(ingress: IngressConfig) -> tuple[str, ...]:
-    return tuple(name.lower() for name in (ingress.sni if ingress.http is None else ingress.http.hosts))
+    return tuple(name.lower() for name in list_hostnames(ingress))
+
+
+def list_hostnames(ingress: IngressConfig) -> tuple[str, ...]:
+    """Return the names that a port serves or redirects. Empty means any name."""
+    return ingress.sni if ingress.http is None else ingress.http.hosts + ingress.http.redirect_from
 
 
 def get_effective_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
@@ -283,7 +332,7 @@ def is_tls(ingress: IngressConfig) -> bool:
 
 def get_routed_hostnames(ingress: IngressConfig) -> frozenset[str]:
     """Return the host names that route to the service. Each of its paths applies to each name."""
-    return _lowercase_hostnames((ingress.sni if ingress.http is None else ingress.http.hosts) or (ANY,))
+    return _lowercase_hostnames(list_hostnames(ingress) or (ANY,))
 
 
 def get_routed_paths(http: HttpConfig) -> frozenset[str]:

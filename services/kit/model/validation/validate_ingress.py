@@ -17,11 +17,17 @@ def check_ingress_config(problems: Problems, path: str, ingress: IngressConfig) 
     for index, address in enumerate(ingress.addresses):
         if not is_ip_address(address):
             problems.add(f"{path}.addresses[{index}]", "is not an IP address", address)
-    for index, network in enumerate(ingress.proxy_from):
-        if not _is_ip_network(network):
-            hint = "use CIDR notation such as 10.0.0.0/8"
-            problems.add(f"{path}.proxy_from[{index}]", "is not a network", network, hint)
+    _check_networks(problems, f"{path}.proxy_from", ingress.proxy_from)
+    _check_networks(problems, f"{path}.allow", ingress.allow)
+    if ingress.http is not None:
+        _check_networks(problems, f"{path}.http.trusted_proxies", ingress.http.trusted_proxies)
     _check_routing(problems, path, ingress)
+
+
+def _check_networks(problems: Problems, path: str, networks: tuple[str, ...]) -> None:
+    for index, network in enumerate(networks):
+        if not _is_ip_network(network):
+            problems.add(f"{path}[{index}]", "is not a network", network, "use CIDR notation such as 10.0.0.0/8")
 
 
 def _check_routing(problems: Problems, path: str, ingress: IngressConfig) -> None:
@@ -41,7 +47,7 @@ def _check_routing(problems: Problems, path: str, ingress: IngressConfig) -> Non
 def _check_nft_plane(problems: Problems, path: str, ingress: IngressConfig) -> None:
     """Reject options that the nftables data plane can't implement, because it doesn't parse, modify, or count traffic."""
     hint = "remove the option, or use the userland plane"
-    for field in ("http", "tls_secret", "sni", "proxy_from", "connections_max"):
+    for field in ("http", "tls_secret", "sni", "proxy_from", "connections_max", "allow"):
         if getattr(ingress, field):
             problems.add(f"{path}.{field}", "cannot be combined with the nft plane", "", hint)
     if ingress.proxy_to is not ProxyVersion.NONE:
