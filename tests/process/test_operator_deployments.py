@@ -111,7 +111,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             first.swarmctl("user", "create", stack, "--role", "operator", "--stack", stack, "--output", output)
         found = Cluster(hosts, first, second, directory)
         try:
-            found.swarmctl("site", "deploy")
+            found.swarmctl("site", "deploy", "--stable=0s")
             yield found
         finally:
             with first.client() as admin:
@@ -159,7 +159,7 @@ def test_operator_cannot_run_application_of_another_stack(cluster: Cluster) -> N
 @pytest.mark.slow
 def test_operator_updates_and_rolls_back_application(cluster: Cluster) -> None:
     (cluster.directory / "site/server.py").write_text(SERVER % 2)
-    cluster.swarmctl("site", "deploy")
+    cluster.swarmctl("site", "deploy", "--stable=0s")
     assert cluster.get_page()["version"] == 2
     assert "nothing to do" in cluster.swarmctl("site", "deploy", "--plan").stdout
     admin = (sys.executable, "-m", "swarmbus.cli.swarmctl", "-s", cluster.manager.control_socket)
