@@ -95,7 +95,8 @@ def run(given: Sequence[str]) -> int:
 
 
 def _print_warnings(warnings: Iterable[str]) -> None:
-    sys.stderr.writelines(f"supervisor: warning: {each}\n" for each in warnings)
+    # Omit the prefix "supervisor: ", which marks the reason for a failure to programs that read this output.
+    sys.stderr.writelines(f"warning: {each}\n" for each in warnings)
     sys.stderr.flush()
 
 

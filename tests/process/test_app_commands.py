@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.support import docker_engine
 from tests.support.netns import BridgedHosts, unavailable_reason
 from tests.support.swarm import Swarm, SwarmNode, clean_environment
 from tests.support.waiting import wait_until
@@ -146,6 +147,20 @@ def test_run_works_without_running_task_and_is_not_pruned_by_deploy(app: App) ->
         app.swarmctl(*DEPLOY, "--prune")
         assert client.communicate(b"still running")[0] == b"still running"
     assert client.returncode == 0
-    assert "not found" in app.swarmctl("run", "shop", "no-such-program", code=127).stderr.replace(
-        "No such file", "not found"
+    assert "no-such-program" in app.swarmctl("run", "shop", "no-such-program", code=127).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(docker_engine.missing()), reason=docker_engine.missing() or "an engine can be started")
+def test_run_starts_container_for_service_of_stack(tmp_path: Path) -> None:
+    (tmp_path / "stack.yaml").write_text(
+        f"services: {{db: {{image: '{docker_engine.IMAGE}', command: [sleep, '1000'], environment: {{A: b}}, "
+        "network_mode: none, deploy: {replicas: 0}}}"
     )
+    with docker_engine.docker_engine() as engine, Swarm(tmp_path) as swarm:
+        app = App(swarm.start("n1", "--engine-addr", f"unix://{engine.socket}"), tmp_path)
+        app.swarmctl("stack", "deploy", "--no-resolve-image", "-c", "stack.yaml", "site")
+        assert "--process: db" in app.swarmctl("run", "site", "true", code=3).stderr
+        done = app.swarmctl("run", "site", "--process", "db", "cat; echo $A; exit 3", stdin="piped ", code=3)
+        assert done.stdout == "piped b\n"
+        wait_until(lambda: not app.swarmctl("task", "ls", "--all", "--quiet").stdout, "the container is removed")

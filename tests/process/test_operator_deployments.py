@@ -166,3 +166,17 @@ def test_operator_updates_and_rolls_back_application(cluster: Cluster) -> None:
     assert "nothing to do" in cluster.run(*admin, "deploy", "--plan").stdout, "an admin must keep the confinement"
     cluster.swarmctl("site", "deploy", "--rollback")
     assert cluster.get_page()["version"] == 1
+
+
+@pytest.mark.slow
+def test_operator_sets_variables_and_runs_commands_only_in_own_stack(cluster: Cluster) -> None:
+    cluster.swarmctl("site", "env", "set", "site", "COLOR=red")
+    assert cluster.get_page()["COLOR"] == "red"
+    done = cluster.swarmctl("site", "run", "site", 'echo "$COLOR $KEY" > /data/run && cat /data/run')
+    assert done.stdout == "red open sesame\n"
+    assert cluster.swarmctl("site", "exec", "site_web", "cat", "/data/run").stdout == done.stdout
+    cluster.swarmctl("shop", "run", "site", "true", code=3)
+    cluster.swarmctl("shop", "env", "ls", "site", code=3)
+    cluster.swarmctl("shop", "env", "set", "site", "COLOR=blue", code=2)
+    cluster.swarmctl("site", "env", "unset", "site", "COLOR")
+    assert cluster.get_page()["COLOR"] == "a b'c"

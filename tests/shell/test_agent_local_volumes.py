@@ -15,9 +15,10 @@ from swarmbus.agent.shell.directory_jobs import DirectoryUsage, measure_disk_usa
 from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.session import ReportVolumes, SessionMessage
 from swarmbus.kit.model.ids import SessionId
-from swarmbus.kit.model.specs import ContainerSpec, Mount
+from swarmbus.kit.model.specs import ContainerSpec, Mount, VolumeCopy
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.agents import ScriptedDispatcher, World, make_spec, make_task, one_world, task_id
 from tests.support.file_trees import scratch_directory, unprivileged
@@ -212,3 +213,14 @@ def test_directory_of_any_depth_and_permissions_is_measured_and_removed(deep: Pa
     assert sum(1 for _ in remove_tree_incrementally(top)) > 1500
     assert not top.exists()
     assert (outside / "file").exists()
+
+
+@pytest.mark.parametrize("labels", [{}, {ONE_OFF_LABEL: "web"}])
+def test_backup_hook_runs_in_task_of_volume_unless_task_is_one_off(tmp_path: Path, labels: dict[str, str]) -> None:
+    async def scenario(world: World) -> None:
+        world.dispatcher.assign(make_task(), specs=(make_spec(container=SPEC.task.container, labels=labels),))
+        async with world.agent() as app:
+            await world.dispatcher.saw(task_id(1), TaskState.RUNNING)
+            assert (await app.tasks.find_volume_user(VolumeCopy(name="data")) is None) == bool(labels)
+
+    in_virtual_time(tmp_path, scenario)

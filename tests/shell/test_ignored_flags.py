@@ -332,7 +332,7 @@ def test_every_cluster_and_quota_flag_has_table_entry() -> None:
 
 def test_supervisor_warns_about_repeated_flag(tmp_path: Path, capsys: Capture) -> None:
     run_supervisor(["status", "-d", str(tmp_path / "a"), "--state-dir", str(tmp_path / "b")])
-    assert "supervisor: warning: --state-dir takes one value" in capsys.readouterr().err
+    assert "warning: --state-dir takes one value" in capsys.readouterr().err
 
 
 def test_supervisor_up_warns_about_flags_that_do_not_apply_to_node(tmp_path: Path) -> None:

@@ -71,6 +71,7 @@ from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -281,6 +282,7 @@ class TaskRunner:
             if (
                 entry.machine.status.state is TaskState.RUNNING
                 and entry.spec.task.copies is None
+                and ONE_OFF_LABEL not in entry.spec.annotations.labels  # The application doesn't run in such a task.
                 and target in entry.write_targets
             ):
                 return format_task_name(entry.task, entry.spec), await self._get_or_create_controller(
