@@ -92,7 +92,7 @@ def _set_up_and_lose_first_host(cables: BridgedHosts, servers: list[SshMachine])
     with receive_notifications(cables.address(0)) as (address, received):
         swarmctl("service create --name web --driver process --replicas 3 -- sleep 100000")
         swarmctl("service create --name db --driver process --constraint node.hostname==m1 -- sleep 100000")
-        swarmctl(f"alert create ops --to {address}/ --after 10s")
+        swarmctl(f"alert create ops --to {address}/")
         wait_until(lambda: swarmctl("node ls").stdout.count("Reachable") == 2, "all managers vote", timeout_s=60)
 
         cables.disconnect(1)
@@ -102,8 +102,13 @@ def _set_up_and_lose_first_host(cables: BridgedHosts, servers: list[SshMachine])
         assert swarmctl("exec later echo inside").stdout == "inside\n"
         wait_until(lambda: received, "an alert arrives", timeout_s=120)
         swarmctl("service scale web=4")
-        assert "m1" in swarmctl("node ls --filter name=m1").stdout
-        (notification,) = (json.loads(body) for _, body in received)
-        assert "node m1" in notification["title"], notification
-        assert "db" in notification["text"], "the effects are listed below the cause"
-        swarmctl("service rm web db later")
+
+        # Any further alert about the node would arrive before the alert about an issue that starts now.
+        swarmctl("service create -d --name unrelated --driver process --constraint node.labels.x==y -- sleep 100000")
+        wait_until(lambda: any(b"unrelated" in body for _, body in received), "the next alert arrives", timeout_s=120)
+        notifications = [json.loads(body) for _, body in received]
+        assert len(notifications) == 2, notifications
+        assert notifications[0]["title"].startswith("node m1 "), notifications
+        assert "db" in notifications[0]["text"], notifications
+        assert "m1" not in notifications[1]["title"], notifications
+        swarmctl("service rm web db later unrelated")
