@@ -1,4 +1,4 @@
-"""Detects the application in a directory: its commands, its name, and its Python version."""
+"""Finds the definition of the application in a directory: its stack file, its Procfile, or a detected command."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from typing import Any, Final, NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.runtime.text_files import read_text
+from swarmbus.operations.images.python.project_files import find_dependency_file
 from swarmbus.spec.apps.detection import list_start_commands
 from swarmbus.spec.apps.dockerfile import DEFAULT_PORT, DOCKERFILE, find_exposed_port
-from swarmbus.spec.apps.source_tree import StartCommand
+from swarmbus.spec.apps.python import find_supplied_servers
+from swarmbus.spec.apps.source_tree import StartCommand, find_source_files
 from swarmbus.spec.stack.procfile import PROCFILE, WEB, read_procfile_processes
 from swarmbus.spec.text_files import read_user_file
 
@@ -75,6 +77,8 @@ def detect_app_definition(directory: Path, no_docker: str) -> AppDefinition:
     if len(found) != 1 or not found[0].is_certain:
         raise _build_missing_procfile_error(directory, found)
     kind, line, warnings, _ = found[0]
+    if find_supplied_servers([line]) and find_dependency_file(directory.resolve()) is None:
+        raise _build_missing_requirements_error(directory, kind)
     notes = [f"detected {kind}; using this {PROCFILE} line:", f"  {WEB}: {line}"]
     if has_dockerfile:
         notes.append(f"the {DOCKERFILE} is not used, because {no_docker}")
@@ -88,6 +92,16 @@ def _define_container(directory: Path) -> AppDefinition:
     if exposed is None:
         notes.append(f"warning: the {DOCKERFILE} has no EXPOSE line; add one if the application ignores PORT")
     return AppDefinition(DOCKERFILE, "", {WEB: ""}, tuple(notes), port)
+
+
+def _build_missing_requirements_error(directory: Path, framework: str) -> InvalidArgument:
+    nested = [each for each in find_source_files(directory, ".txt") if each.name.startswith("requirements")]
+    content = f"the line `-r {nested[0]}`" if nested else f"one line for each package, such as `{framework.lower()}`"
+    return InvalidArgument.at(
+        str(directory.absolute()),
+        f"detected {framework}, but this directory has no file that lists the Python dependencies",
+        hint=f"create requirements.txt with {content}",
+    )
 
 
 def _build_missing_procfile_error(directory: Path, candidates: Sequence[StartCommand]) -> InvalidArgument:

@@ -17,7 +17,7 @@ _UNSUPPORTED: Final = {
     "cron": "add a service with x-schedule to a stack file",
     "healthchecks": "use healthcheck in a stack file",
 }
-"""The settings that would affect a deployment, with what to do instead."""
+"""The settings that would affect a deployment, each with its replacement."""
 
 
 class DeclaredVariable(NamedTuple):

@@ -91,7 +91,8 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
     ],
 )
 def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str, str], line: str) -> None:
-    found = detect_app_definition(write_files(tmp_path, files), NO_DOCKER)
+    requirements = {"requirements.txt": ""} if "icorn" in line else {}
+    found = detect_app_definition(write_files(tmp_path, requirements | files), NO_DOCKER)
     assert found.programs == {"web": line}
     assert f"  web: {line}" in found.notes
     assert extract_shell_line(find_procfile_command(tmp_path, "web")) == line
@@ -127,6 +128,15 @@ def test_uncertain_start_command_is_suggested(tmp_path: Path, files: dict[str, s
     assert find_procfile_command(tmp_path, "web") == ()
 
 
+@pytest.mark.parametrize(
+    ("other", "hint"), [("notes.txt", "`flask`"), ("api/requirements.txt", "`-r api/requirements.txt`")]
+)
+def test_python_framework_without_dependency_file_is_rejected(tmp_path: Path, other: str, hint: str) -> None:
+    with pytest.raises(InvalidArgument, match="no file that lists the Python dependencies") as caught:
+        detect_app_definition(write_files(tmp_path, {"api/app.py": FLASK, other: ""}), NO_DOCKER)
+    assert caught.value.problems[0].hint.endswith(hint)
+
+
 def test_misspelled_procfile_is_not_replaced_by_detection(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="must be named Procfile"):
         read_app_definition(write_files(tmp_path, {"app.py": FLASK, "procfile": "web: other"}))
@@ -154,7 +164,7 @@ def test_dockerfile_takes_precedence_only_when_docker_is_available(tmp_path: Pat
     write_files(tmp_path, {"Dockerfile": "FROM scratch\nEXPOSE 3000\n"})
     with pytest.raises(InvalidArgument, match=f"Dockerfile: cannot be used, because {NO_DOCKER}"):
         detect_app_definition(tmp_path, NO_DOCKER)
-    native = detect_app_definition(write_files(tmp_path, {"app.py": FLASK}), NO_DOCKER)
+    native = detect_app_definition(write_files(tmp_path, {"app.py": FLASK, "requirements.txt": ""}), NO_DOCKER)
     assert f"the Dockerfile is not used, because {NO_DOCKER}" in native.notes
     found = detect_app_definition(tmp_path, "")
     text = render_stack_file("shop", found.programs, {}, found.container_port)

@@ -171,15 +171,15 @@ def read_npm_version(node: NodeInstallation) -> Version:
 def _download_chunks(name: str) -> Iterator[bytes]:
     """Yield the content of a file on the release server. Raises Unavailable."""
     mirror = (os.environ.get(MIRROR_VARIABLE) or DEFAULT_MIRROR).rstrip("/")
-    shown = f"{re.sub(r'//[^/]*@', '//', mirror)}/{name}"
+    redacted_url = f"{re.sub(r'//[^/]*@', '//', mirror)}/{name}"
     size = 0
     try:
         with urlopen(f"{mirror}/{name}", timeout=TIMEOUT_S) as response:  # noqa: S310 - the user chooses the mirror
             while chunk := response.read(READ_BYTES):
                 if (size := size + len(chunk)) > DOWNLOAD_BYTES_MAX:
-                    raise Unavailable(f"{shown} is larger than {DOWNLOAD_BYTES_MAX >> 20} MiB")
+                    raise Unavailable(f"{redacted_url} is larger than {DOWNLOAD_BYTES_MAX >> 20} MiB")
                 yield chunk
     except OSError as error:
-        raise Unavailable(f"cannot download {shown}: {getattr(error, 'reason', error)}") from None
+        raise Unavailable(f"cannot download {redacted_url}: {getattr(error, 'reason', error)}") from None
     except (HTTPException, ValueError) as error:  # The message is omitted, because it can quote the mirror's password.
-        raise Unavailable(f"cannot download {shown}: {type(error).__name__}") from None
+        raise Unavailable(f"cannot download {redacted_url}: {type(error).__name__}") from None

@@ -236,7 +236,11 @@ def _list_commands(
         )
         return (BuildCommand(f"{manager.name} run {shlex.quote(name)}", hint),) if name in package.scripts else ()
 
-    hint = f"if {manager.lock} is out of date, run `{manager.name} install` and deploy again" if manager.lock else ""
+    hint = (
+        f"if {manager.lock} doesn't match {PACKAGE_JSON}, run `{manager.name} install` and deploy again"
+        if manager.lock
+        else ""
+    )
     start_lines = (*request.start_commands, package.scripts.get("start", ""))
     started = {token for line in start_lines for token in line.split()}
     needs_dev_dependencies = not started.isdisjoint(package.dev_dependencies.keys() - package.dependencies.keys())
