@@ -54,7 +54,7 @@ def fetch_start_page(node: SwarmNode, output: str) -> str:
 
 def test_static_site_is_deployed_without_procfile(node: SwarmNode, tmp_path: Path) -> None:
     output = deploy(node, write_files(tmp_path / "site", {"public/index.html": "hello"}))
-    assert "  web: swarmctl serve public\n" in output
+    assert "  web: swarmctl static public\n" in output
     assert fetch_start_page(node, output) == "hello"
 
 

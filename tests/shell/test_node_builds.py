@@ -132,7 +132,7 @@ def test_uploaded_node_modules_are_not_reinstalled(tmp_path: Path) -> None:
     found = prepare_node(create_build_request(tmp_path, files, "npm start"))
     assert (found.install_commands, found.build_commands) == ((), ())
     assert "no packages are installed" in found.warnings[0]
-    assert prepare_node(create_build_request(tmp_path, files, "swarmctl serve dist")).build_commands
+    assert prepare_node(create_build_request(tmp_path, files, "swarmctl static dist")).build_commands
 
 
 @pytest.mark.parametrize(

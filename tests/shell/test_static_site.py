@@ -57,7 +57,7 @@ def run_server(scratch: Path, *flags: str) -> Iterator[Site]:
     (scratch / "outside.txt").write_text("secret")
     (root / "outside.txt").symlink_to("../outside.txt")
     (root / "settings.txt").symlink_to(".env")
-    command = (Path(sys.executable).with_name("swarmctl"), "serve", root, "--address=127.0.0.1", *flags)
+    command = (Path(sys.executable).with_name("swarmctl"), "static", root, "--address=127.0.0.1", *flags)
     with subprocess.Popen(command, env={"PORT": "0"}, stderr=subprocess.PIPE, text=True) as server:
         try:
             yield Site(root, int(re.search(r":(\d+)$", server.stderr.readline())[1]))

@@ -1,1 +1,1 @@
-"""The web server for static sites, which ``swarmctl serve`` runs."""
+"""The web server for static sites, which ``swarmctl static`` runs."""

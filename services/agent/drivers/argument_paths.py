@@ -20,9 +20,9 @@ PATHS_MAX: Final = 1000
 TEMPORARY: Final = Path("/tmp")  # noqa: S108 - the task has a private /tmp, which contains only the host files that the task references
 _NEVER: Final = frozenset(map(Path, ("/proc", "/dev", "/run", "/sys")))
 _PATH_PATTERN: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\}|(?<![\w.}]))/[^\s'\"`:;,|&<>()=*?\[\]{}$\0]*")
-_STATIC_SERVER: Final = re.compile(r"\bswarmctl serve\b")
+_STATIC_SERVER: Final = re.compile(r"\bswarmctl static\b")
 _INSTALLATION: Final = (Path(sys.executable), Path(sys.base_prefix), Path(__file__))
-"""The paths that ``swarmctl serve`` needs. They are private if swarmbus is installed in a home directory."""
+"""The paths that ``swarmctl static`` needs. They are private if swarmbus is installed in a home directory."""
 _USER_DIRECTORY_REFERENCE: Final = re.compile(r"(?:~|\$HOME|\$\{HOME\})/")
 
 

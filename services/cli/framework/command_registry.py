@@ -109,7 +109,7 @@ GROUPS = (
         name="env", summary="manage an application's environment variables", module="swarmbus.cli.subcommands.env"
     ),
     CommandGroup(name="run", summary="run a one-off command for an application", module="swarmbus.cli.subcommands.run"),
-    CommandGroup(name="serve", summary="serve a directory as a static site", module="swarmbus.cli.subcommands.serve"),
+    CommandGroup(name="static", summary="serve a directory as a static site", module="swarmbus.cli.subcommands.static"),
     CommandGroup(name="image", summary="distribute images without a registry", module="swarmbus.cli.subcommands.image"),
     CommandGroup(
         name="import", summary="import from a Docker Swarm cluster", module="swarmbus.cli.subcommands.import_docker"

@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmbus.spec.apps.source_tree import StartCommand, find_source_files, read_json_object, read_optional_text
 
-SERVE: Final = "swarmctl serve"
+SERVE: Final = "swarmctl static"
 _ROOTS: Final = (".", "public", "public_html", "www", "html", "site", "_site", "dist", "build", "static", "docs")
 _OTHER_PROJECTS: Final = (
     *("config.ru", "composer.json", "pom.xml", "build.gradle", "build.gradle.kts", "Cargo.toml", "mix.exs", "go.mod"),

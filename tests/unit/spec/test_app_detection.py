@@ -71,21 +71,21 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         (package("express", start="node ."), "npm start"),
         (package("express") | {"index.js": "app.listen(port)", "public/index.html": ""}, "node index.js"),
         (package("next", start="next dev", build="next build"), "next start"),
-        (package("next", build="next build") | {"next.config.js": "{output: 'export'}"}, "swarmctl serve out"),
-        (package("vite", build="vite build") | {"index.html": ""}, "swarmctl serve dist --spa"),
+        (package("next", build="next build") | {"next.config.js": "{output: 'export'}"}, "swarmctl static out"),
+        (package("vite", build="vite build") | {"index.html": ""}, "swarmctl static dist --spa"),
         (
             package("vite", start="npm run dev", dev="vite --open", build="tsc && vite build")
             | {"vite.config.ts": "{\n// outDir: 'old',\nbase: '/shop/', build: {outDir: 'www'}}"},
-            "swarmctl serve www --spa --prefix /shop/",
+            "swarmctl static www --spa --prefix /shop/",
         ),
         (
             package("react-scripts", start="react-scripts start", build="react-scripts build"),
-            "swarmctl serve build --spa",
+            "swarmctl static build --spa",
         ),
         (package("vite", "express", start="node vite-server.js", build="vite build"), "npm start"),
-        ({"index.html": "", "docs/index.html": ""} | package(lint="eslint"), "swarmctl serve ."),
-        ({"public/index.html": ""}, "swarmctl serve public"),
-        ({"static.json": '{"root": "web/", "routes": {"/**": "index.html"}}'}, "swarmctl serve web/ --spa"),
+        ({"index.html": "", "docs/index.html": ""} | package(lint="eslint"), "swarmctl static ."),
+        ({"public/index.html": ""}, "swarmctl static public"),
+        ({"static.json": '{"root": "web/", "routes": {"/**": "index.html"}}'}, "swarmctl static web/ --spa"),
         (GO | {"main.go": MAIN, "cmd/tool/main.go": MAIN, "static/index.html": ""}, "bin/shop"),
         (GO | {"gen.go": f"//go:build ignore\n{MAIN}", "cmd/web/a.go": MAIN, "cmd/tool/a.go": MAIN}, "bin/web"),
     ],
@@ -107,12 +107,12 @@ def test_start_command_is_detected_and_reported(tmp_path: Path, files: dict[str,
         ({"main.py": ""}, ["python3 main.py"]),
         (GO | {"cmd/a/main.go": MAIN, "cmd/b/main.go": MAIN}, ["bin/a", "bin/b"]),
         ({"app.py": FLASK} | package("express", start="node ."), [f"gunicorn app:app {BIND}", "npm start"]),
-        ({"index.html": "", "admin/login.php": ""}, ["swarmctl serve ."]),
-        ({"index.html": "---\nlayout: home"}, ["swarmctl serve ."]),
-        ({"public/index.html": "", "config.ru": ""}, ["swarmctl serve public"]),
-        ({"static.json": '{"basic_auth": true}'}, ["swarmctl serve public_html"]),
+        ({"index.html": "", "admin/login.php": ""}, ["swarmctl static ."]),
+        ({"index.html": "---\nlayout: home"}, ["swarmctl static ."]),
+        ({"public/index.html": "", "config.ru": ""}, ["swarmctl static public"]),
+        ({"static.json": '{"basic_auth": true}'}, ["swarmctl static public_html"]),
         ({"index.html": ""} | package("express"), ["node SERVER.js"]),
-        ({"index.html": "", "server.py": ""}, ["python3 server.py", "swarmctl serve ."]),
+        ({"index.html": "", "server.py": ""}, ["python3 server.py", "swarmctl static ."]),
         ({"a.py": FLASK, "b.py": FASTAPI}, [f"gunicorn a:app {BIND}", f"uvicorn b:app {HOST}"]),
         ({"app.py": FLASK, "main.py": FLASK}, [f"gunicorn main:app {BIND}", f"gunicorn app:app {BIND}"]),
         (
@@ -156,7 +156,7 @@ def test_invalid_package_json_is_reported(tmp_path: Path, text: str, error: str)
 
 def test_procfile_with_only_build_line_gets_detected_command(tmp_path: Path) -> None:
     assert read_app_definition(write_files(tmp_path, {"index.html": "", "Procfile": "build: make"})) is None
-    assert extract_shell_line(find_procfile_command(tmp_path, "web")) == "swarmctl serve ."
+    assert extract_shell_line(find_procfile_command(tmp_path, "web")) == "swarmctl static ."
     assert read_app_definition(write_files(tmp_path, {"Procfile": "build: make\njobs: a"})).programs == {"jobs": "a"}
 
 

@@ -1,4 +1,4 @@
-"""``swarmctl serve``: serves a directory as a static site. ``swarmctl deploy`` runs it as a site's web process."""
+"""``swarmctl static``: serves a directory as a static site. ``swarmctl deploy`` runs it as a site's web process."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def _serve_directory(context: Context, flags: argparse.Namespace) -> None:
 
 COMMANDS = (
     Command(
-        name="serve",
+        name="static",
         summary="serve a directory as a static site",
         arguments=_add_arguments,
         run=_serve_directory,
