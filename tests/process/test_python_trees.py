@@ -118,10 +118,13 @@ def commit_all(directory: Path) -> None:
 
 def test_bundled_python_is_relocatable_and_cached(app: Path) -> None:
     write(app, {"requirements.txt": "-r more/base.txt\n", "more/base.txt": "-r ../requirements.txt\ngreet==1.0\n"})
+    write(app, {".flaskenv": "FLASK_APP=shop.py\nFLASK_DEBUG=1\n"})
     (app / ".python-version").write_text(f"{VERSION}\r\n", encoding="utf-16")
     toolchain = prepare(app)
     assert toolchain.summary == f"1 package from requirements.txt, Python {VERSION} (from .python-version)"
     tree = toolchain.runtimes[NATIVE_ARCH][0]
+    assert toolchain.task_env.keys() == {"PYTHONTZPATH", "FLASK_APP"}
+    assert toolchain.task_env["FLASK_APP"] == "shop.py"
     assert "/usr/share/zoneinfo" in toolchain.task_env["PYTHONTZPATH"].split(":")
     assert build_tree(app) == tree
     moved = Path(shutil.move(tree, app.parent / "elsewhere"))
@@ -223,9 +226,11 @@ def test_all_unusable_packages_are_reported_together(app: Path) -> None:
     write_wheel(app.parent, "windows", "", f"{ABI}-win_amd64")
     write_wheel(app.parent, "future", "", metadata="Requires-Python: >=3.99\n")
     write_wheel(app.parent, "altered", "")
+    write_wheel(app.parent, "invalid", "", metadata="Requires-Dist: pytz (>=2011k)\n")
     write_source_archive(app.parent, "failing", "", "broken")
     lines = [
         "nosuch==1.0",
+        "invalid==1.0",
         "greet==9.0",
         "windows",
         "future==1.0",
@@ -236,6 +241,7 @@ def test_all_unusable_packages_are_reported_together(app: Path) -> None:
     with pytest.raises(FailedPrecondition) as caught:
         prepare(app)
     for expected in (
+        "invalid 1.0 has invalid metadata",
         "nosuch is not in the package index",
         "greet 9.0 is not in the package index",
         f"windows 1.0 has no wheel for Python {VERSION} on {NATIVE_ARCH} (n1)",
@@ -364,10 +370,11 @@ def test_poetry_and_pipenv_locks_use_private_index_and_verify_hashes(
 
 
 def test_collectstatic_runs_after_build_command_with_bundled_packages(app: Path) -> None:
-    write_wheel(app.parent, "django", "collected")
-    manage = "import django, sys\nif 'collectstatic' in sys.argv[-1]:\n    sys.stdout = open('../log', 'a')\n    django.main()\n"
+    write_wheel(app.parent, "django", "")
+    manage = "import django, greet, sys\nprint(sys.argv[1], file=open('../log', 'a'))\n"
     write(app, {"requirements.txt": "django==1.0\ngreet==1.0\n", ".python-version": VERSION, "site/manage.py": manage})
-    for env, expected in (({}, "hello\ncollected\n"), ({"DISABLE_COLLECTSTATIC": "1"}, "hello\n")):
+    write(app / "site/django", {"__init__.py": "", "core/management/base.py": "class BaseCommand: execute = None"})
+    for env, expected in (({}, "hello\ncollectstatic\n"), ({"DISABLE_COLLECTSTATIC": "1"}, "hello\n")):
         request = create_request(app, command="greet > log", env=env)
         directory, files = build_app_files(request, prepare_toolchains(request))
         assert "log" in files

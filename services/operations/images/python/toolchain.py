@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
@@ -10,7 +11,7 @@ from typing import Final
 
 from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.operations.images.python.distributions import Target, get_host_architecture
-from swarmbus.operations.images.python.project_files import PYPROJECT
+from swarmbus.operations.images.python.project_files import PYPROJECT, read_project_text
 from swarmbus.operations.images.python.resolver import Resolver
 from swarmbus.operations.images.python.runtime import RuntimeBuilder, find_site_packages
 from swarmbus.operations.images.python.unusable_packages import build_unusable_error
@@ -26,32 +27,41 @@ _LOCK_COMMANDS: Final = {
 _TIME_ZONE_ENV: Final = {"PYTHONTZPATH": "/usr/share/zoneinfo:/usr/lib/zoneinfo:/usr/share/lib/zoneinfo:/etc/zoneinfo"}
 """Python's standard search path for time zones. Some interpreters instead search their original directory."""
 _SKIPPED: Final = (
-    "django.contrib.staticfiles is not installed",
+    "Unknown command: 'collectstatic'",
     "STATIC_ROOT is not set",
     "STATIC_ROOT is outside the application's directory",
     "static files are in remote storage; run collectstatic in the release process",
 )
 _COLLECT_STATIC: Final = f"""
-import os, sys
-from django.apps import apps
-from django.conf import settings
-from django.contrib.staticfiles.storage import staticfiles_storage
-from django.core.files.storage import FileSystemStorage
-from django.core.management import call_command, get_commands
-if "collectstatic" not in get_commands():
-    sys.exit({_SKIPPED[0]!r})
-if not settings.STATIC_ROOT:
-    sys.exit({_SKIPPED[1]!r})
-if not isinstance(staticfiles_storage, FileSystemStorage):
-    sys.exit({_SKIPPED[3]!r})
-top = os.path.join(os.path.realpath(os.environ[{APP_DIR!r}]), "")
-if not os.path.join(os.path.realpath(settings.STATIC_ROOT), "").startswith(top):
-    sys.exit({_SKIPPED[2]!r})
-call_command("collectstatic", interactive=False)
-if apps.is_installed("compressor") and settings.COMPRESS_ENABLED and settings.COMPRESS_OFFLINE:
-    call_command("compress")
+import os, runpy, sys
+from django.core.management.base import BaseCommand
+execute = BaseCommand.execute
+def execute_if_local(*args, **options):
+    BaseCommand.execute = execute
+    from django.apps import apps
+    from django.conf import settings
+    from django.contrib.staticfiles.storage import staticfiles_storage
+    from django.core.files.storage import FileSystemStorage
+    from django.core.management import call_command
+    if not settings.STATIC_ROOT:
+        sys.exit({_SKIPPED[1]!r})
+    if not isinstance(staticfiles_storage, FileSystemStorage):
+        sys.exit({_SKIPPED[3]!r})
+    top = os.path.join(os.path.realpath(os.environ[{APP_DIR!r}]), "")
+    if not os.path.join(os.path.realpath(settings.STATIC_ROOT), "").startswith(top):
+        sys.exit({_SKIPPED[2]!r})
+    execute(*args, **options)
+    if apps.is_installed("compressor") and settings.COMPRESS_ENABLED and settings.COMPRESS_OFFLINE:
+        call_command("compress")
+BaseCommand.execute = execute_if_local
+sys.argv = ["manage.py", "collectstatic", "--noinput"]
+sys.path[0] = os.getcwd()
+runpy.run_path(os.path.abspath("manage.py"), run_name="__main__")
 """
-"""Runs collectstatic, unless it would write somewhere other than the copy of the application."""
+"""Runs collectstatic, unless it would write somewhere other than the copy of the application.
+
+The script runs manage.py with the usual arguments, because some settings check for them.
+"""
 
 
 def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchain:
@@ -79,14 +89,15 @@ def build_python_toolchain(request: BuildRequest, file: Path | None) -> Toolchai
         target = next(iter(plans.values())).target
         warnings = (*choice.warnings, *(each for plan in plans.values() for each in plan.warnings))
         warnings += tuple(_warn_about_unpinned_packages(resolver, target))
+    env = _TIME_ZONE_ENV | _read_flask_app(request.directory)
     count = format_count(len(list(packages.glob("*.dist-info"))), "package")
     platforms = f" for {' and '.join(trees)}" if len(trees) > 1 else ""
     return Toolchain(
         summary=f"{f'{count} from {file.name}, ' if file else ''}Python {target.minor_version}{platforms} ({choice.reason})",
         warnings=tuple(dict.fromkeys(warnings)),
         runtimes={architecture: (tree,) for architecture, tree in trees.items()},
-        task_env=_TIME_ZONE_ENV,
-        build_env=_TIME_ZONE_ENV,
+        task_env=env,
+        build_env=env,
         build_path=(local / "bin",) if local else (),
         install_commands=first,
         finish_commands=last,
@@ -109,12 +120,19 @@ def _list_django_commands(request: BuildRequest, packages: Path) -> Iterator[Bui
         return
     prefix = f"cd {shlex.quote(str(script.parent))} && " if script.parent.name else ""
     yield BuildCommand(
-        f"{prefix}python manage.py shell -c {shlex.quote(_COLLECT_STATIC)}",
+        f"{prefix}python -c {shlex.quote(_COLLECT_STATIC)}",
         label=f"{prefix}python manage.py collectstatic --noinput",
         hint="if the settings need a variable, set it with `swarmctl env set`; to skip this step, set "
         "DISABLE_COLLECTSTATIC=1",
         ignored_errors=_SKIPPED,
     )
+
+
+def _read_flask_app(directory: Path) -> dict[str, str]:
+    """Return FLASK_APP from .flaskenv, which isn't uploaded because its other settings can be secret or unsafe."""
+    text = read_project_text(file) if (file := directory / ".flaskenv").is_file() else ""
+    found = re.search(r"""(?m)^(?:export\s+)?FLASK_APP\s*=\s*["']?([\w./:()-]+)""", text)
+    return {"FLASK_APP": found[1]} if found else {}
 
 
 def _find_hook(request: BuildRequest, name: str) -> Iterator[BuildCommand]:

@@ -22,6 +22,7 @@ _NO_VERSION: Final = re.compile(
     rf"(?:there (?:is no version|are no versions) of|Because only(?: the following versions of)?) {_PACKAGE}"
 )
 _NEEDS_PYTHON: Final = re.compile(rf"{_PACKAGE} (?:depends? on|requires) Python ?(?P<python>[<>=!~][^ ]*?),? ")
+_INVALID: Final = re.compile(rf"{_PACKAGE} has (?:invalid|inconsistent) metadata")
 _FAILED: Final = re.compile(rf"Failed to (?P<action>download and build|build|download) `{_PACKAGE}")
 _NOISE: Final = re.compile(r"\s*(hint:|\[std(err|out)\]|-+ std(err|out)|[\^~]+$|$)")
 OTHER_VERSION: Final = "require another version of the package, or select another Python version in .python-version"
@@ -68,6 +69,9 @@ def parse_resolution_error(stderr: str, target: Target) -> UnusablePackage | Non
         if "`win_amd64`" in text and "linux" not in text.rpartition("following platforms")[2]:
             return missing._replace(remedy=f"add `; sys_platform == 'win32'` to the requirement for {name}")
         return missing
+    if found := _INVALID.search(text):
+        reason = "has invalid metadata, which current installers reject"
+        return UnusablePackage(found["name"], _format_label(found), reason, "require a newer version of the package")
     if found := _NEEDS_PYTHON.search(text):
         reason = f"requires Python {found['python']}, but the application uses {target.minor_version}"
         return UnusablePackage(found["name"], _format_label(found), reason, OTHER_VERSION)
