@@ -43,6 +43,8 @@ class RequirementList(Struct, kw_only=True):
     """The archives and ``--find-links`` directories on this host that the requirements refer to."""
     hashes: dict[str, list[str]] = field(default_factory=dict)
     """The allowed digests of each package's files."""
+    excluded: list[str] = field(default_factory=list)
+    """Packages to leave out, together with their dependencies."""
     is_complete: bool = False
     """Whether the list already includes all indirect dependencies."""
 

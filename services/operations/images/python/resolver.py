@@ -72,7 +72,9 @@ class Resolver:
         self._name = file.name if file else ""
         self._pylock: tuple[dict[str, Any], Path] | None = None
 
-    def resolve(self, target: Target, python: Path, *, is_shallow: bool = False) -> Resolution:
+    def resolve(
+        self, target: Target, python: Path, *, is_shallow: bool = False, excluded: Sequence[str] = ()
+    ) -> Resolution:
         """Return the packages for a target. ``python`` builds the metadata of source packages.
 
         If ``is_shallow`` is set, only the packages that the file lists are resolved, which builds nothing.
@@ -84,7 +86,9 @@ class Resolver:
             except (AttributeError, KeyError, TypeError, ValueError) as error:
                 raise _invalid_file_error(self._name, error) from None
         parts = [
-            self.resolve_list(replace(each, is_complete=each.is_complete or is_shallow), target, python)
+            self.resolve_list(
+                replace(each, is_complete=each.is_complete or is_shallow, excluded=list(excluded)), target, python
+            )
             for each in self.read_lists(target)
         ]
         return Resolution([p for each in parts for p in each.packages], [p for each in parts for p in each.unusable])
@@ -166,7 +170,7 @@ class Resolver:
         unusable: dict[str, UnusablePackage] = {}
         while len(unusable) < UNUSABLE_PACKAGES_MAX:
             try:
-                workspace.run_uv(*args, "--excludes", workspace.write_lines(list(unusable)))
+                workspace.run_uv(*args, "--excludes", workspace.write_lines([*wanted.excluded, *unusable]))
                 packages = self._restore_paths(list_locked_packages(read_toml(output), output.parent, target))
                 return _check_hashes(packages, wanted.hashes, list(unusable.values()), self._name)
             except UvFailed as error:

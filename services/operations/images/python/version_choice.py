@@ -225,7 +225,11 @@ def _find_unsupported_packages(
     for architecture in architectures:
         target = Target(version=candidate.version, architecture=architecture)
         try:
-            resolution = resolver.resolve(target, python, is_shallow=is_shallow)
+            resolution = resolver.resolve(target, python, is_shallow=True)
+            if not is_shallow:
+                # Leave out source packages. Reading their metadata is slow, and may fail with this interpreter.
+                sources = [each.name for each in resolution.packages if each.source and not select_wheel(each, target)]
+                resolution = resolver.resolve(target, python, excluded=sources)
         except UvFailed as error:
             if "No solution found" not in error.stderr:
                 raise
