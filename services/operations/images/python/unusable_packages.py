@@ -22,7 +22,7 @@ _NO_VERSION: Final = re.compile(
     rf"(?:there (?:is no version|are no versions) of|Because only(?: the following versions of)?) {_PACKAGE}"
 )
 _NEEDS_PYTHON: Final = re.compile(rf"{_PACKAGE} (?:depends? on|requires) Python ?(?P<python>[<>=!~][^ ]*?),? ")
-_INVALID: Final = re.compile(rf"{_PACKAGE} has (?:invalid|inconsistent) metadata")
+_INVALID: Final = re.compile(rf"{_PACKAGE} has (?:(?:invalid|inconsistent) metadata|an invalid package format)")
 _FAILED: Final = re.compile(rf"Failed to (?P<action>download and build|build|download) `{_PACKAGE}")
 _NOISE: Final = re.compile(r"\s*(hint:|\[std(err|out)\]|-+ std(err|out)|[\^~]+$|$)")
 OTHER_VERSION: Final = "require another version of the package, or select another Python version in .python-version"
