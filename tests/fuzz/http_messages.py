@@ -156,7 +156,8 @@ def _theirs(head: h11.Request | h11.Response | h11.InformationalResponse, body: 
     target, host = to_origin_form(bytes(head.method), bytes(head.target), known.get(b"host"))
     if host is not None:
         headers = [*((name, value) for name, value in headers if name != b"host"), (b"host", host)]
-    return Message((bytes(head.method), target, bytes(head.http_version)), _sorted(headers), body)
+    version = b"1.1" if b"1.1" < head.http_version < b"2" else bytes(head.http_version)  # RFC 9110, section 2.5
+    return Message((bytes(head.method), target, version), _sorted(headers), body)
 
 
 def _sorted(headers: Sequence[tuple[bytes, bytes]]) -> tuple[tuple[bytes, bytes], ...]:
@@ -214,13 +215,14 @@ GATEWAY_REJECTS: Mapping[str, Rule] = {
     "malformed HTTP request": _odd_lines,
     "malformed HTTP trailers": _odd_lines,
     "invalid Host header": _host,
+    "the request must have exactly one Host header": lambda data, message: b"host" not in dict(message.headers),
     "Content-Length must be a number": lambda data, message: bool(_SECOND_LENGTH.search(data)),
     "invalid Content-Length in response": lambda data, message: bool(_LONG_NUMBER.search(data)),
     "the request has both Content-Length and Transfer-Encoding": lambda data, message: (
         _contains(b"content-length")(data, message) and _contains(b"transfer-encoding")(data, message)
     ),
     "unsupported Transfer-Encoding": lambda data, message: message.first[2] == b"1.0",
-    "this port only supports HTTP/1.1; to use other versions, publish it without the http option": lambda data, message: (
+    "this port only supports HTTP/1.1 and, unless http2=false is set, HTTP/2 from the start of a connection": lambda data, message: (
         message.first[2] not in {b"1.0", b"1.1"}
     ),
     "CONNECT is not supported: this is not a forward proxy": lambda data, message: message.first[0] == b"CONNECT",
@@ -232,6 +234,9 @@ GATEWAY_REJECTS: Mapping[str, Rule] = {
 """Rules for messages that h11 accepts and the gateway rejects."""
 H11_REJECTS: Mapping[str, Rule] = {
     "no request line received": _follows_an_empty_line,
+    "illegal request line": lambda data, message: (
+        isinstance(message.first[1], bytes) and not message.first[1].isascii()
+    ),
     "Transfer-Encoding": _has_irrelevant_framing,
     "Content-Length": _has_irrelevant_framing,
 }

@@ -388,7 +388,7 @@ def test_ambiguous_requests_reach_no_task(tmp_path: Path, request_: bytes) -> No
             smuggled = b"GET /smuggled HTTP/1.1\r\nHost: x\r\n\r\n"
             response = await send_raw(port, request_ + smuggled)
             if request_.startswith(b"PRI "):
-                assert b"this port only supports HTTP/1.1" in response
+                assert response.endswith(b"\x07" + bytes(12) + b"\x06"), "expected GOAWAY with FRAME_SIZE_ERROR"
             else:
                 assert response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 501 "))
                 assert response.count(b"HTTP/1.1 ") == 1

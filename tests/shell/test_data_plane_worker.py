@@ -103,6 +103,8 @@ class Nodes:
     def wait_until_idle(self) -> None:
         """Wait until all connections have closed and the mesh connections are ready for reuse."""
         while self.near.ports.connections.flows or self.far.ports.connections.flows:
+            for target in self.near.ports.list_backends():
+                self.near.ports.connections.task_pool.discard_all(target)
             self._turn()
         for _ in range(3):
             self._turn()
@@ -355,6 +357,7 @@ def test_access_log_omits_secrets(nodes: Nodes, tmp_path: Path) -> None:
     assert first.pop("time").endswith("+00:00")
     assert first.pop("duration_s") >= 0
     assert first == {
+        "protocol": "HTTP/1.1",
         "service": "shop", "client": HOST, "method": "GET", "host": "shop.example", "path": "/cart", "status": 200,
         "bytes": len("/cart?token=secret"), "task": "t",
     }  # fmt: skip

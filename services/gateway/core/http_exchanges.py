@@ -10,14 +10,15 @@ Invariants:
 
 - A request is retried only if no part of its response has arrived and no part of its body has been consumed.
 - A task that sends unsolicited data gets no further request on that connection.
+- A task connection is pooled only if both the request and the response were complete.
 - Stopping a task doesn't cause an error for a waiting client.
 - A truncated response is never mistaken for a complete one.
 """
 
 from __future__ import annotations
 
-from enum import Enum, IntEnum, auto
-from typing import NamedTuple, Protocol
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.http_headers import (
     BadRequest,
@@ -28,19 +29,30 @@ from swarmbus.gateway.core.http_headers import (
     with_hsts,
 )
 from swarmbus.gateway.core.http_hooks import Admission
-from swarmbus.gateway.core.http_messages import (
-    CHUNKED,
-    LAST_CHUNK,
-    MalformedMessage,
-    Request,
-    Response,
-    encode_chunk,
-    local_response_bytes,
-    serialize_request_headers,
-    serialize_response_headers,
-)
+from swarmbus.gateway.core.http_messages import CHUNKED, MalformedMessage, Request, Response, serialize_response_headers
 from swarmbus.gateway.core.http_peer import HttpPeerBuffers
+from swarmbus.gateway.core.http_states import (
+    ADMITTING,
+    AWAITING_REQUEST,
+    AWAITING_RESPONSE,
+    CLOSED,
+    CLOSING,
+    DEFERRED,
+    DIALING,
+    FORWARDING_RESPONSE,
+    LINGERING,
+    SWITCHED,
+    TERMINAL_STATES,
+    DialBackendAction,
+    HttpProxyAction,
+    HttpProxySettings,
+    SwitchProtocolAction,
+    WriteAccessLogAction,
+)
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget
+
+if TYPE_CHECKING:
+    from swarmbus.gateway.core.http_compression import CompressionBudget, Compressor
 
 IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE", b"PUT", b"DELETE"})
 """Requests with these methods can be retried if they have no body (RFC 9110, section 9.2.2)."""
@@ -50,136 +62,33 @@ IDLE_REUSE_MAX_S = 1.0
 Many servers close a connection that is idle for two seconds or more, which would make such a request fail.
 """
 SWITCHING = 101
+_CLOSING_STATUSES = frozenset({400, 413, 502, 503, 504})
+"""After the gateway sends one of these statuses itself, the client must reconnect, possibly to a healthier node."""
 _ANY_LENGTH = 1 << 62
 CLIENT_CLOSED_REQUEST = 499
 """The nginx status for a client that disconnected before the response. It appears only in the access log."""
 
 
-class HttpConnectionState(Enum):
-    AWAITING_REQUEST = auto()
-    """The next request's headers haven't arrived completely."""
-    ADMITTING = auto()
-    """The request's headers have arrived. The caller must route ``request``, and then call ``forward_request`` or ``reject``."""
-    DEFERRED = auto()
-    """The route's policy is checking the request. The caller must then call ``forward_request`` or ``reject``."""
-    DIALING = auto()
-    """A connection to a task is being established."""
-    AWAITING_RESPONSE = auto()
-    """The request, or the part received so far, has been sent to a task."""
-    FORWARDING_RESPONSE = auto()
-    """The response head has been sent to the client."""
-    CLOSING = auto()
-    """The final data is being sent to the client."""
-    SWITCHED = auto()
-    """Both sides have switched protocols, and the connection has been handed off."""
-    LINGERING = auto()
-    """The response is complete, but the client is still sending.
-
-    Its data is read and discarded. Otherwise, the kernel would reset the connection and drop the unread response.
-    """
-    CLOSED = auto()
-
-
-AWAITING_REQUEST, ADMITTING, DEFERRED, DIALING, AWAITING_RESPONSE, FORWARDING_RESPONSE = list(HttpConnectionState)[:6]
-CLOSING, SWITCHED, LINGERING, CLOSED = list(HttpConnectionState)[6:]
-"""The states are copied to module-level names, which are faster to look up. Each request checks them many times."""
-TERMINAL_STATES = SWITCHED, LINGERING, CLOSED
-"""The states in which this state machine has no more work."""
-
-
-class HttpProxyAction(IntEnum):
-    """An action for the caller to perform. The values are integers, so that the caller can look them up quickly."""
-
-    TIME_HEAD = auto()
-    """Start a timer, unless it is running, that calls ``on_header_timeout`` if the request head takes too long."""
-    REQUIRE_RECEIPT = auto()
-    """Update the task's socket to match ``needs_ack``, which sets whether the task must acknowledge sent data in time."""
-    CLOSE_TASK = auto()
-    """Close the connection to the task, or cancel the connection attempt."""
-    CLOSE_CLIENT = auto()
-    RESET_CLIENT = auto()
-    """Reset the connection, so that the client doesn't treat the close as the end of a response."""
-    LINGER = auto()
-    """Close the connection after the client has finished sending."""
-
-
-class DialBackendAction(NamedTuple):
-    """An action: connect to a task for the request, then call ``on_task_connected`` or ``on_task_unavailable``."""
-
-    first: BackendTarget | None = None
-    """The task that handled the previous request, which is tried first."""
-    is_repeat: bool = False
-
-
-class SwitchProtocolAction(NamedTuple):
-    """An action: after a protocol upgrade, hand both connections and their buffered data to another handler.
-
-    That handler must decrement the target's count of open connections when it closes them.
-    """
-
-    target: BackendTarget
-
-
-class WriteAccessLogAction(NamedTuple):
-    """An action: write an access log entry, if access logging is enabled."""
-
-    status: int
-    task_id: str
-    body_bytes: int
-    """The number of response body bytes sent to the client."""
-    broke_off: bool = False
-
-
-class HttpProxySettings(Protocol):
-    """The settings for a service's requests. See ``PortSettings`` in ``plane/messages``."""
-
-    @property
-    def answer_timeout_s(self) -> float: ...
-    @property
-    def hsts_s(self) -> int: ...
-    @property
-    def http_body_bytes_max(self) -> int: ...
-    @property
-    def logged_as(self) -> str: ...
-    @property
-    def upgrades(self) -> list[str]: ...
-
-
 class HttpProxyStateMachine:
     __slots__ = (
-        "_body_bytes",
-        "_body_left",
-        "_is_encrypted",
-        "_is_last",
-        "_is_stopping",
-        "_may_repeat",
-        "_pool",
-        "_requested_at",
-        "_requester",
-        "_response",
-        "_settings",
-        "acts",
-        "admission",
-        "client",
-        "moved",
-        "request",
-        "state",
-        "target",
-        "task",
-    )
+        "_body_bytes", "_body_left", "_format_date", "_is_encrypted", "_is_last", "_is_stopping", "_may_repeat", "_pool",
+        "_requested_at", "_response", "_settings", "accepts_http2", "acts", "admission", "client", "compression",
+        "compressor", "forwarding", "moved", "request", "state", "target", "task",
+    )  # fmt: skip
 
     def __init__(
         self,
         client: HttpPeerBuffers,
-        requester: ForwardingHeaders,
+        forwarding: ForwardingHeaders,
         settings: HttpProxySettings,
         pool: BackendPool,
         *,
         is_encrypted: bool,
+        format_date: Callable[[], bytes] = bytes,
     ) -> None:
         """``settings`` and ``pool`` are those of the published port. They apply until a request is routed to a service.
 
-        ``is_encrypted`` means that the client uses HTTPS.
+        ``is_encrypted`` means that the client uses HTTPS. ``format_date`` returns the Date header line.
         """
         self.state = AWAITING_REQUEST
         self.acts: list[HttpProxyAction | DialBackendAction | SwitchProtocolAction | WriteAccessLogAction] = []
@@ -193,7 +102,13 @@ class HttpProxyStateMachine:
         """The policy's decisions for ``request``, if its route has a policy."""
         self.moved = 0
         """The number of bytes forwarded in both directions."""
-        self._requester = requester
+        self.forwarding = forwarding
+        self.accepts_http2 = False
+        """Whether the client may start the connection with the HTTP/2 preface."""
+        self.compression: CompressionBudget | None = None
+        """Set if the request's route compresses responses."""
+        self.compressor: Compressor | None = None
+        self._format_date = format_date
         self._is_encrypted = is_encrypted
         self._settings = settings
         """The settings of the service that the last request was routed to."""
@@ -219,6 +134,11 @@ class HttpProxyStateMachine:
         return self.state is AWAITING_REQUEST and not self._requested_at
 
     @property
+    def is_retryable(self) -> bool:
+        """Whether the request can be sent again if its task connection turns out to be closed."""
+        return self._may_repeat and self.request is not None and not self.request.length
+
+    @property
     def response_timeout_s(self) -> float:
         """The timeout for the pending response, or 0 if no response is pending or no timeout is configured."""
         is_waiting = self.state in {DIALING, AWAITING_RESPONSE} and self.client.reader.is_complete
@@ -232,7 +152,7 @@ class HttpProxyStateMachine:
         if task is not None and task.is_output_full():
             return False
         if state is AWAITING_REQUEST:
-            return True
+            return not self.client.is_output_full()
         if state is CLOSING or state in TERMINAL_STATES:
             return False
         reader = self.client.reader
@@ -253,15 +173,25 @@ class HttpProxyStateMachine:
                 return False
             if not client.reader.is_complete:
                 return self._forward_request_body()
-            if client.at_eof:  # The client has closed its sending side, but can still receive the response.
-                self._is_stopping = True
+            if client.at_eof:
+                self._on_client_eof()
         except GatewayResponse as response:
-            self.reject(response)
+            if response.http2_frames and self.accepts_http2 and not self.moved:
+                self.state = SWITCHED
+                self.acts.append(HttpProxyAction.START_HTTP2)
+            else:
+                self.reject(response)
             return True
         except MalformedMessage as error:
             self.reject(BadRequest(400, str(error)))
             return True
         return False
+
+    def _on_client_eof(self) -> None:
+        """Cancel the request, unless the client may have only half-closed and still be waiting for the response."""
+        self._is_stopping = True
+        if self._is_encrypted or (self._response is not None and self._response.length < 0):
+            self._finish_connection()
 
     def _wait_for_request_headers(self) -> bool:
         client = self.client
@@ -273,8 +203,10 @@ class HttpProxyStateMachine:
             self.acts.append(HttpProxyAction.TIME_HEAD)
         return False
 
-    def forward_request(self, settings: HttpProxySettings, pool: BackendPool, now: float) -> None:
-        """Forward the request to a task in this pool."""
+    def forward_request(
+        self, settings: HttpProxySettings, pool: BackendPool, now: float, first: BackendTarget | None = None
+    ) -> None:
+        """Forward the request to a task in this pool, preferably to ``first``."""
         request = self.request
         assert request is not None, "there is a request to admit"
         was_idle = now - self._requested_at > IDLE_REUSE_MAX_S
@@ -284,12 +216,16 @@ class HttpProxyStateMachine:
         self._body_left = settings.http_body_bytes_max or _ANY_LENGTH
         if request.length > self._body_left:
             self.reject(_body_too_large_error())
-        elif self.admission is not None or not self._is_task_connection_reusable():
-            self._queue_dial_action(DialBackendAction())
-        elif was_idle and (request.length or not self._may_repeat):
+        elif not self._is_task_connection_reusable() or first not in {None, self.target}:
+            self._queue_dial_action(DialBackendAction(first))
+        elif was_idle and not self.is_retryable:
             self._queue_dial_action(DialBackendAction(first=self.target))
         else:
             self._send_request()
+
+    def use_settings(self, settings: HttpProxySettings) -> None:
+        """Apply the settings of the request's service to any response that the gateway sends itself."""
+        self._settings = settings
 
     def defer_request(self) -> None:
         """Hold the request while the route's policy checks it."""
@@ -297,24 +233,32 @@ class HttpProxyStateMachine:
         self.state = DEFERRED
 
     def reject(self, response: GatewayResponse) -> None:
-        """Send an error response and close. If a response has already started, close the connection instead."""
+        """Send the gateway's own response. If a response has already started, close the connection instead."""
         if self._response is not None or self.state in TERMINAL_STATES:
             self._finish_connection()
             return
-        request = self.request
+        request, client = self.request, self.client
+        is_routine = self.state in {ADMITTING, DEFERRED} and response.status not in _CLOSING_STATUSES
+        closes = (
+            request is None or request.is_last or self._is_stopping or not (is_routine and client.reader.is_complete)
+        )
         if self.state in {DIALING, AWAITING_RESPONSE}:  # In other states, the request hasn't been routed to the pool.
             self._pool.count_response(response.status >= 500)
         self._queue_access_log_entry(response.status)
         self._release_task_connection()
         self.request = None
-        lines = self._apply_policy(response.encoded_headers)
-        with_body = request is None or request.method != b"HEAD"
-        own = response.http2_frames or local_response_bytes(response.status, lines, response.body, with_body=with_body)
-        self.client.send(own)
-        self.state = CLOSING
+        lines = response.encoded_headers
+        lines = self._rewrite_headers(lines if b"\r\ndate:" in lines.lower() else lines + self._format_date())
+        client.send_local_response(
+            response, lines, with_body=request is None or request.method != b"HEAD", closes=closes
+        )
+        self.moved += len(lines)
+        self.state = CLOSING if closes else AWAITING_REQUEST
 
-    def _apply_policy(self, lines: bytes) -> bytes:
-        """Return a final response's header lines as the route's policy rewrites them."""
+    def _rewrite_headers(self, lines: bytes) -> bytes:
+        """Add HSTS (only over HTTPS: RFC 6797, section 7.2) and the policy's changes to a final response's headers."""
+        if self._is_encrypted and self._settings.hsts_s:
+            lines = with_hsts(lines, self._settings.hsts_s)
         admission, self.admission = self.admission, None
         if admission is None or admission.rewrite_response is None:
             return lines
@@ -333,17 +277,15 @@ class HttpProxyStateMachine:
                 self._body_left -= len(content)
                 if self._body_left < 0:
                     raise _body_too_large_error()
-                task.send(encode_chunk(content))
-            else:
-                task.send(content)
+            task.send_body(content)
             self._count_transferred_bytes(len(content), 0)
         elif not reader.is_complete:
             if client.at_eof:
                 raise BadRequest(400, "incomplete HTTP request body")
             return False
         self._may_repeat = False
-        if reader.is_complete and request.length == CHUNKED:
-            task.send(LAST_CHUNK)
+        if reader.is_complete:
+            task.end_body(b"")  # Request trailers are dropped, because they would bypass the checks on headers.
         return True
 
     # -- task side of the connection
@@ -371,9 +313,11 @@ class HttpProxyStateMachine:
         if task.needs_ack is not needs_receipt:
             task.needs_ack = needs_receipt
             self.acts.append(HttpProxyAction.REQUIRE_RECEIPT)
-        head = serialize_request_headers(request, self._requester.header_lines(request.known), upgrade)
-        self._count_transferred_bytes(len(head), 0)
-        task.send(head)
+        if request.binds_connection:
+            task.is_shared = False
+        self._count_transferred_bytes(
+            task.send_request(request, self.forwarding.header_lines(request.known), upgrade), 0
+        )
         self.state = AWAITING_RESPONSE
 
     def _get_allowed_upgrade(self, request: Request) -> bytes:
@@ -400,16 +344,11 @@ class HttpProxyStateMachine:
         return True
 
     def _process_response(self, request: Request, task: HttpPeerBuffers, now: float) -> bool:
-        closes_or_changes = self._is_stopping or request.is_last or (self._is_encrypted and self._settings.hsts_s)
-        if (
-            not closes_or_changes
-            and self.admission is None
-            and request.method != b"HEAD"
-            and self.client.reader.is_complete
-        ):
+        is_unchanged = not (self._is_stopping or request.is_last or self.admission or self.compression)
+        if is_unchanged and request.method != b"HEAD" and self.client.reader.is_complete:
             raw_response = task.reader.read_passthrough_response()
             if raw_response:
-                self._forward_complete_response(raw_response, now)
+                self._forward_complete_response(raw_response, request, now)
                 return True
         response = task.reader.read_response(request.method)
         if response is None:
@@ -420,78 +359,95 @@ class HttpProxyStateMachine:
             self._switch_protocols(response, request)
             return True
         if response.status >= 200:
-            self._start_response(response, request, now)
+            self._start_response(response, request, now, is_complete=task.reader.is_complete)
             return self._forward_response_body(response, request, task)
         # Skip 1xx responses for HTTP/1.0 clients, which would treat them as final (RFC 9110, section 15.2).
         if request.version != b"1.0":
-            self.client.send(serialize_response_headers(response, chunked=False))
+            self.client.send_response(response, request)
         return True
 
-    def _forward_complete_response(self, raw_response: bytes, now: float) -> None:
+    def _forward_complete_response(self, raw_response: bytes, request: Request, now: float) -> None:
         """Forward a response that arrived with its entire body and has no connection options."""
         target = self.target
         assert target is not None, "a task has responded"
         target.response_latency.record(now - self._requested_at)
         self._pool.count_response(raw_response.startswith(b"5", 9))
         self._count_transferred_bytes(0, len(raw_response))
-        self.client.send(raw_response)
+        self.client.send_complete_response(raw_response, self._settings.hsts_s if self._is_encrypted else 0)
         if self._settings.logged_as:
             self._queue_access_log_entry(
                 int(raw_response[9:12]), len(raw_response) - raw_response.index(b"\r\n\r\n") - 4
             )
         self.request = None
         self.state = AWAITING_REQUEST
-        if not self._is_task_connection_reusable():
+        self._finish_with_task(request, int(raw_response[9:12]))
+
+    def _finish_with_task(self, request: Request, status: int) -> None:
+        """After a complete exchange, pool the task connection, keep it for this client, or close it."""
+        task, target = self.task, self.target
+        if task is None or target is None or not self._is_task_connection_reusable():
+            self._release_task_connection()
+        elif task.is_shared and task.is_clean_after(request, status):
+            self.acts.append(HttpProxyAction.POOL_TASK)
+            target.open -= 1
+            self.task = self.target = None
+        elif task.is_shared or self.state is CLOSING:
             self._release_task_connection()
 
-    def _start_response(self, response: Response, request: Request, now: float) -> None:
+    def _start_response(self, response: Response, request: Request, now: float, *, is_complete: bool) -> None:
         client, target = self.client, self.target
         assert target is not None, "a task has responded"
-        # Send the HSTS header only over HTTPS (RFC 6797, section 7.2).
-        if self._is_encrypted and self._settings.hsts_s:
-            response = response._replace(lines=with_hsts(response.lines, self._settings.hsts_s))
-        if self.admission is not None:
-            response = response._replace(lines=self._apply_policy(response.lines))
+        response = response._replace(lines=self._rewrite_headers(response.lines))
+        if self.compression is not None:
+            response, self.compressor = self.compression.start_response(response, request)
         self._response = response
         self._body_bytes = 0
         self.state = FORWARDING_RESPONSE
         target.response_latency.record(now - self._requested_at)
         self._pool.count_response(response.status >= 500)
         self._is_last = self._is_stopping or request.is_last or not client.reader.is_complete
-        client.send(serialize_response_headers(response, chunked=request.version != b"1.0", closes=self._is_last))
+        client.send_response(response, request, closes=self._is_last, is_complete=is_complete)
 
     def _forward_response_body(self, response: Response, request: Request, task: HttpPeerBuffers) -> bool:
         client, reader = self.client, task.reader
-        in_chunks = response.length < 0 and request.version != b"1.0"
         content = b"" if reader.is_complete else reader.body()
+        if self.compressor is not None and (content or reader.is_complete):
+            content = self.compressor.compress(content, is_end=reader.is_complete)
         if content:
             self._count_transferred_bytes(0, len(content))
             self._body_bytes += len(content)
-            client.send(encode_chunk(content) if in_chunks else content)
+            client.send_body(content)
         if reader.is_complete:
-            if in_chunks:
-                client.send(LAST_CHUNK)
-            self._finish_response(response)
+            client.end_body(reader.trailers)
+            self._finish_response(response, request)
             return True
         if task.at_eof:
             raise MalformedMessage("incomplete HTTP response from the task")
         return bool(content)
 
-    def _finish_response(self, response: Response) -> None:
+    def _finish_response(self, response: Response, request: Request) -> None:
         client = self.client
         if self._settings.logged_as:
             self._queue_access_log_entry(response.status, self._body_bytes)
         self.request = self._response = None
         is_last = self._is_last or client.at_eof or not client.reader.is_complete
         self.state = CLOSING if is_last else AWAITING_REQUEST
-        if is_last or response.is_last or not self._is_task_connection_reusable():
+        self._close_compressor()
+        if response.is_last or not client.reader.is_complete:
             self._release_task_connection()
+        else:
+            self._finish_with_task(request, response.status)
+
+    def _close_compressor(self) -> None:
+        if self.compressor is not None:
+            self.compressor.close()
+            self.compressor = None
 
     def _switch_protocols(self, response: Response, request: Request) -> None:
         chosen = parse_allowed_upgrades(response.known, [protocol.encode() for protocol in self._settings.upgrades])
         if not chosen or not self._get_allowed_upgrade(request) or not self.client.reader.is_complete:
             raise MalformedMessage("the task switched protocols, but the client did not request an upgrade")
-        response = response._replace(lines=self._apply_policy(response.lines))
+        response = response._replace(lines=self._rewrite_headers(response.lines))
         self.client.send(serialize_response_headers(response, chunked=False, upgrade=chosen))
         self._queue_access_log_entry(response.status)
         assert self.target is not None, "a task has responded"
@@ -501,6 +457,7 @@ class HttpProxyStateMachine:
 
     def on_task_connection_lost(self) -> None:
         """Handle a closed task connection: abort the response, retry the request, or send an error."""
+        reset_code = self.client.reset_code = 0 if self.task is None else self.task.reset_code
         self._release_task_connection()
         if self._response is not None:
             self._abort_response()
@@ -509,6 +466,10 @@ class HttpProxyStateMachine:
         elif self._may_repeat:
             self._may_repeat = False
             self._queue_dial_action(DialBackendAction(is_repeat=True))
+        elif reset_code and self.request.version == b"2":  # gRPC derives the call's status from the reset code.
+            self._pool.count_response(is_server_error=True)
+            self._queue_access_log_entry(502, broke_off=True)
+            self.request, self.state = None, CLOSING
         else:
             self.reject(self._build_error_page(502))
 
@@ -564,6 +525,7 @@ class HttpProxyStateMachine:
         elif self.request is not None:
             self._queue_access_log_entry(CLIENT_CLOSED_REQUEST, broke_off=True)
         self._release_task_connection()
+        self._close_compressor()
         if lingers:
             self.state = LINGERING
             self.acts.append(HttpProxyAction.LINGER)

@@ -17,8 +17,9 @@ from __future__ import annotations
 import math
 import re
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from http import HTTPStatus
+from ipaddress import ip_address
 
 KnownHeaders = Mapping[bytes, bytes]
 """Headers that the gateway interprets. Repeated headers are joined with commas (RFC 9110, section 5.3)."""
@@ -53,6 +54,16 @@ FORWARDING_HEADERS = (
 
 Applications trust these headers, so they are dropped when a client sends them.
 """
+_CDN_HEADERS = frozenset(
+    b"forwarded x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto "
+    b"cf-connecting-ip fastly-client-ip true-client-ip".split()
+)
+"""The forwarding headers that are accepted from a ``trusted-proxy``.
+
+A CDN passes its visitors' other headers through, so a visitor could forge X-Forwarded-User or X-Original-URL.
+"""
+TRUSTED_PROXIES_MAX = 8
+"""The maximum number of trusted proxies between a client and the gateway."""
 HTTPS_PORT = 443
 VERSIONS = frozenset({b"1.0", b"1.1"})
 LENGTH_DIGITS_MAX = 18
@@ -135,6 +146,7 @@ def https_redirect(name: str, port: int, target: str) -> GatewayResponse:
     if not name:
         return BadRequest(400, "HTTPS is required, and the request has no Host header to redirect to")
     authority = f"[{name}]" if ":" in name else name
+    target = re.sub("[\x80-\xff]", lambda match: f"%{ord(match[0]):02X}", target)
     location = f"https://{authority}{'' if port == HTTPS_PORT else f':{port}'}{target}"
     return GatewayResponse(308, f"redirecting to {location}\n", location)
 
@@ -143,7 +155,8 @@ def check_headers(version: bytes, known: KnownHeaders) -> None:
     """Raise BadRequest if the request is ambiguous."""
     if version not in VERSIONS:
         rejection = BadRequest(
-            505, "this port only supports HTTP/1.1; to use other versions, publish it without the http option"
+            505,
+            "this port only supports HTTP/1.1 and, unless http2=false is set, HTTP/2 from the start of a connection",
         )
         rejection.http2_frames = build_http2_goaway_frames(rejection.text) if version == b"2.0" else b""
         raise rejection
@@ -203,6 +216,31 @@ def to_origin_form(method: bytes, target: bytes, host: bytes | None) -> tuple[by
     return path, host
 
 
+def parse_forwarded_client_ip(known: KnownHeaders, balancer: str, is_trusted: Callable[[str], bool]) -> str:
+    """Return the client behind a trusted load balancer: the last X-Forwarded-For address that isn't itself trusted."""
+    client = balancer
+    for entry in reversed(known.get(b"x-forwarded-for", b"").rsplit(b",", TRUSTED_PROXIES_MAX)[-TRUSTED_PROXIES_MAX:]):
+        address = _parse_address(entry.strip().decode("latin-1"))
+        if not address:
+            break
+        client = address
+        if not is_trusted(client):
+            break
+    return client
+
+
+def _parse_address(text: str) -> str:
+    """Return an IP address without its optional port, or an empty string if it is invalid."""
+    if text.startswith("["):
+        text = text[1:].partition("]")[0]
+    elif text.count(":") == 1:
+        text = text.partition(":")[0]
+    try:
+        return str(ip_address(text.partition("%")[0]))
+    except ValueError:
+        return ""
+
+
 class ForwardingHeaders:
     """Builds the forwarding headers that identify a connection's client to tasks."""
 
@@ -214,11 +252,25 @@ class ForwardingHeaders:
         "_port",
         "_scheme",
         "_untrusted_lines",
+        "is_cdn",
         "is_trusted",
     )
 
-    def __init__(self, client: str, *, scheme: str, local_address: str, port: int, is_trusted: bool = False) -> None:
-        """If ``is_trusted`` is set, the forwarding headers that the client sends are accepted."""
+    def __init__(
+        self,
+        client: str,
+        *,
+        scheme: str,
+        local_address: str,
+        port: int,
+        is_trusted: bool = False,
+        is_cdn: Callable[[str], bool] | None = None,
+    ) -> None:
+        """If ``is_trusted`` is set, all forwarding headers that the client sends are accepted.
+
+        ``is_cdn`` is given if the client is a ``trusted-proxy``, and returns whether another address is one too.
+        """
+        self.is_cdn = is_cdn
         # Strip any IPv6 zone ID, because it is meaningful only on this host.
         client, local_address = (address.partition("%")[0] for address in (client, local_address))
         self._client = client.encode()
@@ -255,6 +307,10 @@ class ForwardingHeaders:
         host = known.get(b"host")
         if host is None:
             host = self._default_host
+        if self.is_cdn is not None:
+            accepted = {name: value for name, value in known.items() if self.is_trusted or name in _CDN_HEADERS}
+            visitor = parse_forwarded_client_ip(known, self._client.decode(), self.is_cdn)
+            return self._append_hop({**accepted, b"x-real-ip": visitor.encode()}, host)
         if self.is_trusted or not host:
             return self._append_hop(known if self.is_trusted else {}, host)
         return b'\r\nhost: %b%b\r\nx-forwarded-host: %b\r\nforwarded: %b;host="%b"' % (

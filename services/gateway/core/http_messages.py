@@ -37,7 +37,6 @@ CHUNKED = -1
 """Special body length: the body uses chunked encoding."""
 UNTIL_CLOSE = -2
 """Special body length: the body ends when the connection closes."""
-LAST_CHUNK = b"0\r\n\r\n"
 _TOKEN = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]++"
 _TEXT = rb"[^\0\n\v\f\r]*+"
 """The characters allowed in a line. Some applications put other control characters in their cookies."""
@@ -46,7 +45,9 @@ _HEADERS = rb"((?>(?:\r\n" + _TOKEN + rb":" + _TEXT + rb")*))"
 
 It uses an atomic group instead of ``*+``, because before Python 3.11.5, ``*+`` on a group matches less than it should.
 """
-_REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([!-~]++) HTTP/([0-9]\.[0-9])")
+_REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([!-~\x80-\xff]++) HTTP/([0-9]\.[0-9])")
+_SIMPLE_GET = re.compile(rb"GET (/[!-~]*+) HTTP/1\.1")
+_CONNECTION_AUTH = re.compile(rb"\r\n[Aa](?i:uthorization:[ \t]*+(?:ntlm|negotiate))")
 _REQUEST_HEADERS = re.compile(_HEADERS)
 _RESPONSE = re.compile(rb"HTTP/([0-9]\.[0-9]) ([1-9][0-9]{2})(?: (" + _TEXT + rb"))?" + _HEADERS)
 _KNOWN_REQUEST_HEADERS = re.compile(
@@ -86,6 +87,13 @@ class Request(NamedTuple):
     """The length of the body."""
     is_last: bool
     """Whether the client connection closes after the response."""
+    binds_connection: bool = False
+    """Whether the request authenticates its whole connection, as NTLM does, so that no other client may use it."""
+
+
+ParsedHeaders = tuple[dict[bytes, bytes], bytes, int, bool, bool]
+"""The fields of ``Request`` from ``known`` on."""
+_NO_HEADERS: ParsedHeaders = {}, b"", 0, False, False
 
 
 class Response(NamedTuple):
@@ -114,16 +122,22 @@ class HttpMessageParser:
         "_length",
         "_parsed",
         "_previous_head",
+        "_repeated_suffix",
         "_searched",
         "_stage",
         "data",
         "is_complete",
+        "trailers",
     )
 
     def __init__(self, head_bytes_max: int) -> None:
         self.data = b""
         """Bytes that were received but not yet parsed."""
         self.is_complete = True
+        self.trailers = b""
+        """The trailer lines of the last message, without hop-by-hop fields."""
+        self._repeated_suffix = b""
+        """Everything after the request line of the previous request, if that was HTTP/1.1 without a body."""
         self._head_bytes_max = head_bytes_max
         self._has_skipped = False
         self._searched = 0
@@ -134,12 +148,22 @@ class HttpMessageParser:
         self._stage = _SIZE
         self._previous_head = b"", b""
         """The version and headers of the previous request. Most clients repeat the same headers."""
-        self._parsed: tuple[dict[bytes, bytes], bytes, int, bool] = {}, b"", 0, False
+        self._parsed = _NO_HEADERS
         """The parsed form of ``_previous_head``."""
 
     def request(self) -> Request | None:
         """Return the next request, or None if its headers are incomplete. Raises BadRequest."""
-        data = self.data
+        data, suffix = self.data, self._repeated_suffix
+        if suffix and data.endswith(suffix) and len(data) <= self._head_bytes_max:
+            match = _SIMPLE_GET.fullmatch(data, 0, len(data) - len(suffix))
+            if match is not None:
+                self.data = b""
+                self._searched = 0
+                self._has_skipped = False
+                return tuple.__new__(Request, (b"GET", match[1], b"1.1", *self._parsed))
+        return self._parse_request(data)
+
+    def _parse_request(self, data: bytes) -> Request | None:
         if data[:2] == b"\r\n" and not self._has_skipped:
             # Skip one empty line, which some old clients send after a request body (RFC 9112, section 2.2).
             self.data = data = data[2:]
@@ -148,7 +172,7 @@ class HttpMessageParser:
             return None
         end = data.find(b"\r\n\r\n", self._searched)
         if end > self._head_bytes_max or (end < 0 and len(data) > self._head_bytes_max):
-            raise BadRequest(431, "request headers are too large")
+            raise _build_oversized_head_error(data[: self._head_bytes_max])
         if end < 0:
             if data[0] <= ord(" ") or _EMPTY_LINE.search(data, self._searched):
                 raise BadRequest(400, "malformed HTTP request")
@@ -160,17 +184,21 @@ class HttpMessageParser:
         if match is None:
             raise BadRequest(400, "malformed HTTP request")
         method, target, version = match.groups()
+        version = b"1.1" if b"1.1" < version < b"2" else version  # RFC 9110, section 2.5
         raw_head = version, data[end_of_line:end]
         if raw_head != self._previous_head:
-            self._parsed = _parse_request_headers(*raw_head)
+            self._parsed = parse_request_headers(*raw_head)
             self._previous_head = raw_head
-        known, lines, length, is_last = self._parsed
+            self._repeated_suffix = b""
+        elif version == b"1.1" and not self._parsed[2]:
+            self._repeated_suffix = data[end_of_line : end + 4]
+        known, lines, length, is_last, binds_connection = self._parsed
         if not target.startswith(b"/") or method == b"CONNECT":
             check_request_target(method, target)
             target, host = to_origin_form(method, target, known.get(b"host"))
             known = known if host is None else {**known, b"host": host}
         self._start_body(data[end + 4 :], length)
-        return Request(method, target, version, known, lines, length, is_last)
+        return Request(method, target, version, known, lines, length, is_last, binds_connection)
 
     def read_passthrough_response(self) -> bytes:
         """Consume and return a response that can be forwarded unchanged. Otherwise, return empty bytes and consume
@@ -236,6 +264,7 @@ class HttpMessageParser:
     def _start_body(self, data: bytes, length: int) -> None:
         self.data = data
         self._searched = 0
+        self.trailers = b""
         self._length = self._left = length
         self.is_complete = not length
         if length < 0:
@@ -254,7 +283,7 @@ class HttpMessageParser:
             elif self._stage == _SIZE:
                 after = self._parse_chunk_size(data, offset)
             else:
-                after = self._skip_trailers(data, offset)
+                after = self._read_trailers(data, offset)
             if after == offset:
                 break
             offset = after
@@ -282,13 +311,13 @@ class HttpMessageParser:
         # After the last chunk, don't consume the CRLF, because it may be the first half of the final CRLF CRLF.
         return end + 2 if self._left else end
 
-    def _skip_trailers(self, data: bytes, offset: int) -> int:
-        """Skip the trailers, which a proxy may drop (RFC 9110, section 6.5.1)."""
+    def _read_trailers(self, data: bytes, offset: int) -> int:
         end = self._find_delimiter(b"\r\n\r\n", data, offset)
         if end < 0:
             return offset
         if _REQUEST_HEADERS.fullmatch(data, offset, end) is None:
             raise MalformedMessage("malformed HTTP trailers")
+        self.trailers = parse_trailers(data[offset:end])
         self.is_complete = True
         return end + 4
 
@@ -299,9 +328,15 @@ class HttpMessageParser:
         return end
 
 
+def _build_oversized_head_error(start: bytes) -> BadRequest:
+    if b"\r\n" in start:
+        return BadRequest(431, "request headers are too large")
+    return BadRequest(414, "request target is too long")
+
+
 def serialize_request_headers(request: Request, forwarding_lines: bytes, upgrade: bytes) -> bytes:
     """Serialize a request's headers for a task, adding ``forwarding_lines`` and the requested ``upgrade``, if any."""
-    method, target, _, known, lines, length, _ = request
+    method, target, _, known, lines, length, _, _ = request
     return b"%b %b HTTP/1.1%b%b%b\r\n\r\n" % (
         method, target, lines, forwarding_lines, _build_framing_headers(known, length, chunked=True, upgrade=upgrade),
     )  # fmt: skip
@@ -320,11 +355,11 @@ def serialize_response_headers(
     )  # fmt: skip
 
 
-def local_response_bytes(status: int, lines: bytes, body: bytes, *, with_body: bool) -> bytes:
-    """Serialize a response from the gateway itself, which closes the connection. A HEAD request gets no body."""
+def local_response_bytes(status: int, lines: bytes, body: bytes, *, with_body: bool, closes: bool = True) -> bytes:
+    """Serialize a response from the gateway itself. A HEAD request gets no body."""
     known = {b"content-length": b"%d" % len(body)}
     response = Response(status, _REASONS.get(status, b""), known, lines, len(body), is_last=True)
-    return serialize_response_headers(response, chunked=False, closes=True) + body * with_body
+    return serialize_response_headers(response, chunked=False, closes=closes) + body * with_body
 
 
 def encode_chunk(content: bytes) -> bytes:
@@ -341,14 +376,32 @@ def _build_framing_headers(known: KnownHeaders, length: int, *, chunked: bool, u
     return line + b"\r\nconnection: upgrade\r\nupgrade: " + upgrade if upgrade else line
 
 
-def _parse_request_headers(version: bytes, headers: bytes) -> tuple[dict[bytes, bytes], bytes, int, bool]:
+def parse_request_headers(version: bytes, headers: bytes) -> ParsedHeaders:
     """Parse request headers into the corresponding fields of ``Request``. Raises BadRequest."""
     if _REQUEST_HEADERS.fullmatch(headers) is None:
         raise BadRequest(400, "malformed HTTP request")
     known, lines = _split_headers(_KNOWN_REQUEST_HEADERS, headers)
     check_headers(version, known)
     length = CHUNKED if b"transfer-encoding" in known else int(known.get(b"content-length", 0))
-    return known, lines, length, is_last(version, known)
+    return known, lines, length, is_last(version, known), _CONNECTION_AUTH.search(lines) is not None
+
+
+def are_valid_header_lines(lines: bytes) -> bool:
+    return _REQUEST_HEADERS.fullmatch(lines) is not None
+
+
+def parse_trailers(lines: bytes) -> bytes:
+    """Return the valid trailer lines that may be forwarded."""
+    return _split_headers(_KNOWN_RESPONSE_HEADERS, lines)[1] if lines else b""
+
+
+def parse_framed_response(method: bytes, status: int, headers: bytes, *, is_end: bool) -> Response:
+    """Parse a response head whose body is delimited by HTTP/2 frames. Raises MalformedMessage."""
+    known, lines = _split_headers(_KNOWN_RESPONSE_HEADERS, headers)
+    length = _response_body_length(method, status, known)
+    if length < 0 and is_end:
+        known[b"content-length"], length = b"0", 0
+    return Response(status, _REASONS.get(status, b""), known, lines, max(length, CHUNKED), is_last=False)
 
 
 def _split_headers(wanted: re.Pattern[bytes], headers: bytes) -> tuple[dict[bytes, bytes], bytes]:

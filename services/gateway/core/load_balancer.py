@@ -17,7 +17,7 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import Collection
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from swarmbus.gateway.core import maglev
 from swarmbus.gateway.core.latency import LatencyHistogram
@@ -87,6 +87,7 @@ class BackendTarget:
         "failures",
         "forwarded_port",
         "forwarded_port_after",
+        "idle",
         "level",
         "local",
         "loopback",
@@ -150,9 +151,10 @@ class BackendTarget:
         self.credit = 0.0
         """The accumulated credit for weighted round robin."""
         self.open = 0
-        self.connections = 0
-        self.failures = 0
-        self.ejections = 0
+        """The number of open connections or, on an HTTP port, of requests in progress."""
+        self.idle: dict[Any, float] = {}
+        """The pooled HTTP connections, oldest first, each with the time when it became idle."""
+        self.connections = self.failures = self.ejections = 0
         self.bytes_in = 0
         self.bytes_out = 0
         self.connect_latency = LatencyHistogram()

@@ -28,10 +28,13 @@ from swarmbus.gateway.plane.overlay_connector import OverlayConnector
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.relay import SharedWorkerResources
 from swarmbus.gateway.plane.sockets import accept, enable_keepalive
+from swarmbus.gateway.plane.task_pool import TaskConnectionPool
 
 if TYPE_CHECKING:  # At run time, these modules are imported on demand, because few ports use them.
     from swarmbus.gateway.core.rate_limit import ClientRateLimiter
     from swarmbus.gateway.plane.access_log import AccessLog
+    from swarmbus.gateway.plane.compression_scheduler import CompressionScheduler
+    from swarmbus.gateway.plane.http2_memory import Http2MemoryGuard
 
 CONNECT_TIMEOUT_S = 1.0
 IDLE_CHECK_S = 15.0
@@ -94,6 +97,9 @@ class ConnectionTracker:
         self.namespaces = OverlayConnector(loop)
         self.awaiting_tasks = BackendWaitQueue(loop)
         self.flows: set[ProxiedFlow] = set()
+        self.task_pool = TaskConnectionPool(loop, self.flows, connections_max)
+        self.is_stopping = False
+        """Whether the worker has stopped accepting connections and is waiting for the open ones to finish."""
         self.accepted = 0
         self.rejected = 0
         self.retried = 0
@@ -116,7 +122,9 @@ class ConnectionTracker:
         """
         self.client_rates: ClientRateLimiter | None = None
         self.access_log: AccessLog | None = None
-        """``access_log`` and ``client_rates`` are None until a port first needs them."""
+        self.compression: CompressionScheduler | None = None
+        self.http2_memory: Http2MemoryGuard | None = None
+        """The last four attributes are None until a port first needs them."""
         self._ports = ports
         self._overload_guard = OverloadGuard(self, ports)
         self._connect_deadlines: dict[BackendConnectAttempt, float] = {}

@@ -1,22 +1,17 @@
-"""Routes an HTTP request to a service, identifies its client, applies the rate limit, and builds its access log entry.
+"""Routes an HTTP request to a service, applies the rate limit, and builds its access log entry.
 
 ``http_flow`` calls this module for each request.
-
-Invariant: X-Forwarded-For is used only if the port trusts the sender as a proxy.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Callable
-from ipaddress import ip_address
 from pathlib import Path
 
 from swarmbus.gateway.core.http_headers import (
     BadRequest,
     GatewayResponse,
-    KnownHeaders,
     certificate_pending_response,
     https_redirect,
     too_many_requests_response,
@@ -28,8 +23,8 @@ from swarmbus.gateway.core.virtual_hosts import host_and_path, list_path_interpr
 from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.published_port import PublishedPort
 
-TRUSTED_PROXIES_MAX = 8
-"""The maximum number of trusted proxies between a client and the gateway."""
+CACHED_HOSTS_MAX = 1024
+CACHED_HOST_BYTES_MAX = 256
 
 
 def find_service(
@@ -39,17 +34,26 @@ def find_service(
 
     Raises LocalResponse if the gateway sends the response itself, which includes the case that no service matches.
     """
-    sole = published.sole_member
-    if is_plain and sole is not None and not connections.static_responses:
-        return sole
-    name, path = host_and_path(request.known.get(b"host", b""), request.target)
+    host = request.known.get(b"host", b"")
+    if not (is_plain and connections.static_responses):
+        cached = published.services_by_host.get(host) or (published.sole_member if is_plain else None)
+        if cached is not None:
+            return cached
+    name, path = host_and_path(host, request.target)
     if is_plain and path in connections.static_responses:
         raise GatewayResponse(200, connections.static_responses[path])
     service, *others = {published.virtual_hosts.owner(name, each) for each in list_path_interpretations(path)}
     if others:
         raise BadRequest(400, "ambiguous path: it belongs to a different service after normalization")
-    if service is None or (not is_plain and service.certificate is None):
+    is_served = service is not None and service.settings.http_head_bytes_max and (is_plain or service.certificate)
+    if service is not None and not is_served and request.version == b"2":
+        # A browser reuses a connection for every name in its certificate, and reconnects after this status.
+        raise BadRequest(421, "this host needs its own connection")
+    if service is None or not is_served:
         raise BadRequest(404, "no service matches this host and path")
+    has_capacity = len(published.services_by_host) < CACHED_HOSTS_MAX and len(host) < CACHED_HOST_BYTES_MAX
+    if has_capacity and not published.virtual_hosts.has_paths(name):
+        published.services_by_host[host] = service
     return service
 
 
@@ -71,31 +75,6 @@ def check_rate_limit(connections: ConnectionTracker, service: PublishedPort, cli
     )
     if wait_s:
         raise too_many_requests_response(wait_s)
-
-
-def parse_forwarded_client_ip(known: KnownHeaders, balancer: str, is_trusted: Callable[[str], bool]) -> str:
-    """Return the client behind a trusted load balancer: the last X-Forwarded-For address that isn't itself trusted."""
-    client = balancer
-    for entry in reversed(known.get(b"x-forwarded-for", b"").rsplit(b",", TRUSTED_PROXIES_MAX)[-TRUSTED_PROXIES_MAX:]):
-        address = _parse_address(entry.strip().decode("latin-1"))
-        if not address:
-            break
-        client = address
-        if not is_trusted(client):
-            break
-    return client
-
-
-def _parse_address(text: str) -> str:
-    """Return an IP address without its optional port, or an empty string if it is invalid."""
-    if text.startswith("["):
-        text = text[1:].partition("]")[0]
-    elif text.count(":") == 1:
-        text = text.partition(":")[0]
-    try:
-        return str(ip_address(text.partition("%")[0]))
-    except ValueError:
-        return ""
 
 
 def _open_rate_limit_table(path: str) -> ClientRateLimiter:
@@ -141,7 +120,7 @@ class AccessLogEntry:
                 "client": self._client,
                 "method": request.method.decode("latin-1"),
                 "host": request.known.get(b"host", b"").decode("latin-1"),
-                "path": request.target.partition(b"?")[0].decode("latin-1"),
+                "path": request.target.partition(b"?")[0].decode(errors="backslashreplace"),
                 "status": status,
                 "bytes": self.body_bytes,
                 "duration_s": round(connections.loop.now - self._started_at, 4),

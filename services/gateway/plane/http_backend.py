@@ -14,7 +14,9 @@ from swarmbus.gateway.plane.published_port import PublishedPort
 
 
 class BackendDialCallbacks(Protocol):
-    original_destination: Address
+    @property
+    def original_destination(self) -> Address:
+        """The address that the client connected to."""
 
     def on_backend_connected(
         self, sock: socket.socket | FramedTlsSocket, target: BackendTarget, header_bytes: bytes
@@ -41,7 +43,7 @@ class HttpBackendDialer(BackendDialer):
     ) -> None:
         """``published`` is the service's route.
 
-        ``last`` is the task that served the previous request on this client connection. That task is tried first.
+        ``last`` is a task that was already selected for the request. That task is tried first.
         """
         super().__init__(connections, published, source)
         self._flow = flow

@@ -11,10 +11,13 @@ import socket
 import struct
 from typing import Protocol
 
-from swarmbus.gateway.core.http_messages import HttpMessageParser
+from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
 from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
+from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.loop import BOTH_ON_EDGE, GONE, READ
+from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.relay import SharedWorkerResources
 from swarmbus.gateway.plane.tls_stream import TlsStream
 
@@ -31,8 +34,30 @@ class HttpConnectionCallbacks(Protocol):
         """Close the connection immediately."""
 
 
-class HttpConnection(HttpPeerBuffers):
-    __slots__ = ("_is_raw", "_owner", "_peer_closed", "_shared", "may_read", "sock")
+class HttpEndpoint(HttpPeerBuffers):
+    """One side of a proxied exchange: a connection or an HTTP/2 stream."""
+
+    __slots__ = ("may_read",)
+    may_read: bool
+
+    def has_unread_data(self) -> bool:
+        return self.may_read or bool(self.reader.data)
+
+    def read(self) -> bool:
+        """Pass received data to the reader. Return False if none is available. Raises OSError."""
+        raise NotImplementedError
+
+    def flush(self) -> bool:
+        """Write as much of ``outbox`` as possible. Return True if it was full and now has space. Raises OSError."""
+        raise NotImplementedError
+
+    def should_flush(self) -> bool:
+        """Return whether enough output is buffered to send it now, without waiting to batch it with more data."""
+        return len(self.outbox) >= FLUSH_THRESHOLD_BYTES
+
+
+class HttpConnection(HttpEndpoint):
+    __slots__ = ("_is_raw", "_peer_closed", "_shared", "owner", "sock")
 
     def __init__(
         self,
@@ -52,11 +77,8 @@ class HttpConnection(HttpPeerBuffers):
         Otherwise, reading stops after a read that doesn't fill the buffer.
         """
         self._shared = shared
-        self._owner = owner
-
-    @property
-    def is_leaving(self) -> bool:
-        return isinstance(self.sock, FramedTlsSocket) and self.sock.is_leaving
+        self.owner: HttpConnectionCallbacks | None = owner
+        """None while the connection is pooled, and after it is closed."""
 
     def register_with_event_loop(self) -> None:
         self._shared.loop.watch_fd(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
@@ -70,26 +92,28 @@ class HttpConnection(HttpPeerBuffers):
             self.may_read = True
         if events & GONE:
             self._peer_closed = self.may_read = True
-        self._owner.on_socket_ready()
+        if self.owner is not None:
+            self.owner.on_socket_ready()
+        elif not self.is_quiet():
+            self.abort()
 
     def abort(self) -> None:
-        self._owner.abort()
+        if self.owner is not None:
+            self.owner.abort()
 
-    def apply_ack_timeout(self) -> None:
-        """Enable the TCP acknowledgment timeout (TCP_USER_TIMEOUT) if ``needs_ack`` is set, and otherwise disable it."""
-        timeout = struct.pack("i", _ACK_TIMEOUT_MS if self.needs_ack else 0)
-        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout)
-
-    def has_unread_data(self) -> bool:
-        return self.may_read or bool(self.reader.data)
+    def is_quiet(self) -> bool:
+        """Return whether an idle connection is still usable, which requires that the peer has sent nothing."""
+        try:
+            return not (self.read() or self.at_eof or self.is_leaving)
+        except OSError:
+            return False
 
     def read(self) -> bool:
-        """Pass received data to the reader. Return False if none is available. Raises OSError."""
         if self.at_eof or not self.may_read:
             return False
-        shared = self._shared
+        shared, sock = self._shared, self.sock
         try:
-            count = self.sock.recv_into(shared.buffer)
+            count = sock.recv_into(shared.buffer)
         except BlockingIOError:
             self.may_read = False
             return False
@@ -98,13 +122,14 @@ class HttpConnection(HttpPeerBuffers):
             self.may_read = False
             self.reader.end()
             return True
-        self.may_read = count == len(shared.buffer) or self._peer_closed or not self._is_raw
-        data, reader = bytes(shared.view[:count]), self.reader
-        reader.data = reader.data + data if reader.data else data
+        if self._is_raw:
+            self.may_read = self._peer_closed or count == len(shared.buffer)
+        else:
+            self.may_read = self._peer_closed or not isinstance(sock, TlsStream) or sock.has_unread_records()
+        self.reader.data += shared.view[:count].tobytes()
         return True
 
     def flush(self) -> bool:
-        """Write as much as possible. Return True if the buffer was full and now has space. Raises OSError."""
         data, sent = self.outbox, 0
         try:
             while sent < len(data):
@@ -115,6 +140,50 @@ class HttpConnection(HttpPeerBuffers):
             self.outbox = b""
         return len(data) > BUFFERED_BYTES_MAX and not self.is_output_full()
 
+    def close(self) -> None:
+        self.owner = None
+        self._shared.loop.close_later(self.sock)
+
+
+class TaskConnection(HttpConnection):
+    """A connection to a task, which the worker's pool holds between requests."""
+
+    __slots__ = ("_pool", "settings", "target")
+
+    def __init__(
+        self,
+        connections: ConnectionTracker,
+        sock: socket.socket | FramedTlsSocket,
+        owner: HttpConnectionCallbacks,
+        target: BackendTarget,
+        settings: PortSettings,
+    ) -> None:
+        super().__init__(connections.shared, sock, HttpMessageParser(RESPONSE_HEAD_BYTES_MAX), owner)
+        self._pool = connections.task_pool
+        self.target = target
+        self.settings = settings
+        """The route's settings when the connection was opened."""
+        # With the PROXY protocol or transparent proxying, the task associates the connection with one client.
+        self.is_shared = settings.proxy_to == "none" and not settings.transparent
+
+    @property
+    def is_leaving(self) -> bool:
+        return isinstance(self.sock, FramedTlsSocket) and self.sock.is_leaving
+
+    @property
+    def unread_bytes(self) -> int:
+        """The size of the response data that was received but not yet forwarded."""
+        return len(self.reader.data)
+
+    def abort(self) -> None:
+        self._pool.discard(self)
+        super().abort()
+
+    def apply_ack_timeout(self) -> None:
+        """Enable the TCP acknowledgment timeout (TCP_USER_TIMEOUT) if ``needs_ack`` is set, and otherwise disable it."""
+        timeout = struct.pack("i", _ACK_TIMEOUT_MS if self.needs_ack else 0)
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout)
+
     def discard_output(self) -> None:
         """Discard pending output because the peer stopped reading.
 
@@ -123,14 +192,10 @@ class HttpConnection(HttpPeerBuffers):
         self.outbox = b""
         self.may_read = self._peer_closed = True
 
-    def should_flush(self) -> bool:
-        """Return whether enough output is buffered to send it now, without waiting to batch it with more data."""
-        return len(self.outbox) >= FLUSH_THRESHOLD_BYTES
-
     def close(self) -> None:
         # Clear the TCP acknowledgment timeout, because another client may reuse this connection.
         if self.needs_ack and isinstance(self.sock, FramedTlsSocket):
             self.needs_ack = False
             with contextlib.suppress(OSError):
                 self.apply_ack_timeout()
-        self._shared.loop.close_later(self.sock)
+        super().close()

@@ -1,123 +1,93 @@
-"""Proxies one client connection on an HTTP port. Each request is routed to a task that accepts new requests.
+"""Proxies the requests of one HTTP/1 connection or HTTP/2 stream. Each request is balanced separately.
 
-``ports`` creates an ``HttpProxyFlow`` for each connection to a port with HTTP settings. For HTTPS, the flow is created after
-the TLS handshake. ``core/http_exchanges`` decides what to send and returns a list of actions. This module performs
-those actions: it transfers bytes, connects to tasks, and closes sockets.
+``core/http_exchanges`` decides what to send and returns a list of actions. This module performs those actions: it
+transfers bytes, and obtains and releases connections to tasks. ``http1_flow`` and ``http2_stream`` add the client side.
 
 Invariants:
 
 - Actions are performed in order.
 - The work per event loop iteration is limited.
-- A client that sends its headers too slowly is disconnected.
+- The load balancer is consulted once for each request, unless the selected task fails.
 """
 
 from __future__ import annotations
 
 import socket
+from typing import TYPE_CHECKING
 
-from swarmbus.gateway.core.http_exchanges import (
+from swarmbus.gateway.core.http_exchanges import IDLE_REUSE_MAX_S
+from swarmbus.gateway.core.http_fast_path import FastPathStateMachine
+from swarmbus.gateway.core.http_headers import GatewayResponse
+from swarmbus.gateway.core.http_hooks import Admission
+from swarmbus.gateway.core.http_messages import Request
+from swarmbus.gateway.core.http_states import (
     ADMITTING,
     CLOSING,
+    DIALING,
     TERMINAL_STATES,
     DialBackendAction,
     HttpProxyAction,
-    HttpProxyStateMachine,
     SwitchProtocolAction,
     WriteAccessLogAction,
 )
-from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
-from swarmbus.gateway.core.http_hooks import Admission
-from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser, Request
 from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address
-from swarmbus.gateway.plane.connections import ConnectionTracker
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
-from swarmbus.gateway.plane.http_admission import (
-    AccessLogEntry,
-    check_rate_limit,
-    find_service,
-    parse_forwarded_client_ip,
-    require_https,
-)
+from swarmbus.gateway.plane.http_admission import AccessLogEntry, check_rate_limit, find_service, require_https
 from swarmbus.gateway.plane.http_backend import HttpBackendDialer
-from swarmbus.gateway.plane.http_connection import HttpConnection
-from swarmbus.gateway.plane.http_upgrade import UpgradedFlow
-from swarmbus.gateway.plane.lingering_close import LingeringClose
-from swarmbus.gateway.plane.loop import Timer
-from swarmbus.gateway.plane.messages import PortSettings
+from swarmbus.gateway.plane.http_client_info import HttpClientInfo
+from swarmbus.gateway.plane.http_connection import HttpEndpoint, TaskConnection
 from swarmbus.gateway.plane.published_port import PublishedPort
-from swarmbus.gateway.plane.relay import RESET_ON_CLOSE
-from swarmbus.gateway.plane.tls_stream import TlsStream
+from swarmbus.gateway.plane.task_pool import IDLE_S
+
+if TYPE_CHECKING:
+    from swarmbus.gateway.plane.compression_scheduler import CompressionScheduler
 
 READS_PER_TURN = 16
 
 
 class HttpProxyFlow:
-    is_counted = True
     __slots__ = (
         "_backend_request",
         "_client",
         "_connections",
         "_entry",
         "_exchanges",
-        "_forwarding",
-        "_head_timeout_s",
-        "_head_timer",
-        "_is_plain",
-        "_lingering_close",
+        "_info",
+        "_is_fast",
         "_service",
-        "_source",
         "_task",
         "bytes_at_last_check",
         "idle_since",
-        "original_destination",
         "published",
     )
 
-    def __init__(
-        self,
-        connections: ConnectionTracker,
-        published: PublishedPort,
-        client: socket.socket | TlsStream,
-        source: Address,
-        *,
-        limits: PortSettings,
-        scheme: str,
-    ) -> None:
-        """``published`` is the port, which several services may share.
-
-        ``limits`` has the port's limits for request headers. ``scheme`` is "http" or "https", as used by the client.
-        """
-        self.published = published
+    def __init__(self, info: HttpClientInfo, client: HttpEndpoint) -> None:
+        self.published = info.published
         self.bytes_at_last_check = 0
         self.idle_since = 0.0
-        self.original_destination = Address(*client.getsockname()[:2])
-        self._connections = connections
-        self._source = source
-        self._is_plain = scheme == "http"
-        self._forwarding = ForwardingHeaders(
-            source.host,
-            scheme=scheme,
-            local_address=self.original_destination.host,
-            port=self.original_destination.port,
-            is_trusted=self._is_plain and published.expects_proxy_header(source.host),
-        )
-        self._service = published
+        self._info = info
+        self._connections = info.connections
+        self._service = info.published
         """The route of the service that the last request was for."""
-        self._head_timeout_s = limits.http_head_timeout_s
-        self._client = HttpConnection(connections.shared, client, HttpMessageParser(limits.http_head_bytes_max), self)
-        self._exchanges = HttpProxyStateMachine(
-            self._client, self._forwarding, limits, published.pool, is_encrypted=not self._is_plain
+        self._client = client
+        self._exchanges = FastPathStateMachine(
+            client,
+            info.forwarding,
+            info.limits,
+            info.published.pool,
+            is_encrypted=not info.is_plain,
+            format_date=info.format_date,
         )
-        self._task: HttpConnection | None = None
+        self._task: TaskConnection | None = None
         self._backend_request: HttpBackendDialer | None = None
         """The connection attempt to a task, while one is in progress."""
-        self._head_timer: Timer | None = None
         self._entry: AccessLogEntry | None = None
         """The pending access log entry for the current request."""
-        self._lingering_close: LingeringClose | None = None
+        self._is_fast = False
+        """Whether the request took the fast path, and nothing else has happened since."""
 
-    # -- interface for Connections
+    # -- interface for ConnectionTracker
 
     @property
     def bytes_transferred(self) -> int:
@@ -135,35 +105,39 @@ class HttpProxyFlow:
     def is_silent(self) -> bool:
         return self._exchanges.has_no_request_yet
 
-    def start(self) -> None:
-        self._client.register_with_event_loop()
-
     def announce_shutdown(self) -> None:
+        self._is_fast = False
         self._exchanges.announce_shutdown()
 
     def close(self) -> None:
+        self._is_fast = False
         if 0 < self.idle_s <= self._connections.loop.now - self.idle_since:
             self._exchanges.time_out()
         else:
             self._exchanges.close()
-        self.on_socket_ready()
+        self._relay_or_abort()
 
     def abort(self) -> None:
-        if self._lingering_close is not None:
-            self._lingering_close.abort()
-        else:
-            self._exchanges.abort()
-            self._run_actions()
+        self._is_fast = False
+        self._exchanges.abort()
+        self._run_actions()
 
-    # -- callbacks from BackendRequest
+    # -- callbacks from HttpBackendDialer
+
+    @property
+    def original_destination(self) -> Address:
+        return self._info.destination
 
     def on_backend_connected(
         self, sock: socket.socket | FramedTlsSocket, target: BackendTarget, header_bytes: bytes
     ) -> None:
         self._backend_request = None
-        task = self._task = HttpConnection(
-            self._connections.shared, sock, HttpMessageParser(RESPONSE_HEAD_BYTES_MAX), self
-        )
+        settings, kind = self._service.settings, TaskConnection
+        if settings.h2c:
+            from swarmbus.gateway.plane.h2c_connection import H2cConnection  # noqa: PLC0415 - few ports use h2c
+
+            kind = H2cConnection
+        task = self._task = kind(self._connections, sock, self, target, settings)
         task.take_over_socket_events()
         if header_bytes:
             task.send(header_bytes)
@@ -180,11 +154,14 @@ class HttpProxyFlow:
     # -- reading and writing data
 
     def on_socket_ready(self) -> None:
+        raise NotImplementedError
+
+    def _relay_or_abort(self) -> None:
+        self._is_fast = False
         try:
             self._relay_data()
         except OSError:
-            self._exchanges.abort()
-            self._run_actions()
+            self.abort()
 
     def _relay_data(self) -> None:
         """Transfer data between the client and the task, batching the writes.
@@ -211,7 +188,7 @@ class HttpProxyFlow:
         self._flush()
         self._connections.loop.call_soon(self.on_socket_ready)
 
-    def _receive_from_client(self, client: HttpConnection) -> bool:
+    def _receive_from_client(self, client: HttpEndpoint) -> bool:
         """Read from the client until the HTTP state machine makes progress, and perform the resulting actions.
 
         Return False if there was no progress.
@@ -223,13 +200,16 @@ class HttpProxyFlow:
             if not progressed and not exchanges.wants_client_data():
                 break
         if exchanges.state is ADMITTING:
-            self._route_and_rate_limit()
+            self._on_request_head()
+            self._admit_request(may_use_fast_path=False)
         if exchanges.acts:
             self._run_actions()
         return progressed
 
-    def _receive_from_task(self, task: HttpConnection) -> bool:
+    def _receive_from_task(self, task: TaskConnection) -> bool:
         exchanges, now = self._exchanges, self._connections.loop.now
+        if exchanges.compressor is not None and not self._get_compression().may_run(self.on_socket_ready):
+            return False
         progressed = bool(task.reader.data) and exchanges.apply_task_data(now)
         try:
             while not progressed and task.read():
@@ -256,31 +236,71 @@ class HttpProxyFlow:
             self._run_actions()
         return is_unblocked
 
-    # -- actions requested by HttpExchanges
+    # -- the fast path: each step returns False to leave the rest to _relay_data
 
-    def _run_actions(self) -> None:
-        acts = self._exchanges.acts
-        while acts:
-            match acts.pop(0):
-                case HttpProxyAction() as act:
-                    _ACTION_HANDLERS[act](self)
-                case DialBackendAction() as action:
-                    self._dial_backend(action)
-                case SwitchProtocolAction(target):
-                    self._switch_to_raw_forwarding(target)
-                case WriteAccessLogAction() as log:
-                    self._write_access_log(log)
+    def _send_get(self, request: Request, service: PublishedPort, target: BackendTarget) -> bool:
+        """Send a GET without a body on a pooled connection, if there is one."""
+        connections, exchanges = self._connections, self._exchanges
+        task = self._task = connections.task_pool.take(target)
+        if task is None:
+            return False
+        task.owner = self
+        now = self.idle_since = connections.loop.now
+        head = exchanges.start_get(request, service.settings, service.pool, task, target, now)
+        self.bytes_at_last_check = exchanges.moved
+        try:
+            if not task.needs_ack:
+                task.needs_ack = True
+                task.apply_ack_timeout()
+            sent = task.sock.send(head)
+        except OSError:
+            sent = 0
+        if sent == len(head):
+            self._is_fast = True
+        else:
+            task.outbox = head[sent:]
+        return True
 
-    def _route_and_rate_limit(self) -> None:
-        """Route the request to a service and apply the rate limit."""
-        exchanges, connections, request = self._exchanges, self._connections, self._exchanges.request
+    def _receive_complete_response(self) -> bool:
+        """Queue the response to ``_send_get`` for the client if it arrives in one read, and pool the connection."""
+        task, connections = self._task, self._connections
+        assert task is not None, "the fast path has a task connection"
+        try:
+            if not task.read():
+                return False
+        except OSError:
+            self._exchanges.on_task_connection_lost()
+            return False
+        raw_response = task.reader.read_passthrough_response()
+        if not raw_response:
+            if task.at_eof:  # The general path would miss the end of the stream, which is read only once.
+                self._exchanges.apply_task_data(connections.loop.now)
+            return False
+        self._exchanges.finish_get(raw_response, task.target, connections.loop.now)
+        self._task = None
+        self._is_fast = False
+        connections.task_pool.add(task, self._service)
+        return True
+
+    # -- admitting requests
+
+    def _admit_request(self, *, may_use_fast_path: bool) -> None:
+        """Route the request to a service, apply that service's rules, and forward or reject the request."""
+        exchanges, info, request = self._exchanges, self._info, self._exchanges.request
         assert request is not None, "there is a request to admit"
-        if self._head_timer is not None:
-            self._stop_header_timer()
         self._entry = exchanges.admission = None
         try:
-            self._service = find_service(connections, self.published, request, is_plain=self._is_plain)
-            admission = self._check_request(self._service, request)
+            service = self._service = find_service(self._connections, self.published, request, is_plain=info.is_plain)
+            exchanges.forwarding = info.get_forwarding_headers(service)
+            if request.version == b"2" and not self._accept_stream(service, request):
+                return
+            if may_use_fast_path and service.is_simple and service.policy is None and _is_simple_get(request):
+                target = self._choose_backend(request)
+                if target is None or not self._send_get(request, service, target):
+                    self._forward_request(target)
+                return
+            exchanges.use_settings(service.settings)
+            admission = self._check_request(service, request)
         except GatewayResponse as response:
             exchanges.reject(response)
             return
@@ -291,23 +311,30 @@ class HttpProxyFlow:
         else:
             self._forward_request()
 
+    def _on_request_head(self) -> None:
+        """Handle a complete request head that may have arrived in several reads."""
+
+    def _accept_stream(self, service: PublishedPort, request: Request) -> bool:
+        """Return whether a service accepts this HTTP/2 request. If it doesn't, the stream is reset."""
+        raise NotImplementedError
+
     def _check_request(self, service: PublishedPort, request: Request) -> Admission | None:
         """Apply a service's policy and rate limit. Raises GatewayResponse if the gateway responds itself."""
         settings, policy, admission = service.settings, service.policy, None
-        client = self._get_client_ip(request) if policy or settings.logged_as or settings.rate_per_s else ""
+        client = self._info.get_client_ip(request, self._exchanges.forwarding)
         if settings.logged_as:
             self._entry = AccessLogEntry(self._connections, settings.logged_as, request, client)
         if policy is not None:
             admission = self._exchanges.admission = Admission(
                 request,
                 client_ip=client,
-                scheme="http" if self._is_plain else "https",
-                forwarding_lines=self._forwarding.header_lines(request.known),
+                scheme=self._info.scheme,
+                forwarding_lines=self._exchanges.forwarding.header_lines(request.known),
             )
             if self._entry is not None:
                 self._entry.admission = admission
             policy.check_client(admission)
-        if settings.https_port and self._is_plain:
+        if settings.https_port and self._info.is_plain:
             require_https(service, request)
         if settings.rate_per_s:
             check_rate_limit(self._connections, service, client)
@@ -322,58 +349,91 @@ class HttpProxyFlow:
             self._exchanges.reject(response)
         self._connections.loop.call_soon(self.on_socket_ready)
 
-    def _forward_request(self) -> None:
+    def _forward_request(self, first: BackendTarget | None = None) -> None:
         exchanges, service = self._exchanges, self._service
         if exchanges.admission is not None:
             exchanges.request = exchanges.admission.request
-        exchanges.forward_request(service.settings, service.pool, self._connections.loop.now)
+            preferred = service.pool.targets.get(exchanges.admission.preferred_task_id)
+            if preferred is not None and not preferred.ejected_until and not preferred.draining:
+                first = preferred
+        exchanges.compression = self._get_compression().budget if service.settings.compress else None
+        exchanges.forward_request(service.settings, service.pool, self._connections.loop.now, first)
         self._restart_idle_timer()
 
-    def _get_client_ip(self, request: Request) -> str:
-        source = self._source.host
-        return (
-            parse_forwarded_client_ip(request.known, source, self.published.expects_proxy_header)
-            if self._forwarding.is_trusted
-            else source
-        )
+    def _get_compression(self) -> CompressionScheduler:
+        connections = self._connections
+        if connections.compression is None:
+            from swarmbus.gateway.plane.compression_scheduler import CompressionScheduler  # noqa: PLC0415 - loads the compression libraries
+
+            connections.compression = CompressionScheduler(connections.loop)
+        return connections.compression
 
     def _restart_idle_timer(self) -> None:
         """Restart the timer that is used for both the idle timeout and the response timeout."""
         self.bytes_at_last_check = self._exchanges.moved
         self.idle_since = self._connections.loop.now
 
+    # -- actions requested by the state machine
+
+    def _run_actions(self) -> None:
+        acts = self._exchanges.acts
+        while acts:
+            match acts.pop(0):
+                case HttpProxyAction.POOL_TASK:
+                    self._pool_task_connection()
+                case HttpProxyAction.CLOSE_TASK:
+                    self._close_task_connection()
+                case HttpProxyAction.REQUIRE_RECEIPT:
+                    if self._task is not None:
+                        self._task.apply_ack_timeout()
+                case DialBackendAction() as action:
+                    self._connect_to_backend(action)
+                case WriteAccessLogAction() as log:
+                    self._write_access_log(log)
+                case action:
+                    self._run_client_action(action)
+
+    def _run_client_action(self, action: HttpProxyAction | SwitchProtocolAction) -> None:
+        """Perform an action that closes, times, or hands off the client side."""
+        raise NotImplementedError
+
+    def _choose_backend(self, request: Request) -> BackendTarget | None:
+        client = self._info.get_client_ip(request, self._exchanges.forwarding)
+        return self._connections.choose_backend(self._service, client)
+
+    def _connect_to_backend(self, action: DialBackendAction) -> None:
+        """Select a task, and use a pooled connection to it if possible. A retry always uses a new connection."""
+        connections, exchanges, target = self._connections, self._exchanges, action.first
+        if exchanges.state is not DIALING or exchanges.request is None:
+            return  # The request was canceled after this action was queued.
+        connections.retried += action.is_repeat
+        if target is None or not self._service.pool.is_eligible(target):
+            target = self._choose_backend(exchanges.request)
+        if target is not None and not action.is_repeat:
+            task = connections.task_pool.take(target, IDLE_S if exchanges.is_retryable else IDLE_REUSE_MAX_S)
+            if task is not None:
+                target.open += 1
+                task.owner, self._task = self, task
+                exchanges.on_task_connected(task, target)
+                return
+        self._dial_backend(action._replace(first=target))
+
     def _dial_backend(self, action: DialBackendAction) -> None:
-        self._connections.retried += action.is_repeat
-        first, admission, pool = action.first, self._exchanges.admission, self._service.pool
-        if admission is not None and not action.is_repeat:
-            preferred = pool.targets.get(admission.preferred_task_id)
-            first = preferred if preferred is not None and pool.is_eligible(preferred) else first
-        self._backend_request = HttpBackendDialer(self, self._connections, self._service, self._source, first)
+        self._backend_request = HttpBackendDialer(
+            self, self._connections, self._service, self._info.source, action.first
+        )
         self._backend_request.dial()
+
+    def _pool_task_connection(self) -> None:
+        task, self._task = self._task, None
+        assert task is not None, "a task has responded"
+        self._connections.task_pool.add(task, self._service)
 
     def _write_access_log(self, log: WriteAccessLogAction) -> None:
         entry, self._entry = self._entry, None
         if entry is not None:
             entry.body_bytes = log.body_bytes
             entry.write(log.status, log.task_id, broke_off=log.broke_off)
-
-    def _start_header_timer(self) -> None:
-        if self._head_timer is None and self._head_timeout_s:
-            self._head_timer = self._connections.loop.call_later(self._head_timeout_s, self._on_header_timeout)
-
-    def _on_header_timeout(self) -> None:
-        self._head_timer = None
-        self._exchanges.on_header_timeout()
-        self.on_socket_ready()
-
-    def _stop_header_timer(self) -> None:
-        if self._head_timer is not None:
-            self._head_timer.cancel()
-            self._head_timer = None
-
-    def _apply_ack_timeout(self) -> None:
-        if self._task is not None:
-            self._task.apply_ack_timeout()
 
     def _close_task_connection(self) -> None:
         if self._backend_request is not None:
@@ -383,39 +443,7 @@ class HttpProxyFlow:
             self._task.close()
             self._task = None
 
-    def _switch_to_raw_forwarding(self, target: BackendTarget) -> None:
-        """Switch to raw byte forwarding after a protocol upgrade."""
-        connections, task = self._connections, self._task
-        assert task is not None, "a task has responded"
-        self._task = None
-        connections.remove(self)
-        switched = UpgradedFlow(connections, self.published, target, self._client, task)
-        connections.start_flow(switched, switched.start)
 
-    def _start_lingering_close(self) -> None:
-        self._stop_header_timer()
-        self._lingering_close = LingeringClose(self._connections.shared, self._client.sock, self._on_closed)
-        self._lingering_close.start()
-
-    def _reset_client(self) -> None:
-        self._client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-        self._close_client()
-
-    def _close_client(self) -> None:
-        self._stop_header_timer()
-        self._client.close()
-        self._on_closed()
-
-    def _on_closed(self) -> None:
-        self._lingering_close = None
-        self._connections.remove(self)
-
-
-_ACTION_HANDLERS = {
-    HttpProxyAction.TIME_HEAD: HttpProxyFlow._start_header_timer,
-    HttpProxyAction.REQUIRE_RECEIPT: HttpProxyFlow._apply_ack_timeout,
-    HttpProxyAction.CLOSE_TASK: HttpProxyFlow._close_task_connection,
-    HttpProxyAction.CLOSE_CLIENT: HttpProxyFlow._close_client,
-    HttpProxyAction.RESET_CLIENT: HttpProxyFlow._reset_client,
-    HttpProxyAction.LINGER: HttpProxyFlow._start_lingering_close,
-}
+def _is_simple_get(request: Request) -> bool:
+    method, _, _, known, _, length, is_last, binds_connection = request
+    return method == b"GET" and not (length or is_last or binds_connection or b"upgrade" in known)

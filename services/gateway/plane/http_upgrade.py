@@ -1,6 +1,6 @@
 """Forwards raw bytes on a connection that was upgraded from HTTP to another protocol, such as WebSocket.
 
-Created by ``http_flow``.
+Created by ``http1_flow``.
 
 Invariant: data of the new protocol that was read together with the last HTTP message is forwarded first.
 """

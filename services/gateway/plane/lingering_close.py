@@ -1,6 +1,6 @@
 """Gracefully closes an HTTP connection whose client is still sending data after the final response.
 
-Created by ``http_flow``.
+Created by ``http1_flow`` and ``http2_flow``.
 
 The remaining input is drained, because the kernel would otherwise reset the connection and discard the response.
 

@@ -55,16 +55,24 @@ class PublishedPortTable:
     def route(self, key: str, targets: list[BackendTarget], settings: PortSettings) -> None:
         """Route a port's new connections to these tasks. Connections to removed tasks stay open."""
         published = self._get_or_create_port(key)
+        before = published.settings
+        if settings == before:
+            settings = before  # Pooled connections are valid for as long as the settings object is the same.
         published.configure(settings)
         if settings.tls_ends or published.pool.targets.keys() != {target.task_id for target in targets}:
             published.unserved = ""
         if route_key_to_port_key(key) != key:
-            published.certificate = self._get_tls_context(published, settings)
+            # A new context would invalidate all session tickets.
+            if published.certificate is None or _get_tls_settings(before) != _get_tls_settings(settings):
+                published.certificate = self._get_tls_context(published, settings)
             published.join_shared_port(self._get_or_create_port(route_key_to_port_key(key)))
         for target in targets:
             target.port_key = route_key_to_port_key(key)
         for target in published.pool.replace(targets, self._loop.now, published.load_balancing_policy):
             self._track_removed_backend(target)
+        for target in published.pool.targets.values():
+            if target.draining or settings is not before:
+                self.connections.task_pool.discard_all(target)
         for client, preface in self._awaiting_route.pop_routable(key, published.pool.targets):
             self._handle_relayed_connection(client, preface)
 
@@ -117,6 +125,8 @@ class PublishedPortTable:
             else:
                 self._loop.run_catching_errors(listener.close)
         self.listeners.clear()
+        for target in self.list_backends():
+            self.connections.task_pool.discard_all(target)
 
     def count_draining_connections(self) -> dict[str, int]:
         """Return the number of open connections of each draining task."""
@@ -150,6 +160,7 @@ class PublishedPortTable:
     def _track_removed_backend(self, target: BackendTarget) -> None:
         """Track a task that was removed from its route, for as long as it has connections."""
         self._awaiting_route.mark_task_removed(target.task_id)
+        self.connections.task_pool.discard_all(target)
         if target.open:
             target.draining = True
             self._removed_targets.append(target)
@@ -176,7 +187,9 @@ class PublishedPortTable:
         if not settings.tls_ends or not settings.tls_pem:
             return None
         try:
-            return create_server_tls_context(settings.tls_pem, for_http=bool(settings.http_head_bytes_max))
+            return create_server_tls_context(
+                settings.tls_pem, for_http=bool(settings.http_head_bytes_max), http2=settings.http2
+            )
         except OSError as error:
             published.record_failure_reason(f"the certificate in its secret is invalid: {error}", float("inf"))
             return None
@@ -202,9 +215,9 @@ class PublishedPortTable:
             handshake = TlsHandshake(connections, published, client, host, port)
             connections.start_flow(handshake, handshake.start)
         elif settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http_flow import HttpProxyFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
+            from swarmbus.gateway.plane.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
 
-            http = HttpProxyFlow(connections, published, client, Address(host, port), limits=settings, scheme="http")
+            http = Http1Flow(connections, published, client, Address(host, port), limits=settings, scheme="http")
             connections.start_flow(http, http.start)
         else:
             flow = TcpProxyFlow(connections, published, client, host, port)
@@ -256,6 +269,10 @@ class PublishedPortTable:
     def _remove_udp_tunnel(self, trunk: OutgoingUdpTunnel) -> None:
         """Stop tracking a connection that carries datagrams to another gateway. Safe to call more than once."""
         self._trunks = {via: other for via, other in self._trunks.items() if other is not trunk}
+
+
+def _get_tls_settings(settings: PortSettings) -> tuple[object, ...]:
+    return settings.tls_ends, settings.tls_pem, bool(settings.http_head_bytes_max), settings.http2
 
 
 class RouteWaitQueue:

@@ -55,15 +55,18 @@ class PublishedPort:
         "capacity",
         "certificate",
         "idle_s",
+        "is_simple",
         "key",
         "listeners",
         "members",
         "open",
         "policy",
         "pool",
+        "services_by_host",
         "settings",
         "shared_port",
         "sole_member",
+        "streams",
         "unserved",
         "unserved_until",
     )
@@ -80,6 +83,12 @@ class PublishedPort:
         self.listeners: list[PortListener] = []
         self.open = 0
         """The number of open connections."""
+        self.streams = 0
+        """The number of open HTTP/2 streams."""
+        self.is_simple = False
+        """Whether the route's settings allow the HTTP fast path. A route with a policy never uses that path."""
+        self.services_by_host: dict[bytes, PublishedPort] = {}
+        """A cache of the members that serve every path of a Host header."""
         self.idle_s = 0.0
         self.shared_port: PublishedPort | None = None
         """The shared port that this route belongs to, if several services can use the same port number."""
@@ -113,6 +122,7 @@ class PublishedPort:
         apply before a service is selected.
         """
         self._hosts = None
+        self.services_by_host.clear()
         self.sole_member = None
         if len(self.members) == 1:
             (member,) = self.members.values()
@@ -135,6 +145,9 @@ class PublishedPort:
         self.settings = settings
         self._trusted = tuple(ipaddress.ip_network(network) for network in settings.proxy_from)
         self._trusted_proxies = tuple(ipaddress.ip_network(network) for network in settings.trusted_proxies)
+        self.is_simple = not (
+            settings.logged_as or settings.rate_per_s or settings.https_port or settings.compress or settings.h2c
+        )
         self.idle_s = settings.idle_timeout_s
         self.capacity = settings.connections_max or self._share
         self.pause_or_resume_listeners()
@@ -147,6 +160,11 @@ class PublishedPort:
     @property
     def is_at_connection_limit(self) -> bool:
         return self.open >= self.capacity
+
+    @property
+    def is_at_stream_limit(self) -> bool:
+        """Whether connections and HTTP/2 streams together use up this port's share of the worker."""
+        return self.open + self.streams >= max(self._share, self.capacity)
 
     def expects_proxy_header(self, host: str) -> bool:
         """Return whether connections from this address start with a PROXY header."""

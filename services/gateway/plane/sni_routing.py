@@ -146,10 +146,15 @@ class TlsHandshake:
     def _forward_decrypted(self, tls: TlsStream) -> None:
         self._stop_tracking_connection()
         settings = self._service.settings
-        if settings.http_head_bytes_max:
-            from swarmbus.gateway.plane.http_flow import HttpProxyFlow  # noqa: PLC0415 - only HTTP ports need to load the HTTP parser
+        if settings.http_head_bytes_max and tls.alpn_protocol == "h2":
+            from swarmbus.gateway.plane.http2_flow import start_http2  # noqa: PLC0415 - only HTTP/2 clients need this module
 
-            http = HttpProxyFlow(self._connections, self.published, tls, self._source, limits=settings, scheme="https")
+            start_http2(self._connections, self.published, tls, self._source, limits=settings)
+            return
+        if settings.http_head_bytes_max:
+            from swarmbus.gateway.plane.http1_flow import Http1Flow  # noqa: PLC0415 - only HTTP ports load the HTTP parser
+
+            http = Http1Flow(self._connections, self.published, tls, self._source, limits=settings, scheme="https")
             self._connections.start_flow(http, http.start)
             return
         flow = TcpProxyFlow(self._connections, self._service, tls, self._source.host, self._source.port)

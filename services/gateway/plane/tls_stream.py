@@ -8,10 +8,13 @@ Invariants:
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
 import ssl
+import termios
 
+_ZERO_INT = bytes(4)
 ALPN_PROTOCOLS = ["http/1.1", "h2", "postgresql", "mqtt", "amqp", "imap", "pop3", "ftp", "xmpp-client", "dot", "irc"]
 """The ALPN protocols that a non-HTTP port accepts. Some clients, such as gRPC, require their protocol to be negotiated.
 
@@ -20,10 +23,10 @@ without its own TLS is most likely to support.
 """
 
 
-def create_server_tls_context(pem: str, *, for_http: bool) -> ssl.SSLContext:
+def create_server_tls_context(pem: str, *, for_http: bool, http2: bool = False) -> ssl.SSLContext:
     """Return a server context for a PEM certificate chain and key. Raises ssl.SSLError if they are invalid."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_alpn_protocols(["http/1.1"] if for_http else ALPN_PROTOCOLS)
+    context.set_alpn_protocols(["h2"] * http2 + ["http/1.1"] if for_http else ALPN_PROTOCOLS)
     memory = os.memfd_create("certificate", os.MFD_CLOEXEC)
     try:
         os.write(memory, pem.encode())
@@ -67,9 +70,21 @@ class TlsStream(TlsSocket):
     def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         """Take ownership of the socket. Raises OSError if it is already disconnected."""
         self._sock = context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
+        self._fd = self._sock.fileno()
         self._sent_close_notify = False
         self._tls_closed = False
         """Whether both sides have sent close_notify, so any further data isn't TLS."""
+
+    @property
+    def alpn_protocol(self) -> str | None:
+        return self._sock.selected_alpn_protocol()
+
+    def has_unread_records(self) -> bool:
+        """Return whether the kernel has more data. This costs less than a failed read, which raises two exceptions.
+
+        The result is valid only after a read into a buffer that fits a whole TLS record.
+        """
+        return fcntl.ioctl(self._fd, termios.FIONREAD, _ZERO_INT) != _ZERO_INT
 
     def recv_into(self, buffer: bytearray) -> int:
         if self._tls_closed:
@@ -100,8 +115,9 @@ class TlsStream(TlsSocket):
         self._sent_close_notify = True
 
     def setsockopt(self, level: int, option: int, value: bytes) -> None:
-        """Set a socket option. Callers use this only to request a reset on close, so close_notify is then skipped."""
-        self._sent_close_notify = True
+        """Set a socket option. SO_LINGER requests a reset on close, so close_notify is then skipped."""
+        if (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER):
+            self._sent_close_notify = True
         self._sock.setsockopt(level, option, value)
 
     def close(self) -> None:

@@ -345,7 +345,7 @@ class DataPlaneWorker:
         """Stop accepting connections. Return False if the worker had already stopped."""
         if self._ending:
             return False
-        self._ending = True
+        self._ending = self._connections.is_stopping = True
         self._ports.end(listening=end_listening)
         for flow in self._connections.flows:
             self._loop.run_catching_errors(flow.announce_shutdown)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.gateway.core.http_headers import parse_forwarded_client_ip
 from swarmbus.gateway.plane.access_log import append_with_rotation
-from swarmbus.gateway.plane.http_admission import parse_forwarded_client_ip
 
 
 @pytest.mark.parametrize(

@@ -8,19 +8,18 @@ import random
 
 import pytest
 
-from swarmbus.gateway.core.http_exchanges import (
-    IDLE_REUSE_MAX_S,
+from swarmbus.gateway.core.http_exchanges import IDLE_REUSE_MAX_S, HttpProxyStateMachine
+from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
+from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
+from swarmbus.gateway.core.http_states import (
     TERMINAL_STATES,
     DialBackendAction,
     HttpConnectionState,
     HttpProxyAction,
-    HttpProxyStateMachine,
     SwitchProtocolAction,
     WriteAccessLogAction,
 )
-from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
-from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
-from swarmbus.gateway.core.http_peer import BUFFERED_BYTES_MAX, HttpPeerBuffers
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.plane.messages import PortSettings
 from tests.support.seeds import SEED
@@ -44,6 +43,7 @@ class Harness:
         self.client = HttpPeerBuffers(HttpMessageParser(4096))
         client_info = ForwardingHeaders("192.0.2.1", scheme="http", local_address="127.0.0.1", port=80)
         self.exchanges = HttpProxyStateMachine(self.client, client_info, self.settings, self.pool, is_encrypted=False)
+        self.is_shared = False
         self.is_served = True
         """Whether tasks are reachable."""
         self.requests = 0
@@ -86,7 +86,9 @@ class Harness:
             self.acts.append(act)
             if isinstance(act, DialBackendAction) and self.is_served:
                 self.target.open += 1
-                exchanges.on_task_connected(HttpPeerBuffers(HttpMessageParser(RESPONSE_HEAD_BYTES_MAX)), self.target)
+                task = HttpPeerBuffers(HttpMessageParser(RESPONSE_HEAD_BYTES_MAX))
+                task.is_shared = self.is_shared
+                exchanges.on_task_connected(task, self.target)
             elif isinstance(act, DialBackendAction):
                 exchanges.on_task_unavailable()
 
@@ -307,13 +309,72 @@ def test_client_gets_503_when_no_task_is_available(harness: Harness) -> None:
     assert harness.state is HttpConnectionState.CLOSED
 
 
-def test_rejected_request_gets_response_and_closes_connection(harness: Harness) -> None:
-    harness.client.reader.data = GET
+@pytest.mark.parametrize(("data", "stays_open"), [(GET, True), (POST, False), (b"GET / HTTP/1.0\r\n\r\n", False)])
+def test_rejected_request_keeps_connection_open_when_nothing_is_unread(
+    harness: Harness, data: bytes, stays_open: bool
+) -> None:
+    harness.client.reader.data = data
     assert harness.exchanges.apply_client_data()
     assert harness.state is HttpConnectionState.ADMITTING
     harness.exchanges.reject(GatewayResponse(404, "nobody\n"))
-    assert harness.client_receives().endswith(b"nobody\n")
-    assert harness.state is HttpConnectionState.CLOSED
+    received = harness.client_receives()
+    assert received.endswith(b"nobody\n")
+    assert (b"connection: close" not in received) is stays_open
+    assert (harness.state is HttpConnectionState.AWAITING_REQUEST) is stays_open
+
+
+def test_requests_are_not_read_while_client_ignores_responses(harness: Harness) -> None:
+    harness.client.outbox = b"x" * (BUFFERED_BYTES_MAX + 1)
+    assert not harness.exchanges.wants_client_data()
+
+
+@pytest.mark.parametrize(
+    ("request_", "response", "is_pooled"),
+    [
+        (GET, OK, True),
+        (GET.replace(b"x\r\n", b"x\r\nConnection: close\r\n"), OK, True),
+        (POST + b"body", OK, True),
+        (POST + b"bo", OK, False),
+        (POST + b"body", OK.replace(b"200", b"403"), False),
+        (POST.replace(b"POST", b"GET") + b"body", OK, False),
+        (GET.replace(b"GET", b"HEAD"), OK[:-2], False),
+        (GET, OK + b"extra", False),
+        (GET.replace(b"x\r\n", b"x\r\nAUTHORIZATION: NTLM abc\r\n"), OK, False),
+        (GET.replace(b"x\r\n", b"x\r\nAuthorization: Negotiate abc\r\n"), OK, False),
+    ],
+)
+def test_task_connection_is_pooled_only_when_nothing_can_leak_to_next_client(
+    harness: Harness, request_: bytes, response: bytes, is_pooled: bool
+) -> None:
+    harness.is_shared = True
+    harness.client_sends(request_)
+    harness.task_receives()
+    harness.task_sends(response)
+    assert (HttpProxyAction.POOL_TASK in harness.take_actions()) is is_pooled
+
+
+def test_endless_response_is_canceled_when_client_disconnects(harness: Harness) -> None:
+    harness.client_sends(GET)
+    harness.task_sends(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+    harness.client_sends(b"")
+    assert (harness.state, harness.target.open) == (HttpConnectionState.CLOSED, 0)
+
+
+def test_response_trailers_are_forwarded_without_framing_fields(harness: Harness) -> None:
+    harness.client_sends(GET)
+    harness.task_sends(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nSum: 1\r\nContent-Length: 9\r\n\r\n")
+    assert harness.client_receives().endswith(b"\r\n\r\n0\r\nSum: 1\r\n\r\n")
+
+
+@pytest.mark.parametrize("line", ["GET /café?q=é HTTP/1.1".encode(), b"GET / HTTP/1.2"])
+def test_utf8_target_and_newer_minor_version_are_forwarded(harness: Harness, line: bytes) -> None:
+    harness.client_sends(line + b"\r\nHost: x\r\n\r\n")
+    assert harness.task_receives().startswith(line[:-1] + b"1\r\n")
+
+
+def test_oversized_target_gets_414(harness: Harness) -> None:
+    harness.client_sends(b"GET /" + b"x" * 5000)
+    assert harness.client_receives().startswith(b"HTTP/1.1 414 ")
 
 
 @pytest.mark.parametrize(

@@ -161,7 +161,7 @@ def test_http2_client_gets_goaway_frame_with_explanation() -> None:
     (settings, *_), (goaway, zeros, data) = frames
     assert (settings, goaway, zeros) == (4, 7, bytes(5))
     assert data[:8] == bytes(7) + b"\x0d", "HTTP_1_1_REQUIRED"
-    assert b"publish it without the http option" in data
+    assert b"unless http2=false is set" in data
     with pytest.raises(BadRequest) as rejected:
         reader(b"GET / HTTP/1.2\r\nHost: a\r\n\r\n").request()
     assert rejected.value.http2_frames == b""
