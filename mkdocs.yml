@@ -44,6 +44,7 @@ nav:
       - guides/service-discovery.md
       - guides/https.md
       - guides/reverse-proxy.md
+      - guides/http2.md
       - guides/nodes.md
       - guides/upgrade.md
       - guides/backup-restore.md
