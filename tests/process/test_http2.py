@@ -70,6 +70,8 @@ async def serve_files(reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 async def file_site(tmp_path: Path, **options: object) -> AsyncIterator[tuple[Plane, int, Server]]:
     port, task = free_port(), Server(serve_files)
     await task.open()
+    with task._server.sockets[0].dup() as listener:
+        listener.listen(4096)
     try:
         async with plane(tmp_path) as running:
             await running.show(route(port, backend("a", task.port), ingress=ingress(**options)))
