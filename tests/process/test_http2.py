@@ -309,6 +309,7 @@ def test_trusted_proxy_identifies_visitor_over_tls_for_its_own_service_only(tmp_
                 limited = await client.get("/", chain)
                 assert (limited.status, limited.headers["strict-transport-security"]) == (429, "max-age=9")
                 assert (await client.get("/", ("x-forwarded-for", "192.0.2.8"))).status == 200
+                assert "strict-transport-security" not in (await client.get(host="missing")).headers
                 assert b"192.0.2.7" not in (await client.get("/", chain, host="blog")).body
 
     run_async(scenario())
@@ -352,6 +353,51 @@ async def flood(port: int, frames: bytes) -> None:
     await client.disconnect()
 
 
+def cap_memory(pid: int) -> None:
+    """Make allocations fail if a worker grows by more than 128 MiB."""
+    cap = read_memory_bytes(pid, "VmData") + (128 << 20)
+    resource.prlimit(pid, resource.RLIMIT_DATA, (cap, cap))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_stalled_uploads_and_open_heads_stay_under_memory_cap(tmp_path: Path) -> None:
+    """Without the worker's limit, the uploads would need 200 MiB."""
+    start, post = h2s.PREFACE + frame(h2s.SETTINGS, 0, 0), b"\x83\x86\x84\x01\x01x"
+    uploads = b"".join(frame(h2s.HEADERS, 4, n, post) + frame(h2s.DATA, 0, n, bytes(1 << 14)) * 64 for n in (1, 3))
+    large = b"\x40\x01x\x7f\xa1\x1e" + b"y" * 4000
+    heads = b"".join(frame(h2s.HEADERS, 4, n, post + large * (n == 1) + b"\xbe" * 7) for n in range(1, 256, 2))
+
+    async def scenario() -> None:
+        port = free_port()
+        with socket.create_server((HOST, 0), backlog=4096) as silent:
+            async with plane(tmp_path) as running:
+                await running.show(route(port, backend("a", silent.getsockname()[1]), ingress=ingress(h2c=True)))
+                (pid,) = running.pids
+                before = read_memory_bytes(pid, "RssAnon")
+                cap_memory(pid)
+                clients = [await PlaneClient.connect(port) for _ in range(100)]
+                for client in clients:
+                    client.writer.write(start + uploads)
+                await eventually(lambda: read_memory_bytes(pid, "RssAnon") > before + (64 << 20), 60.0)
+                for _ in range(
+                    50
+                ):  # Each call takes at least one event loop iteration, in which the worker could read on.
+                    await running.plane.collect_counters()
+                for client in clients:
+                    client.writer.transport.abort()
+                    await client.disconnect()
+                await assert_nothing_is_open(running)
+                client = await PlaneClient.connect(port)
+                client.writer.write(start + heads)
+                await client.reader.readuntil(frame(h2s.RST_STREAM, 0, 255, struct.pack("!I", h2s.REFUSED_STREAM)))
+                assert (await running.plane.collect_counters())[0].worker["open"] < 40
+                await client.disconnect()
+
+    run_async(scenario())
+    assert_no_worker_errors(tmp_path)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_http2_limits_hold_under_memory_cap(tmp_path: Path) -> None:
@@ -374,8 +420,7 @@ def test_http2_limits_hold_under_memory_cap(tmp_path: Path) -> None:
             visitor = await clients.enter_async_context(http2_client(port))
             await visitor.get()
             (pid,) = running.pids
-            cap = read_memory_bytes(pid, "VmData") + (128 << 20)
-            resource.prlimit(pid, resource.RLIMIT_DATA, (cap, cap))
+            cap_memory(pid)
             for frames in floods:
                 await flood(port, frames)
             async with contextlib.AsyncExitStack() as downloads:

@@ -122,6 +122,13 @@ class Http2Session:
         self._output.clear()
         return data
 
+    def release_buffers(self) -> None:
+        """Discard all streams and buffered frames, because the connection is closed."""
+        self.streams.clear()
+        self.blocked.clear()
+        self._output.clear()
+        self._partial_frame, self._partial_block = b"", None
+
     # -- receiving
 
     def receive(self, data: bytes, now: float) -> None:

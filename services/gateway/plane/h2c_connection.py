@@ -126,6 +126,9 @@ class H2cConnection(TaskConnection):
 
     def close(self) -> None:
         self._is_closed = True
+        # The session refers back to this object, so release the buffers without waiting for the garbage collector.
+        self._session.release_buffers()
+        self.reader, self.outbox = StreamReader(0), b""
         super().close()
 
     # -- callbacks from Http2Session

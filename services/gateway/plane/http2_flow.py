@@ -149,9 +149,7 @@ class Http2Flow:
             timer.cancel()
         self._memory.remove(self)
         # The session refers back to this object, so release its buffers without waiting for the garbage collector.
-        self.session.streams.clear()
-        self.session.blocked.clear()
-        self.session.take_output()
+        self.session.release_buffers()
         self._ready.clear()
         client, connections = self._client, self._connections
         client.outbox, client.owner = b"", None
@@ -192,7 +190,8 @@ class Http2Flow:
         if len(self._client.outbox) > STOP_READING_BYTES:
             self._was_full = True
             return False
-        if not self.session.unconsumed_bytes or self._record_uploads():
+        # A closed connection is read to its end, which releases its uploads.
+        if not self.session.unconsumed_bytes or self._record_uploads() or self._client.has_peer_closed:
             return True
         if self._upload_timer is None:
             self._upload_timer = self._loop.call_later(UPLOAD_RETRY_S, self._retry_reading)

@@ -80,6 +80,10 @@ class HttpConnection(HttpEndpoint):
         self.owner: HttpConnectionCallbacks | None = owner
         """None while the connection is pooled, and after it is closed."""
 
+    @property
+    def has_peer_closed(self) -> bool:
+        return self._peer_closed
+
     def register_with_event_loop(self) -> None:
         self._shared.loop.watch_fd(self.sock.fileno(), self.on_event, BOTH_ON_EDGE)
 

@@ -30,13 +30,14 @@ from swarmbus.gateway.core.http_states import (
     SwitchProtocolAction,
     WriteAccessLogAction,
 )
-from swarmbus.gateway.core.load_balancer import BackendTarget
+from swarmbus.gateway.core.load_balancer import MAGLEV, BackendTarget
 from swarmbus.gateway.core.proxy_protocol import Address
 from swarmbus.gateway.plane.framed_tls import FramedTlsSocket
 from swarmbus.gateway.plane.http_admission import AccessLogEntry, check_rate_limit, find_service, require_https
 from swarmbus.gateway.plane.http_backend import HttpBackendDialer
 from swarmbus.gateway.plane.http_client_info import HttpClientInfo
 from swarmbus.gateway.plane.http_connection import HttpEndpoint, TaskConnection
+from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.published_port import PublishedPort
 from swarmbus.gateway.plane.task_pool import IDLE_S
 
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from swarmbus.gateway.plane.compression_scheduler import CompressionScheduler
 
 READS_PER_TURN = 16
+_NO_SERVICE = PortSettings()
 
 
 class HttpProxyFlow:
@@ -291,15 +293,27 @@ class HttpProxyFlow:
         self._entry = exchanges.admission = None
         try:
             service = self._service = find_service(self._connections, self.published, request, is_plain=info.is_plain)
-            exchanges.forwarding = info.get_forwarding_headers(service)
-            if request.version == b"2" and not self._accept_stream(service, request):
-                return
-            if may_use_fast_path and service.is_simple and service.policy is None and _is_simple_get(request):
-                target = self._choose_backend(request)
-                if target is None or not self._send_get(request, service, target):
-                    self._forward_request(target)
-                return
-            exchanges.use_settings(service.settings)
+        except GatewayResponse as response:
+            exchanges.use_settings(_NO_SERVICE)
+            exchanges.reject(response)
+            return
+        method, _, version, known, _, length, is_last, binds_connection = request
+        settings = service.settings
+        exchanges.forwarding = info.get_forwarding_headers(service) if settings.trusted_proxies else info.forwarding
+        if version == b"2" and (binds_connection or not settings.http2) and not self._accept_stream(service, request):
+            return
+        is_simple = method == b"GET" and not (length or is_last or binds_connection or b"upgrade" in known)
+        if is_simple and may_use_fast_path and service.is_simple and service.policy is None:
+            target = self._choose_backend(request)
+            if target is None or not self._send_get(request, service, target):
+                self._forward_request(target)
+        else:
+            self._apply_route_rules(service, request)
+
+    def _apply_route_rules(self, service: PublishedPort, request: Request) -> None:
+        exchanges = self._exchanges
+        exchanges.use_settings(service.settings)
+        try:
             admission = self._check_request(service, request)
         except GatewayResponse as response:
             exchanges.reject(response)
@@ -398,8 +412,10 @@ class HttpProxyFlow:
         raise NotImplementedError
 
     def _choose_backend(self, request: Request) -> BackendTarget | None:
-        client = self._info.get_client_ip(request, self._exchanges.forwarding)
-        return self._connections.choose_backend(self._service, client)
+        service = self._service
+        is_hashed = service.settings.algorithm == MAGLEV
+        client = self._info.get_client_ip(request, self._exchanges.forwarding) if is_hashed else ""
+        return self._connections.choose_backend(service, client)
 
     def _connect_to_backend(self, action: DialBackendAction) -> None:
         """Select a task, and use a pooled connection to it if possible. A retry always uses a new connection."""
@@ -442,8 +458,3 @@ class HttpProxyFlow:
         if self._task is not None:
             self._task.close()
             self._task = None
-
-
-def _is_simple_get(request: Request) -> bool:
-    method, _, _, known, _, length, is_last, binds_connection = request
-    return method == b"GET" and not (length or is_last or binds_connection or b"upgrade" in known)

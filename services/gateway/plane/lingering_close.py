@@ -10,6 +10,7 @@ Invariant: draining takes at most ``LINGER_S``.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 from collections.abc import Callable
 
@@ -58,7 +59,8 @@ class LingeringClose:
             return
         try:
             for _ in range(READS_PER_TURN):
-                if not self._sock.recv_into(self._shared.buffer):
+                # Bypass TLS, which reports an error for data that arrives after the gateway's close_notify.
+                if not os.readv(self._sock.fileno(), (self._shared.buffer,)):
                     self.abort()
                     return
         except BlockingIOError:

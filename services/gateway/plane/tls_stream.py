@@ -13,6 +13,7 @@ import os
 import socket
 import ssl
 import termios
+from typing import cast
 
 _ZERO_INT = bytes(4)
 ALPN_PROTOCOLS = ["http/1.1", "h2", "postgresql", "mqtt", "amqp", "imap", "pop3", "ftp", "xmpp-client", "dot", "irc"]
@@ -90,13 +91,13 @@ class TlsStream(TlsSocket):
         if self._tls_closed:
             return 0
         try:
-            return self._sock.recv_into(buffer)
+            return cast("int", self._sock.read(len(buffer), buffer))  # With a buffer, the result is a count.
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
 
     def send(self, data: memoryview | bytes) -> int:
         try:
-            return self._sock.send(data)
+            return self._sock.write(data)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from swarmbus.gateway.core import http2_session as h2s
@@ -10,6 +12,9 @@ from swarmbus.gateway.core.http2_messages import RequestHeadParser, StreamReader
 from swarmbus.gateway.core.http_headers import BadRequest
 from swarmbus.gateway.core.http_messages import MalformedMessage, Request, Response
 from swarmbus.gateway.plane import http2_memory
+from swarmbus.gateway.plane.compression_scheduler import TURN_S, CompressionScheduler
+from swarmbus.gateway.plane.loop import EpollEventLoop
+from swarmbus.kit.runtime.clock import SystemClock
 from tests.fuzz.test_http2 import Recorder
 from tests.support.http2_client import frame, split_frames
 
@@ -142,3 +147,26 @@ def test_compression_stops_when_memory_or_cpu_budget_is_used_up() -> None:
     assert start_compression(budget, status=206) is None
     budget.charge(http_compression.BURST_S)
     assert start_compression(budget) is None
+
+
+def test_compression_yields_after_its_time_slice_and_resumes_in_order() -> None:
+    loop = EpollEventLoop(SystemClock())
+    scheduler, turns = CompressionScheduler(loop), []
+
+    def create_download(name: str) -> Callable[[], None]:
+        def compress() -> None:
+            while scheduler.may_run(compress):
+                scheduler.budget.charge(TURN_S * 1.5)
+                turns[-1] += name
+
+        return compress
+
+    turns.append("")
+    for name in "abc":
+        create_download(name)()
+    for _ in range(5):
+        turns.append("")
+        loop.turn(0)
+    loop.stop()
+    loop.run()
+    assert turns == ["a", "a", "b", "c", "a", "b"]
