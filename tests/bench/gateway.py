@@ -1,8 +1,8 @@
 """Compares a published port with HAProxy and nginx in one run: CPU time per request and connection, throughput, and
 memory.
 
-HAProxy and nginx balance TCP, as the gateway does. Two more columns show the gateway's HTTP port, and tasks on another
-node (both gateways combined, with TLS between them). The benchmark installs the Debian packages that it needs, or
+HAProxy and nginx balance TCP, as the gateway does. Another column shows tasks on another node (both gateways combined,
+with TLS between them). For HTTP ports, see ``http_proxy``. The benchmark installs the Debian packages that it needs, or
 reports that it can't.
 
 Run it alone on an idle host: ``python -m tests.bench.gateway [ROUNDS [CANDIDATE…]]``. The candidates alternate within
@@ -34,7 +34,6 @@ from msgspec.structs import replace
 from swarmbus.ca.shell.crypto import create_root_ca
 from swarmbus.kit.messages.routes import Backend
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.bench.taskd import cpu_s, pss_bytes
 from tests.process.test_mesh import two_nodes
@@ -205,7 +204,7 @@ def process(*command: str) -> Iterator[subprocess.Popen[bytes]]:
 
 async def reachable(port: int) -> None:
     """Wait until the port accepts connections."""
-    async with asyncio.timeout(10.0):
+    async with asyncio.timeout(90.0):
         while True:
             try:
                 _, writer = await asyncio.open_connection(HOST, port)
@@ -234,7 +233,7 @@ async def candidates(work_dir: Path) -> AsyncIterator[list[Candidate]]:
     listen = " ".join(f"listen {HOST}:{port} backlog=4096;" for port in ports)
     (work_dir / "nginx.conf").write_text(NGINX.format(home=work_dir, listen=listen))
     servers = "\n".join(f"  server s{port} {HOST}:{port}" for port in ports)
-    peer_port, stream_port, own_port, http_port, far_port = (free_port() for _ in range(5))
+    peer_port, stream_port, own_port, far_port = (free_port() for _ in range(4))
     servers_of_nginx = " ".join(f"server {HOST}:{port};" for port in ports)
     stream = NGINX_STREAM.format(
         module=NGINX_STREAM_MODULE, home=work_dir, host=HOST, port=stream_port, servers=servers_of_nginx
@@ -245,18 +244,15 @@ async def candidates(work_dir: Path) -> AsyncIterator[list[Candidate]]:
         stack.enter_context(process("nginx", "-c", str(work_dir / "nginx.conf")))
         haproxy = stack.enter_context(process("haproxy", "-db", "-q", "-f", str(work_dir / "haproxy.cfg")))
         nginx = stack.enter_context(process("nginx", "-c", str(work_dir / "stream.conf")))
-        for name in ("http", "nodes"):
-            (work_dir / name).mkdir()
-        async with plane(work_dir) as running, plane(work_dir / "http") as http, two_nodes(work_dir / "nodes") as nodes:
+        (work_dir / "nodes").mkdir()
+        async with plane(work_dir) as running, two_nodes(work_dir / "nodes") as nodes:
             tasks = [backend(f"t{port}", port) for port in ports]
             await running.show(route(own_port, *tasks))
-            await http.show(route(http_port, *tasks, ingress=IngressConfig(http=HttpConfig())))
             await nodes.show(far_port, *(nodes.far_backend(f"t{port}", port) for port in ports))
             found = [
                 Candidate(name="swarmbus", pids=(running.pids[0],), port=own_port),
                 Candidate(name="haproxy tcp", pids=(haproxy.pid,), port=peer_port),
                 Candidate(name="nginx stream", pids=(nginx.pid,), port=stream_port),
-                Candidate(name="swarmbus http", pids=(http.pids[0],), port=http_port),
                 Candidate(name="two nodes", pids=(nodes.near.pids[0], nodes.far.pids[0]), port=far_port),
             ]
             for port in (*ports, *(candidate.port for candidate in found)):
