@@ -48,9 +48,12 @@ def describe_failed_build(name: str, label: str, target: Target, stderr: str) ->
     if "Git operation failed" in stderr or "Failed to download `" in stderr or "Hash mismatch" in stderr:
         remedy = "check the package's location, and that this computer can access it"
         return UnusablePackage(name, label, "cannot be downloaded", remedy, summarize_output(stderr))
-    remedy = f"install the compiler and libraries that the build needs on this computer, or {OTHER_VERSION}"
+    remedy = (
+        "require a newer version of the package; if it is current, install the compiler and libraries that its build "
+        "needs on this computer"
+    )
     if name == "psycopg2":
-        remedy = "require psycopg2-binary instead of psycopg2, or install a C compiler and libpq-dev on this computer"
+        remedy = "replace psycopg2 with psycopg2-binary 2.9 or later, which needs no compiler"
     found = describe_missing_wheel(name, label, target, "building it from source failed")
     return found._replace(remedy=remedy, detail=summarize_output(stderr))
 
