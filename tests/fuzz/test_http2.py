@@ -108,7 +108,7 @@ class Recorder:
     def on_writable(self, stream_id: int) -> None:
         pass
 
-    def receive_in_pieces(self, rng: Random, data: bytes) -> None:
+    def receive_in_chunks(self, rng: Random, data: bytes) -> None:
         while data:
             size = rng.choice((1, 9, 1000, 1 << 16))
             self.session.receive(data[:size], 0.0)
@@ -159,7 +159,7 @@ def test_http2_session_matches_h2_and_obeys_its_windows() -> None:
         (client, stream_ids), ours = generate_requests(rng), Recorder()
         data, heads, bodies = client.data_to_send(), {}, {}
         receive_with_h2(create_h2_server(), data, heads, bodies)
-        ours.receive_in_pieces(rng, data)
+        ours.receive_in_chunks(rng, data)
         assert (ours.heads, ours.bodies, ours.ended) == (heads, bodies, stream_ids)
         sent_heads, sent_bodies = {}, {}
         for stream_id in stream_ids:
@@ -174,7 +174,7 @@ def test_http2_session_matches_h2_and_obeys_its_windows() -> None:
         heads, bodies = {}, {}
         while data := ours.session.take_output():
             receive_with_h2(client, data, heads, bodies)
-            ours.receive_in_pieces(rng, client.data_to_send())
+            ours.receive_in_chunks(rng, client.data_to_send())
         assert (heads, bodies) == (sent_heads, sent_bodies)
         assert (client.open_outbound_streams, ours.session.streams) == (0, {})
 
@@ -188,7 +188,7 @@ def test_mutated_frames_are_rejected_or_parsed_as_h2_parses_them() -> None:
         )
         ours, heads, bodies = Recorder(), {}, {}
         try:
-            ours.receive_in_pieces(rng, data)
+            ours.receive_in_chunks(rng, data)
             receive_with_h2(create_h2_server(), data, heads, bodies)
         except (Http2Error, H2Error):
             continue

@@ -171,7 +171,7 @@ def test_event_streams_do_not_block_other_requests_and_end_with_their_client(tmp
     run_async(scenario())
 
 
-def test_http2_client_opens_at_most_six_new_task_connections_at_once(tmp_path: Path) -> None:
+def test_http2_client_opens_at_most_six_new_task_connections_concurrently(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         with socket.create_server((HOST, 0), backlog=1) as stalled:

@@ -1,6 +1,6 @@
 """The frames, flow control, and resource limits of one HTTP/2 connection (RFC 9113), as either server or client.
 
-It does no I/O. ``tests/fuzz/http2.py`` compares it with the ``h2`` library.
+It does no I/O. ``tests/fuzz/test_http2.py`` compares it with the ``h2`` library.
 
 Invariants:
 
@@ -325,7 +325,7 @@ class Http2Session:
                     self._listener.on_writable(stream_id)
 
     def reject(self, stream_id: int, code: int) -> None:
-        """Reset a stream because of what the peer sent. Call this only during ``receive``."""
+        """Reset a stream because of an invalid or excessive frame. Call this only during ``receive``."""
         self.reset(stream_id, code)
         self._listener.on_reset(stream_id, code)
         self._charge()
@@ -399,7 +399,7 @@ class Http2Session:
         self._send_frame(RST_STREAM, 0, stream_id, struct.pack("!I", code))
 
     def announce_shutdown(self) -> None:
-        """Ask the client to open no more streams, but accept those in flight until a ping returns (section 6.8)."""
+        """Notify the client to stop opening streams, but accept those in flight until a ping returns (section 6.8)."""
         if not self.is_going_away:
             self._send_frame(GOAWAY, 0, 0, struct.pack("!II", _INT31_MAX, NO_ERROR))
             self._send_frame(PING, 0, 0, _SHUTDOWN_PING)

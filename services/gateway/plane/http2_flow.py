@@ -124,7 +124,7 @@ class Http2Flow:
         self.flush_soon()
 
     def close(self) -> None:
-        """Accept no more streams, and close when the open ones have finished or the idle timeout has expired."""
+        """Stop accepting streams, and close when the open ones have finished or the idle timeout has expired."""
         self.session.go_away()
         if 0 < self.idle_s <= self._loop.now - self.idle_since:
             self._finish(lingers=True)

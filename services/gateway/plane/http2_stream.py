@@ -75,6 +75,10 @@ class ClientStream(HttpEndpoint):
             self._session.consume(self.stream_id, self.reader.read())
         return self.may_read
 
+    def flush(self) -> bool:
+        """Return False, because the connection writes the frames of all streams together."""
+        return False
+
     def is_output_full(self) -> bool:
         return self.stream_id in self._session.blocked or self._owner.is_output_full()
 

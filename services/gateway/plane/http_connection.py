@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
+from abc import ABC, abstractmethod
 from typing import Protocol
 
 from swarmbus.gateway.core.http_messages import RESPONSE_HEAD_BYTES_MAX, HttpMessageParser
@@ -34,7 +35,7 @@ class HttpConnectionCallbacks(Protocol):
         """Close the connection immediately."""
 
 
-class HttpEndpoint(HttpPeerBuffers):
+class HttpEndpoint(HttpPeerBuffers, ABC):
     """One side of a proxied exchange: a connection or an HTTP/2 stream."""
 
     __slots__ = ("may_read",)
@@ -43,13 +44,13 @@ class HttpEndpoint(HttpPeerBuffers):
     def has_unread_data(self) -> bool:
         return self.may_read or bool(self.reader.data)
 
+    @abstractmethod
     def read(self) -> bool:
         """Pass received data to the reader. Return False if none is available. Raises OSError."""
-        raise NotImplementedError
 
+    @abstractmethod
     def flush(self) -> bool:
         """Write as much of ``outbox`` as possible. Return True if it was full and now has space. Raises OSError."""
-        raise NotImplementedError
 
     def should_flush(self) -> bool:
         """Return whether enough output is buffered to send it now, without waiting to batch it with more data."""

@@ -13,6 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import socket
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.http_exchanges import IDLE_REUSE_MAX_S
@@ -48,7 +49,7 @@ READS_PER_TURN = 16
 _NO_SERVICE = PortSettings()
 
 
-class HttpProxyFlow:
+class HttpProxyFlow(ABC):
     __slots__ = (
         "_backend_request",
         "_client",
@@ -155,8 +156,9 @@ class HttpProxyFlow:
 
     # -- reading and writing data
 
+    @abstractmethod
     def on_socket_ready(self) -> None:
-        raise NotImplementedError
+        """Handle an event on either side."""
 
     def _relay_or_abort(self) -> None:
         self._is_fast = False
@@ -281,6 +283,7 @@ class HttpProxyFlow:
         self._exchanges.finish_get(raw_response, task.target, connections.loop.now)
         self._task = None
         self._is_fast = False
+        task.owner = None
         connections.task_pool.add(task, self._service)
         return True
 
@@ -325,12 +328,13 @@ class HttpProxyFlow:
         else:
             self._forward_request()
 
-    def _on_request_head(self) -> None:
+    def _on_request_head(self) -> None:  # noqa: B027 - only HTTP/1 has a timer to stop
         """Handle a complete request head that may have arrived in several reads."""
 
     def _accept_stream(self, service: PublishedPort, request: Request) -> bool:
         """Return whether a service accepts this HTTP/2 request. If it doesn't, the stream is reset."""
-        raise NotImplementedError
+        del service, request
+        return True
 
     def _check_request(self, service: PublishedPort, request: Request) -> Admission | None:
         """Apply a service's policy and rate limit. Raises GatewayResponse if the gateway responds itself."""
@@ -407,9 +411,9 @@ class HttpProxyFlow:
                 case action:
                     self._run_client_action(action)
 
+    @abstractmethod
     def _run_client_action(self, action: HttpProxyAction | SwitchProtocolAction) -> None:
         """Perform an action that closes, times, or hands off the client side."""
-        raise NotImplementedError
 
     def _choose_backend(self, request: Request) -> BackendTarget | None:
         service = self._service
@@ -443,6 +447,7 @@ class HttpProxyFlow:
     def _pool_task_connection(self) -> None:
         task, self._task = self._task, None
         assert task is not None, "a task has responded"
+        task.owner = None
         self._connections.task_pool.add(task, self._service)
 
     def _write_access_log(self, log: WriteAccessLogAction) -> None:

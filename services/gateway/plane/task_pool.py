@@ -9,21 +9,32 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sized
+from typing import Any, Protocol
 
 from swarmbus.gateway.core.load_balancer import BackendTarget
 from swarmbus.gateway.plane.loop import EpollEventLoop
+from swarmbus.gateway.plane.messages import PortSettings
 from swarmbus.gateway.plane.published_port import PublishedPort
-
-if TYPE_CHECKING:
-    from collections.abc import Sized
-
-    from swarmbus.gateway.plane.http_connection import TaskConnection
 
 IDLE_S = 4.0
 """Less than the five seconds after which Node.js and Apache close an idle connection."""
 IDLE_PER_TASK_MAX = 256
 SWEEP_S = 0.5
+
+
+class PooledConnection(Protocol):
+    """See ``TaskConnection`` in ``http_connection``."""
+
+    target: BackendTarget
+    settings: PortSettings
+    may_read: bool
+
+    def is_quiet(self) -> bool:
+        """Return whether the task has sent nothing, and hasn't closed the connection."""
+
+    def close(self) -> None:
+        """Close the connection."""
 
 
 class TaskConnectionPool:
@@ -34,10 +45,9 @@ class TaskConnectionPool:
         self._targets: set[BackendTarget] = set()
         self.count = 0
 
-    def add(self, task: TaskConnection, service: PublishedPort) -> None:
+    def add(self, task: PooledConnection, service: PublishedPort) -> None:
         """Pool a connection that has finished an exchange, or close it if it can't be reused."""
         target = task.target
-        task.owner = None
         if (
             task.settings is not service.settings
             or target.draining
@@ -55,12 +65,11 @@ class TaskConnectionPool:
                 self._loop.call_later(SWEEP_S, self._close_expired)
             self._targets.add(target)
 
-    def take(self, target: BackendTarget, idle_max_s: float = IDLE_S) -> TaskConnection | None:
-        """Remove and return the most recently used connection to a task, unless it was idle for too long."""
+    def take(self, target: BackendTarget, idle_max_s: float = IDLE_S) -> Any:
+        """Remove and return the most recently used connection to a task, or None if none is recent enough."""
         # Only a new connection returns an ejected task to service.
         if not target.idle or target.ejected_until:
             return None
-        task: TaskConnection
         task, since = target.idle.popitem()
         self.count -= 1
         if self._loop.now - since <= idle_max_s:
@@ -68,7 +77,7 @@ class TaskConnectionPool:
         task.close()
         return None
 
-    def discard(self, task: TaskConnection) -> None:
+    def discard(self, task: PooledConnection) -> None:
         """Close a connection if it is in the pool."""
         if task.target.idle.pop(task, None) is not None:
             self.count -= 1
