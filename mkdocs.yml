@@ -39,6 +39,7 @@ nav:
       - guides/placement.md
       - guides/images.md
       - guides/databases.md
+      - guides/django.md
       - guides/ci-cd.md
       - guides/python-workflows.md
       - guides/service-discovery.md

@@ -78,17 +78,17 @@ def _follow_guide(directory: Path, cables: BridgedHosts, acme_server: Pebble) ->
         shell.run(f"cd {directory}")
         before, _, behind = guide.partition("```yaml\n")
         port, _, after = behind.partition("```")
-        _run(shell, before)
+        run_guide(shell, before)
         stack = directory / "examples/guestbook/stack.yaml"
         changed, count = PORTS.subn(port.rstrip(), stack.read_text())
         assert count == 1, "only the website has ports"
         stack.write_text(changed)
-        _run(shell, after)
+        run_guide(shell, after)
     finally:
         shell.close()
 
 
-def _run(shell: Shell, guide: str) -> None:
+def run_guide(shell: Shell, guide: str) -> None:
     for command, wanted in steps(guide):
         result = [(1, "")]
 

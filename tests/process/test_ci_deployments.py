@@ -233,7 +233,7 @@ def test_rejected_deployment_changes_nothing(
         before = list_specs()
         port = f"{{{fake}, ports: ['7001:80']}}"
         for client, more, error in (
-            (user, f"bad: {{{fake}, volumes: ['/etc/localtime:/etc/localtime:ro']}}", "half_bad: .* host access"),
+            (user, "bad: {image: x, volumes: ['/etc/localtime:/etc/localtime:ro']}", "half_bad: .* host access"),
             (user, f"a: {port}, bad: {port}", "half_bad: .* already published"),
             (admin, f"bad: {{{fake}, ports: [{{target: 80, published: 7001, x-ingress: {{host: a.test, tls: auto}}}}]}}", "ACME"),
             (admin, "bad: {x-driver: process, command: run, environment: {API_HOST: web}}", "will not resolve"),

@@ -1,4 +1,4 @@
-"""Asks the cluster whether it would accept a plan, so that a rejected deployment changes nothing."""
+"""Checks whether the cluster would accept a plan, so that a rejected deployment changes nothing."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Finds services that are configured to connect to another service of their stack by a name that won't resolve.
 
-A native process is on no network unless its file says so, and a name resolves only on a network that both services
+A native process is on no network unless its file sets one, and a name resolves only on a network that both services
 are on. Does no I/O.
 """
 
@@ -62,7 +62,7 @@ def _iter_host_references(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def _find_url_hosts(text: str) -> list[str]:
-    # Replace templates, such as a secret in place of the password, because they can contain spaces.
+    # Replace templates, such as a secret that is the password, because they can contain spaces.
     return [found[1] or found[2] for found in _URL_HOST.finditer(_TEMPLATE.sub("0", text))]
 
 

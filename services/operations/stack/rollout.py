@@ -309,7 +309,7 @@ class Rollout:
             self._note(f"{'' if service.name in self._waiter.failures else 'also '}rolling back {service.name}")
             return [await services.rollback(service.id)]
         is_new_process = step.verb is PlanAction.CREATE and step.name in self._built
-        # A process that took over the port of a removed service is all that is left of that service.
+        # Keep new processes if a service was already removed to make way for them.
         has_removed = any(each.spec is None for each in takewhile(lambda each: each != step, self._plan.steps))
         if is_new_process and has_previous and not has_removed and not is_unscheduled_job(service.spec):
             self._note(f"removing {service.name}, which the previous version does not have")
@@ -334,7 +334,7 @@ def _is_rollback_target(step: ServiceStep, service: Service) -> bool:
 def with_remaining_timeout(options: DeployOptions, step: ServiceStep, waited_s: float) -> DeployOptions:
     """Return the wait options for one service, reduced by the ``waited_s`` seconds that the rollout has already taken.
 
-    ``stable_s`` is reduced only for an unchanged service, and ``idle_s`` only for one that waited for no other.
+    ``stable_s`` is reduced only for an unchanged service, and ``idle_s`` only for a service without dependencies.
     """
     if step.verb is PlanAction.LEAVE:
         options = replace(options, stable_s=max(0.0, options.stable_s - waited_s))

@@ -39,7 +39,7 @@ class _TasksStarted(Exception):
 
 
 class ServiceWaiter:
-    """Waits for services. One that doesn't converge is recorded in ``failures``; other errors are raised."""
+    """Waits for services. A failure to converge is recorded in ``failures``; other errors are raised."""
 
     def __init__(self, context: Context, options: DeployOptions, observer: DeploymentObserver) -> None:
         self.context = context

@@ -14,6 +14,7 @@ from swarmbus.operations.stack.order import move_steps_early, order_steps
 from swarmbus.operations.stack.plan import ServiceStep, plan_services
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from tests.support.convergence import a_node
+from tests.support.swarm import ROOT
 
 RELEASE = "release: {image: 'app:2', deploy: {mode: replicated-job}"
 PROCESS = "x-driver: process, command: run"
@@ -124,3 +125,11 @@ def test_printed_address_is_one_that_accepts_connections(port: str, expected: st
     ]
     (address,) = list_published_addresses(service, nodes)
     assert describe_address(address, "It") == f"It is available {expected}"
+
+
+def test_django_example_starts_database_then_migration_then_application() -> None:
+    path = ROOT / "examples/django/stack.yaml"
+    file = parse_stack_files([(str(path), path.read_text())], "s", {})
+    steps = order_steps(plan_services(file.services, (), prune=False), file, ())
+    assert describe(steps) == ["db", "release db db?", "web release", "worker release", "nightly release"]
+    assert not file.warnings
