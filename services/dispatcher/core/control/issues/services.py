@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup_stores import Outage, find_store_node_outage, list_volumes_in_store
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
+from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import FIX_NEEDED, diagnose_responses
 from swarmbus.dispatcher.core.control.diagnosis.tasks import (
     can_dependency_be_met,
@@ -35,7 +36,7 @@ from swarmbus.dispatcher.core.control.object_lookup import format_full_task_name
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.dispatcher.core.orchestrator.dependencies import list_unmet_dependencies
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
-from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, is_job
+from swarmbus.dispatcher.core.tasks import exited_on_its_own, get_job_iteration, get_restart_policy, is_job
 from swarmbus.dispatcher.core.volume_affinity import is_waiting_for_pinned_node
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.diagnosis import Finding
@@ -56,7 +57,9 @@ INSPECTED_TASKS_MAX = 100
 BLOCKED_S = 15.0
 """The same, for a task that waits for something that won't happen on its own. A deployment needs some of this time."""
 RECOVERED_S = 60.0
-"""A task that ran for this long ended a series of failures, even if the restart delay still counts them."""
+"""A task that ran for this long ended a series of failures, unless that keeps happening in a slow crash loop."""
+CRASH_LOOP_FAILURES_MIN = 3
+"""The number of consecutive failures from which a slot can be in a slow crash loop."""
 _STOPPED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED})
 
 
@@ -190,6 +193,7 @@ def _find_task_issues(context: IssueContext, service: Service) -> Iterator[Need]
         severity = WAIT if task is None else WARN
     if severity not in {BAD, WARN}:
         yield from _find_abandoned_job_issues(context, service, seen)
+        yield from _find_slow_crash_loop_issues(context, service, seen)
         return
     finding = None if task is None else diagnose_task(context.view, task, context.placements, now)
     if task is not None and finding is not None and not why:
@@ -252,6 +256,37 @@ def _find_abandoned_job_issues(context: IssueContext, service: Service, seen: _T
                 return
 
 
+def _find_slow_crash_loop_issues(context: IssueContext, service: Service, seen: _TaskSummary) -> Iterator[Need]:
+    """Yield an issue between the crashes of a slow crash loop, so that the loop is one continuous issue.
+
+    The loop is over when a task has run long enough for the restart policy to reset its failure count.
+    """
+    for task in seen.unsettled:
+        ran_s = context.now - (task.status.applied_at or task.status.timestamp)
+        if ran_s <= get_restart_policy(context.view, task).delay_max_s and _is_in_slow_crash_loop(context, task):
+            failed = next(each for each in _list_predecessors(context, task) if each.status.error)
+            count = health_summary.format_occurrence_count(task.attempt)
+            cause = health_summary.format_failure_cause(failed.status.error)
+            yield replace(
+                _build_service_issue("service", service, WARN),
+                since=_find_failure_streak_start(context, service, task),
+                text=f"service {service.name} keeps crashing: failed {count}: {cause}",
+                mend=f"find the cause with {format_logs_command(service)}",
+                task=failed.id,
+            )
+            return
+
+
+def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
+    """Return whether a slot's tasks have repeatedly appeared to recover and then failed again."""
+    if task.attempt < CRASH_LOOP_FAILURES_MIN:
+        return False
+    retained = _list_predecessors(context, task)[: task.attempt]
+    streak = takewhile(exited_on_its_own, retained)
+    relapses = sum(bool(each.status.error) and each.status.ran_s >= RECOVERED_S for each in streak)
+    return relapses >= (2 if len(retained) > 1 else 1)  # A short task history retains only one predecessor.
+
+
 def _find_task_cause(context: IssueContext, service: Service, task: Task) -> str:
     """Return the key of the issue that would explain why a task isn't running, or an empty string."""
     placement = context.placements.of(task) if task.status.state is TaskState.PENDING else None
@@ -277,11 +312,12 @@ def _find_failure_streak_start(context: IssueContext, service: Service, task: Ta
     rate.
     """
     failed: list[float] = []
+    is_slow_loop = _is_in_slow_crash_loop(context, task)
     for earlier in _list_predecessors(context, task)[: task.attempt]:
         if not exited_on_its_own(earlier):
             return min(failed, default=task.meta.created_at)
         failed.append(earlier.status.timestamp)
-        if earlier.status.ran_s >= RECOVERED_S:
+        if earlier.status.ran_s >= RECOVERED_S and not is_slow_loop:
             return earlier.status.timestamp
     if not failed:
         return task.meta.created_at
