@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import queue
 import shutil
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,9 @@ from swarmbus import BlockingClient
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.operations.provision.add_node import HostInfo, verify_connection
 from swarmbus.operations.provision.remote_host import RemoteHost
+from swarmbus.operations.ssh.addresses import NodeLogin
 from swarmbus.operations.ssh.command import read_ssh_config
+from swarmbus.operations.ssh.link import SshLink
 from swarmbus.operations.ssh.tunnel import open_tunnel
 from tests.support.control_server import ServedSocket
 from tests.support.running import run_async
@@ -51,6 +54,13 @@ class Host:
 
     def restrict_key(self, options: str) -> None:
         self.write("/run/key", f"{options} {self.machine.path('/run/key').read_text()}")
+
+    def hide_python(self, key_options: str = "restrict,port-forwarding") -> None:
+        """Leave only basic tools in the $PATH of logins."""
+        self.write("/run/home/bin/.keep", "")
+        for name in ("sh", "id", "cat"):
+            self.machine.path(f"/run/home/bin/{name}").symlink_to(str(shutil.which(name, path="/usr/bin")))
+        self.restrict_key(key_options + r',command="PATH=/run/home/bin; eval \"$SSH_ORIGINAL_COMMAND\""')
 
     def configure_client(self, *options: str) -> None:
         """Add options to the ssh configuration. They take precedence over the existing ones."""
@@ -110,6 +120,48 @@ def test_output_of_login_scripts_is_ignored(host: Host) -> None:
 def test_forwarding_is_not_needed(host: Host) -> None:
     host.restrict_key("restrict")
     host.assert_usable()
+
+
+def test_key_that_allows_only_commands_and_forwarding_works(host: Host) -> None:
+    host.restrict_key("restrict,port-forwarding")
+    host.assert_usable()
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_root_login_needs_no_python(host: Host, tmp_path: Path, is_shared: bool) -> None:
+    host.hide_python()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        interactive = (f"LocalForward {address} {address}", "ExitOnForwardFailure yes", "RemoteCommand tmux attach")
+        shared = ("ControlMaster auto", f"ControlPath {tmp_path}/master", "ControlPersist 60")
+        host.configure_client("User root", *(shared if is_shared else interactive))
+        try:
+            assert host.list_nodes() == ["alpha", "beta"]
+        finally:
+            subprocess.run(("ssh", "-O", "exit", "m1"), check=is_shared, capture_output=True)
+
+
+@pytest.mark.parametrize(("user", "key_options"), [("root", "restrict"), ("ana", "restrict,port-forwarding")])
+def test_login_without_python_or_forwarded_socket_is_explained(host: Host, user: str, key_options: str) -> None:
+    host.hide_python(key_options)
+    host.configure_client(f"User {user}")
+    with pytest.raises(SwarmError, match=r"m1: .* cannot forward the control socket .* install Python 3\.7"):
+        host.list_nodes()
+
+
+def test_link_without_python_reports_loss_of_node_and_of_ssh(host: Host, tmp_path: Path) -> None:
+    host.hide_python()
+    failures: queue.SimpleQueue[None] = queue.SimpleQueue()
+    login = NodeLogin("root@m1", str(tmp_path / "stopped.sock"))
+    link = SshLink(login, tmp_path / "0", lambda: failures.put(None), may_prompt=False, keepalive_s=5)
+    with closing(link), socket.socket(socket.AF_UNIX) as client:
+        link.wait_until_ready()
+        client.connect(str(link.path))
+        failures.get(timeout=scaled(10))
+        assert link.failure.startswith("no node is responding")
+        assert link.is_connected
+    failures.get(timeout=scaled(10))
+    assert not link.is_connected
 
 
 def test_options_for_interactive_sessions_are_overridden(host: Host) -> None:

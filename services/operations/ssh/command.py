@@ -29,7 +29,8 @@ CONNECT_TIMEOUT_S = 10
 KEEPALIVE_S = 5
 """The interval between keepalive messages. ssh exits after four intervals without a response."""
 PYTHON_MIN = (3, 11)
-_NO_PYTHON = 127
+NO_PYTHON = 127
+"""The exit code of the command if the host has no usable Python."""
 _OVERRIDES = {
     "clearallforwardings": "yes",
     "forkafterauthentication": "no",
@@ -56,12 +57,30 @@ def build_script_command(
     bootstrap = _build_bootstrap(len(script))
     if not target:
         return ["sh", "-c", bootstrap]
+    return _build_ssh_command(target, bootstrap, (), may_prompt=may_prompt, keepalive_s=keepalive_s)
+
+
+def build_forwarding_command(target: str, local: Path, remote: str, *, may_prompt: bool, keepalive_s: int) -> list[str]:
+    """Return the command that forwards a local socket to a socket on a host, which needs no Python there.
+
+    The command prints ``MARKER`` when it is ready, and exits when its input closes. ssh can't clear the forwardings in
+    the user's configuration without clearing this one, so they apply too, but may fail.
+    """
+    options = ("-oClearAllForwardings=no", "-oExitOnForwardFailure=no", "-L", f"{local}:{remote}")
+    wait = f"echo {MARKER.decode().strip()}; read -r line"
+    return _build_ssh_command(target, wait, options, may_prompt=may_prompt, keepalive_s=keepalive_s)
+
+
+def _build_ssh_command(
+    target: str, shell_command: str, first_options: Sequence[str], *, may_prompt: bool, keepalive_s: int
+) -> list[str]:
+    """Return an ssh command. ``first_options`` take precedence, because ssh uses the first value of each option."""
     # Override only options that this ssh lists, because an older ssh rejects the others.
     options = [f"-o{name}={value}" for name, value in _OVERRIDES.items() if name in read_ssh_config(target)]
     options += [f"-oConnectTimeout={get_connect_timeout_s(target)}", "-oServerAliveCountMax=3"]
     options += [f"-oServerAliveInterval={keepalive_s}"]
     options += [] if may_prompt else ["-oBatchMode=yes"]
-    return ["ssh", "-T", *options, *ssh_target_args(target), f"sh -c '{bootstrap}'"]
+    return ["ssh", "-T", *first_options, *options, *ssh_target_args(target), f"sh -c '{shell_command}'"]
 
 
 def build_script_input(script: bytes, without_sudo_if_writable: str = "") -> bytes:
@@ -89,7 +108,7 @@ def describe_start_failure(code: int | None, stdout: bytes, stderr: bytes) -> st
 
     Standard output is included, because a forced command, as cloud images have for root, prints its reason there.
     """
-    streams = (stderr,) if code in {SSH_FAILED, _NO_PYTHON} and stderr.strip() else (stdout, stderr)
+    streams = (stderr,) if code in {SSH_FAILED, NO_PYTHON} and stderr.strip() else (stdout, stderr)
     lines = [text.decode(errors="replace").strip().splitlines()[-1].strip() for text in streams if text.strip()]
     return "; ".join(lines) or f"the login exited with code {code} without running the command"
 
@@ -138,7 +157,7 @@ def _build_bootstrap(length: int) -> str:
             f"find_python() {{ for n in {' '.join(dict.fromkeys(names))}; do try $n {minor} && return; done",
             f'for d in /opt/swarmbus "$HOME/.local/share/swarmbus"; do [ -O "$d" ] && try "$d/bin/python3" {minor} && return; done',
             "try python3 7; }",
-            f'find_python </dev/null || {{ echo "cannot find Python {major}.{minor} or newer: install it on the host" >&2; exit {_NO_PYTHON}; }}',
+            f'find_python </dev/null || {{ echo "cannot find Python {major}.{minor} or newer: install it on the host" >&2; exit {NO_PYTHON}; }}',
             's=; [ "$(id -u)" = 0 ] || [ -w "$file" ] || { sudo -n true </dev/null >/dev/null 2>&1 && s="sudo -n"; }',
             f'exec $s "$p" -I -c "{loader}" {MARKER.decode().strip()} "$SSH_CONNECTION"',
         )

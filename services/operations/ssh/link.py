@@ -1,4 +1,7 @@
-"""One ssh process that makes a node's control socket available as a local socket."""
+"""One ssh process that makes a node's control socket available as a local socket.
+
+The link runs ``relay.py`` on the host. If the host has no Python, it logs in again and uses ssh's socket forwarding.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,11 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
+from typing import IO
 
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.operations.ssh import command, relay
+from swarmbus.operations.ssh import command, forwarding, relay
 from swarmbus.operations.ssh.addresses import NodeLogin
 
 LOGIN_TIMEOUT_S = 20.0
@@ -23,6 +27,7 @@ EXIT_TIMEOUT_S = 2.0
 OUTPUT_BYTES_MAX = 64 << 10
 """How much of the end of a login's output is kept for error messages."""
 _IGNORE_INTERRUPTS = ("sh", "-c", 'trap "" INT; exec "$@"', "sh")
+_Carrier = relay.Multiplexer | forwarding.Forwarder
 
 
 class SshLink:
@@ -35,22 +40,15 @@ class SshLink:
         self.login, self.path = login, path
         self.failure = ""
         """The reason that the link has stopped working, if it has."""
-        self._on_failure, self._may_prompt = on_failure, may_prompt
+        self._on_failure, self._may_prompt, self._keepalive_s = on_failure, may_prompt, keepalive_s
+        self._lock, self._is_closed = threading.Lock(), False
         self._script = command.bundle_modules_as_script((relay,))
         argv = command.build_script_command(login.target, self._script, may_prompt=may_prompt, keepalive_s=keepalive_s)
         self._resources = ExitStack()
         # Use a file for the errors, because a persistent ControlMaster can keep a pipe open long after ssh has exited.
         self._stderr = self._resources.enter_context(TemporaryFile())  # noqa: SIM115 - the exit stack closes it
         self._listener = self._resources.enter_context(socket.socket(socket.AF_UNIX))
-        # Ctrl+C must not stop ssh, because the command may still need the link to clean up. To prompt, ssh must stay in
-        # the terminal's session.
-        self._process = subprocess.Popen(
-            [*_IGNORE_INTERRUPTS, *argv] if may_prompt else argv,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=self._stderr,
-            start_new_session=not may_prompt,
-        )
+        self._process = self._start_ssh(argv)
 
     @property
     def is_connected(self) -> bool:
@@ -58,33 +56,73 @@ class SshLink:
 
     def wait_until_ready(self) -> None:
         """Wait for the login, and start to serve the local socket. Raises Unavailable or OSError."""
-        stdin, stdout, remote = self._process.stdin, self._process.stdout, self.login.socket
-        assert stdin is not None, "stdin is a pipe"
-        assert stdout is not None, "stdout is a pipe"
-        self._resources.callback(stdout.close)
-        self._resources.callback(stdin.close)
+        stdin, stdout = self._get_pipes()
+        remote, forwarded = self.login.socket, None
         try:
             with suppress(BrokenPipeError):  # If ssh has already exited, its error is reported below.
                 request = command.build_script_input(self._script, remote) + os.fsencode(remote) + b"\n"
                 os.write(stdin.fileno(), request)
-            self._skip_login_output(stdout.fileno())
+            try:
+                self._skip_login_output(stdout.fileno())
+            except Unavailable:
+                if self._process.returncode != command.NO_PYTHON:
+                    raise
+                forwarded = self._log_in_with_forwarding()
             self._listener.bind(str(self.path))
             self._listener.listen()
         except BaseException:
             self._resources.close()
             raise
-        multiplexer = relay.Multiplexer(stdout, stdin)
-        for work in (self._accept_connections, self._deliver_frames):
-            threading.Thread(target=work, args=(multiplexer,), name=f"ssh {self.login.target}", daemon=True).start()
+        carrier: _Carrier = (
+            relay.Multiplexer(stdout, stdin)
+            if forwarded is None
+            else forwarding.Forwarder(forwarded, self._record_failure)
+        )
+        for work in (self._accept_connections, self._run_until_disconnected):
+            threading.Thread(target=work, args=(carrier,), name=f"ssh {self.login.target}", daemon=True).start()
 
     def close(self) -> None:
-        """Stop ssh. The thread that reads its output then releases the other resources. Idempotent."""
+        """Stop ssh. The thread that waits for it then releases the other resources. Idempotent."""
+        with self._lock:
+            self._is_closed = True
         self._process.terminate()
         try:
             self._process.wait(EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
+
+    def _start_ssh(self, argv: list[str]) -> subprocess.Popen[bytes]:
+        # Ctrl+C must not stop ssh, because the command may still need the link to clean up. To prompt, ssh must stay in
+        # the terminal's session.
+        process = subprocess.Popen(
+            [*_IGNORE_INTERRUPTS, *argv] if self._may_prompt else argv,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._stderr,
+            start_new_session=not self._may_prompt,
+        )
+        for pipe in filter(None, (process.stdout, process.stdin)):
+            self._resources.callback(pipe.close)
+        return process
+
+    def _get_pipes(self) -> tuple[IO[bytes], IO[bytes]]:
+        assert self._process.stdin is not None, "stdin is a pipe"
+        assert self._process.stdout is not None, "stdout is a pipe"
+        return self._process.stdin, self._process.stdout
+
+    def _log_in_with_forwarding(self) -> Path:
+        """Replace the ssh process that has exited, and return the local socket that the new one forwards."""
+        forwarded = self.path.with_suffix(".ssh")
+        argv = command.build_forwarding_command(
+            self.login.target, forwarded, self.login.socket, may_prompt=self._may_prompt, keepalive_s=self._keepalive_s
+        )
+        with self._lock:
+            if self._is_closed:
+                raise Unavailable("the command has finished")
+            self._process = self._start_ssh(argv)
+        self._skip_login_output(self._get_pipes()[1].fileno())
+        return forwarded
 
     def _skip_login_output(self, descriptor: int) -> None:
         clock, output = SystemClock(), b""
@@ -100,14 +138,17 @@ class SshLink:
                 raise Unavailable(command.describe_start_failure(self._process.returncode, output, self._stderr.read()))
             output = output[-OUTPUT_BYTES_MAX:] + data
 
-    def _accept_connections(self, multiplexer: relay.Multiplexer) -> None:
+    def _accept_connections(self, carrier: _Carrier) -> None:
         with suppress(OSError):
             while True:
-                multiplexer.open_channel(self._listener.accept()[0])
+                carrier.open_channel(self._listener.accept()[0])
 
-    def _deliver_frames(self, multiplexer: relay.Multiplexer) -> None:
+    def _run_until_disconnected(self, carrier: _Carrier) -> None:
         with suppress(OSError), self._resources:
-            multiplexer.run(on_rejection=self._record_failure)
+            if isinstance(carrier, relay.Multiplexer):
+                carrier.run(on_rejection=self._record_failure)
+            else:
+                self._process.wait()
             self._listener.shutdown(socket.SHUT_RDWR)  # This interrupts ``accept``.
         self.close()
         self._record_failure("the ssh connection was lost")
