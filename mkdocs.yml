@@ -45,6 +45,8 @@ nav:
       - guides/service-discovery.md
       - guides/https.md
       - guides/reverse-proxy.md
+      - guides/http-options.md
+      - guides/protect-services.md
       - guides/http2.md
       - guides/nodes.md
       - guides/upgrade.md

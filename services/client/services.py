@@ -15,6 +15,7 @@ from swarmbus.client.waiting import IDLE_S, watch_progress
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.messages import control, deployments
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.networking.port_policies import has_policy_fields
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.kit.runtime import lazy_event_loop
@@ -73,7 +74,10 @@ class Services:
 
         def build_request(service: Service) -> control.UpdateServiceRequest:
             return control.UpdateServiceRequest(
-                service_id=service.id, version=service.meta.version, spec=change(service.spec)
+                service_id=service.id,
+                version=service.meta.version,
+                spec=change(service.spec),
+                knows_port_policies=has_policy_fields(service.spec),
             )
 
         return await self._all.update(ref, control.UPDATE_SERVICE, build_request)
@@ -81,6 +85,14 @@ class Services:
     async def put(self, service_id: ServiceId, version: int, spec: ServiceSpec) -> Service:
         """Replace a spec that was read at this version. Raises Conflict if the service has changed since."""
         request = control.UpdateServiceRequest(service_id=service_id, version=version, spec=spec)
+        try:
+            return await self._all.put(service_id, control.UPDATE_SERVICE, request)
+        except FailedPrecondition:
+            if has_policy_fields(spec) or not has_policy_fields((await self.get(service_id)).spec):
+                raise
+        request = control.UpdateServiceRequest(
+            service_id=service_id, version=version, spec=spec, knows_port_policies=True
+        )
         return await self._all.put(service_id, control.UPDATE_SERVICE, request)
 
     async def put_rollback(self, service_id: ServiceId, version: int) -> Service:

@@ -97,6 +97,10 @@ class _Leader:
         """There are no gateways."""
         return {}
 
+    def outdated_gateways(self) -> tuple[NodeId, ...]:
+        """There are no gateways."""
+        return ()
+
     def traffic(self) -> None:
         """There are no gateways."""
 

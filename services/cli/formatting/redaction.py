@@ -1,8 +1,8 @@
 """Redacts sensitive values before they leave the cluster in a support bundle. This module does no I/O.
 
 Invariant: the output never contains join tokens, credentials, keys, the contents of configs and resources, the values
-of environment variables, labels, or driver options, command arguments, or logins in URLs. Names, numbers, and states
-are kept.
+of environment variables, labels, or driver options, command arguments, HTTP headers, or logins in URLs. Names, numbers,
+and states are kept.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ LINE_KEYS = frozenset({"env"})
 """Fields that contain lists of ``NAME=value`` entries. The names are kept and the values are redacted."""
 COMMAND_KEYS = frozenset({"command", "test"})
 """Argument lists of which only the first item (the executable, or the health check type) is kept."""
-ARGUMENT_KEYS = frozenset({"args"})
-"""Argument lists that are redacted entirely."""
+ARGUMENT_KEYS = frozenset({"args", "request_headers", "response_headers"})
+"""Lists of arguments or HTTP headers that are redacted entirely."""
 _LOGIN = re.compile(r"(?<=:)//[^/\s@]+@")
 """The user name and optional password in a URL such as ``https://ana:secret@ca.example``."""
 

@@ -10,6 +10,8 @@ from swarmbus.kit.model.languages.flatten import flatten_json
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     FileTarget,
+    HttpConfig,
+    IngressConfig,
     Mount,
     Placement,
     PortConfig,
@@ -128,7 +130,10 @@ def format_remaining_settings(spec: ServiceSpec) -> Iterator[str]:
         if value != defaults.get(path, _EMPTY_VALUES) and value not in _EMPTY_VALUES and not has_own_line:
             yield f"{path.removeprefix('task.')}: {_format_compact(value)}"
     for port in spec.endpoint.ports:
-        common = dict(flatten_json(to_json_value(PortConfig(target_port=port.target_port, protocol=port.protocol))))
+        http = port.ingress.http
+        plain = IngressConfig(http=None if http is None else HttpConfig())
+        default = PortConfig(target_port=port.target_port, protocol=port.protocol, ingress=plain)
+        common = dict(flatten_json(to_json_value(default)))
         own = [
             f"{path.removeprefix('ingress.')}={_format_compact(value)}"
             for path, value in flatten_json(to_json_value(port))
@@ -136,6 +141,8 @@ def format_remaining_settings(spec: ServiceSpec) -> Iterator[str]:
             and value not in _EMPTY_VALUES
             and path not in _DEDICATED_PORT_SETTINGS
         ]
+        if http == HttpConfig():
+            own.append("http")
         if own:
             yield f"port {port.target_port}/{port.protocol}: {' '.join(own)}"
 

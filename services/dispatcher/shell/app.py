@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
@@ -209,6 +209,9 @@ class DispatcherApp:
     def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems that gateways reported. Only the leader has them."""
         return {} if self._term is None else self._term.routing.get_port_problems(self._runtime.node.facts.node_id)
+
+    def outdated_gateways(self) -> Collection[NodeId]:
+        return () if self._term is None else self._term.routing.outdated_gateways
 
     def traffic(self) -> TrafficHistory | None:
         """Return the services' recent HTTP responses. Only the leader has them."""

@@ -29,6 +29,7 @@ from swarmbus.dispatcher.core.control.diagnosis.volumes import find_volume_probl
 from swarmbus.dispatcher.core.control.diagnosis.why import find_service_task_or_node, why
 from swarmbus.dispatcher.core.control.issues.context import IssueContext
 from swarmbus.dispatcher.core.control.issues.listing import list_issues
+from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.results import RequestResult
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
@@ -141,10 +142,14 @@ class ControlApi:
                 yield control.StatusesReply(statuses=(services.compute_service_status(state, each),))
 
         def handle_create_service(request: control.CreateServiceRequest, fresh: str) -> RequestResult:
-            return services.create_service(state, request, ServiceId(fresh), on.now(), on.leader.raft)
+            result = services.create_service(state, request, ServiceId(fresh), on.now(), on.leader.raft)
+            check_gateways_support(state, request.spec, on.leader.outdated_gateways())
+            return result
 
         def handle_update_service(request: control.UpdateServiceRequest) -> RequestResult:
-            return services.update_service(state, request, on.now(), on.leader.raft)
+            result = services.update_service(state, request, on.now(), on.leader.raft)
+            check_gateways_support(state, request.spec, on.leader.outdated_gateways())
+            return result
 
         def handle_get_task(request: control.GetRequest) -> control.TaskReply:
             found = object_lookup.find_task(state, request.ref)

@@ -13,7 +13,7 @@ Two kinds of requests are serialized, because each could be valid alone but not 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Protocol, TypeVar
 
@@ -96,6 +96,9 @@ class LeaderStateProvider(Protocol):
 
     def port_problems(self) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems that gateways reported. Only the leader has them."""
+
+    def outdated_gateways(self) -> Collection[NodeId]:
+        """Return the nodes whose gateways don't support access controls. Only the leader knows them."""
 
     def traffic(self) -> TrafficHistory | None:
         """Return the services' recent HTTP responses. Only the leader has them."""

@@ -66,6 +66,8 @@ class RoutingTablePublisher:
         self._routes = _RouteStreams(RouteTableBuilder(state), interval_s)
         self._overlays = _OverlayStreams(OverlayTableBuilder(state), interval_s)
         self.traffic = TrafficHistory()
+        self.outdated_gateways: set[NodeId] = set()
+        """The nodes whose gateway, when it last connected, didn't support access controls and request rewriting."""
         self._gateways = ConnectionDraining()
         self._overlay_nodes = ConnectionDraining()
         self._gateway_waiters: dict[TaskId, asyncio.Event] = {}
@@ -94,6 +96,7 @@ class RoutingTablePublisher:
         self._overlays.builder.on_store_event(event)
 
     def remove_node(self, node: NodeId) -> None:
+        self.outdated_gateways.discard(node)
         self._gateways.remove_gateway(node)
         self._overlay_nodes.remove_gateway(node)
 
@@ -152,6 +155,9 @@ class RoutingTablePublisher:
     def get_port_problems(self, leader: NodeId) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems by node. Ports that were omitted from the table are listed under the leader."""
         found: dict[NodeId, Sequence[PortProblem]] = self._gateways.get_port_problems()
+        for node in sorted(self.outdated_gateways):
+            if unsupported := self._routes.builder.get_outdated_gateway_problems(node):
+                found[node] = (*unsupported, *found.get(node, ()))
         if omitted := self._routes.builder.get_port_problems():
             found[leader] = (*omitted, *found.get(leader, ()))
         return found
@@ -169,13 +175,17 @@ class RoutingTablePublisher:
         """
         node = NodeId(context.caller.node_id)
         self._gateways.on_gateway_connected(node)
+        if request.has_policies:
+            self.outdated_gateways.discard(node)
+        else:
+            self.outdated_gateways.add(node)
         if request.mesh_port:
             self._routes.builder.record_gateway_mesh_port(self._state, node, request.mesh_port)
             self._wake()
         try:
             async with aclosing(self._routes.watch()) as tables:
                 async for table in tables:
-                    node_table = filter_table_for_node(table, node)
+                    node_table = filter_table_for_node(table, node, has_policies=request.has_policies)
                     for part in (
                         split_stream_message(split_large_routes(node_table)) if request.in_parts else (node_table,)
                     ):

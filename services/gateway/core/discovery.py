@@ -12,10 +12,13 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from swarmbus.gateway.core.traefik import build_traefik_config, format_backend_address, list_non_draining_backends
 from swarmbus.kit.messages.routes import IngressStatus, LatencyCounts, Route
 from swarmbus.kit.messages.supervise import MetricFamily, MetricSample
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.networking.port_policies import list_access_controls
 from swarmbus.kit.model.states import Protocol
 
 PREFIX = "swarmbus_ingress"
@@ -40,7 +43,9 @@ def render_prometheus_targets(routes: Iterable[Route]) -> bytes:
 
 
 def render_traefik_config(routes: Iterable[Route]) -> bytes:
-    return _encode_yaml_safe_json(build_traefik_config(routes))
+    """Render the routes for Traefik, without the tasks of ports whose access controls Traefik would bypass."""
+    visible = (replace(route, backends=()) if list_access_controls(route.ingress) else route for route in routes)
+    return _encode_yaml_safe_json(build_traefik_config(visible))
 
 
 def build_metric_families(status: IngressStatus, routes: Iterable[Route]) -> list[MetricFamily]:

@@ -34,6 +34,7 @@ from swarmbus.kit.messages.dns import (
     Question,
 )
 from swarmbus.kit.messages.routes import Backend, Route
+from swarmbus.kit.model.networking.port_policies import list_access_controls
 
 ZONE = ("swarm",)
 
@@ -74,7 +75,9 @@ class Zone:
         self._ports: dict[tuple[str, str, str], Sequence[Backend]] = {}
         for route in routes:
             service = route.service_name.lower()
-            backends = [backend for backend in route.backends if not backend.draining]
+            # An external proxy that connected to these tasks directly would bypass the port's access controls.
+            is_hidden = bool(list_access_controls(route.ingress))
+            backends = [backend for backend in route.backends if not (backend.draining or is_hidden)]
             self._services.setdefault(service, {}).update((backend.task_id.lower(), backend) for backend in backends)
             for port in {str(route.published_port), route.port_name.lower()} - {""}:
                 self._ports[f"_{port}", f"_{route.protocol.value}", service] = backends

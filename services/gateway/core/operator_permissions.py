@@ -33,11 +33,15 @@ from swarmbus.kit.model.networking.ingress import (
     effective_port,
     get_acme_hosts_by_secret,
     get_routed_hostnames,
-    get_tls_secret_names,
     is_port_shareable,
     port_limit_problems,
 )
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
+from swarmbus.kit.model.networking.port_policies import (
+    get_error_page_config_names,
+    get_login_service_names,
+    get_port_secret_names,
+)
 from swarmbus.kit.model.objects import Config, Network, Secret, Service
 from swarmbus.kit.model.security.host_access import service_host_access, task_host_access
 from swarmbus.kit.model.security.users import User, UserRole
@@ -102,9 +106,10 @@ def _check_spec(
         raise _admin_required_error(user, denial)
     # Checking the listed secrets by name is enough. Variables and templates can read only those secrets, and the leader
     # rejects a reference whose name doesn't match its ID.
-    for name in sorted({each.secret_name for each in spec.task.container.secrets} | get_tls_secret_names(spec)):
+    for name in sorted({each.secret_name for each in spec.task.container.secrets} | get_port_secret_names(spec)):
         _check_not_system_secret(user, name, system)
     admin_services = [each for each in services if _get_admin_only_reason(each, system)]
+    _check_login_services(user, spec, old, admin_services, system)
     mounts = [each for service in admin_services for each in service.spec.task.container.mounts]
     shared = next((mount.source for mount in spec.task.container.mounts if _may_share_volume(mount, mounts)), None)
     if shared is not None:
@@ -127,6 +132,21 @@ def _check_spec(
             raise _admin_required_error(
                 user, f"service {other.name}, which {reason}, already serves {host} on port {port}"
             )
+
+
+def _check_login_services(
+    user: User, spec: ServiceSpec, old: ServiceSpec | None, admin_services: Sequence[Service], system: SystemSecrets
+) -> None:
+    """Reject a service that would authorize an admin-only service's requests, or send its own to such a service."""
+    added = get_login_service_names(spec) - (set() if old is None else get_login_service_names(old))
+    for service in admin_services:
+        if spec.annotations.name.lower() in get_login_service_names(service.spec):
+            relation = f"this service authorizes the requests of service {service.name}"
+        elif service.name.lower() in added:
+            relation = f"forward-auth would send requests to service {service.name}"
+        else:
+            continue
+        raise _admin_required_error(user, f"{relation}, which {_get_admin_only_reason(service, system)}")
 
 
 def check_service_update(
@@ -204,10 +224,11 @@ def check_version_unchanged(noun: str, stored: Service | Secret | Config, versio
 
 
 def is_read_by(service: Service, name: str) -> bool:
-    """Return whether a service uses the named secret or config, in its container or as a port's certificate."""
+    """Return whether a service uses the named secret or config, in its container or in a port's options."""
     container = service.spec.task.container
     read = {each.secret_name for each in container.secrets} | {each.config_name for each in container.configs}
-    return name.lower() in {each.lower() for each in read} | get_tls_secret_names(service.spec)
+    read |= get_port_secret_names(service.spec) | get_error_page_config_names(service.spec)
+    return name.lower() in {each.lower() for each in read}
 
 
 def check_secret_or_config_rotation(
@@ -239,7 +260,7 @@ def check_new_secret(user: User, spec: SecretSpec, services: Iterable[Service], 
         )
     # Check the services too, because a certificate that is still being ordered has no secret yet.
     for service in services:
-        if name.lower() in get_tls_secret_names(service.spec):
+        if name.lower() in get_port_secret_names(service.spec):
             check_secret_or_config_rotation(user, name, (service,), system)
 
 

@@ -3,13 +3,13 @@ values.
 
 Every response to a non-admin user passes through this module.
 
-Invariant: a viewer never receives secrets, the contents of configs and resources, the values of environment variables
-and driver options, or command arguments. Names, labels, numbers, and states remain visible.
+Invariant: a viewer never receives secrets, the contents of configs and resources, the values of environment variables,
+driver options, and HTTP headers, or command arguments. Names, other labels, numbers, and states remain visible.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cache, partial
 from typing import Any, TypeVar, get_args
 
@@ -17,6 +17,7 @@ import msgspec
 
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.extensions import ResourceSpec
+from swarmbus.kit.model.networking.ingress import HEADER_OPTIONS, LABELS
 from swarmbus.kit.model.objects import JoinTokens
 from swarmbus.kit.model.security.secret_fingerprints import (
     FINGERPRINT,
@@ -26,7 +27,7 @@ from swarmbus.kit.model.security.secret_fingerprints import (
     without_fingerprints,
 )
 from swarmbus.kit.model.security.users import KIND, UserRole
-from swarmbus.kit.model.specs import ConfigSpec, SecretSpec
+from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.status.alerts import ADDRESS_OF, ALERT_KIND
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
 
@@ -52,6 +53,20 @@ def _redact_options(options: Mapping[str, str]) -> dict[str, str]:
     return dict.fromkeys(options, REDACTED_VALUE)
 
 
+def _redact_header_rules(rules: Iterable[str]) -> tuple[str, ...]:
+    parts = (rule.partition(":") for rule in rules)
+    return tuple(f"{name}: {REDACTED_VALUE}" if value.strip() else name + colon for name, colon, value in parts)
+
+
+def _redact_header_labels(labels: dict[str, str]) -> dict[str, str]:
+    redacted = {
+        key: "\n".join(_redact_header_rules(value.split("\n")))
+        for key, value in labels.items()
+        if key.startswith(LABELS) and key.rpartition(".")[2] in HEADER_OPTIONS
+    }
+    return labels | redacted if redacted else labels
+
+
 def _redact_exec_command(cause: str) -> str:
     return f"{_EXEC_CAUSE_PREFIX}a command" if cause.startswith(_EXEC_CAUSE_PREFIX) else cause
 
@@ -66,6 +81,8 @@ _VALUES: Mapping[str, Callable[[Any], object]] = {
     "driver_options": _redact_options,
     "volume_driver_options": _redact_options,
     "context": _redact_options,
+    "request_headers": _redact_header_rules,
+    "response_headers": _redact_header_rules,
     "data": lambda _: b"",
     "payload": lambda _: b"",
     "registry_auth": lambda _: "",
@@ -133,6 +150,9 @@ def _redact(value: Any, without_values: bool) -> Any:
             # Remove the hash of the data, because a viewer could use the hash to guess a weak password.
             labels = without_fingerprints(value.annotations.labels)
             named = msgspec.structs.replace(value.annotations, labels=labels)
+            return _redact_fields(msgspec.structs.replace(value, annotations=named), without_values)
+        case ServiceSpec() if without_values:
+            named = msgspec.structs.replace(value.annotations, labels=_redact_header_labels(value.annotations.labels))
             return _redact_fields(msgspec.structs.replace(value, annotations=named), without_values)
         case ResourceSpec(kind=kind) if kind in {KIND, ALERT_KIND}:
             # Users and alerts need no redaction. A public key or token digest grants no access, and an alert's address

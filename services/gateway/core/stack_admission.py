@@ -31,6 +31,7 @@ from swarmbus.kit.model.networking.ingress import (
     is_port_shareable,
     port_limit_problems,
 )
+from swarmbus.kit.model.networking.port_policies import get_login_service_names, iter_http_configs
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, Mount, PortConfig, ServiceSpec
@@ -133,6 +134,7 @@ class _StackIsolationChecker:
         yield from self.check_volume_mounts()
         yield from self._check_port_conflicts()
         yield from self._check_tls_certificates()
+        yield from self._check_port_references()
         yield from self._check_service_references()
         yield from self._check_priority_and_labels()
 
@@ -256,6 +258,21 @@ class _StackIsolationChecker:
                 continue
             yield self._not_found_problem("endpoint.ports", "secret", name)
 
+    def _check_port_references(self) -> Iterator[Problem]:
+        """Check that the user may use each port's htpasswd secret, error page, and login service."""
+        inventory = self._bounds.inventory
+        previous = self._get_previous_spec_values(_list_port_references)
+        for kind, name in _list_port_references(self._spec):
+            objects = inventory.secrets if kind == "secret" else inventory.configs
+            named = [each for each in objects if each.superseded_by is None and each.name.lower() == name.lower()]
+            if (kind, name) not in previous and not (named and all(map(self._may_use_object, named))):
+                yield self._not_found_problem("endpoint.ports", kind, name)
+        # Another stack's service can have a name with this stack's prefix, if an admin created it.
+        added = get_login_service_names(self._spec) - self._get_previous_spec_values(get_login_service_names)
+        for service in self._bounds.others:
+            if service.name.lower() in added and self._bounds.is_own_name(service.name):
+                yield self._not_found_problem("endpoint.ports", "service", service.name)
+
     def _is_unused_acme_certificate(self, secret: Secret) -> bool:
         """Return whether a secret is an ACME certificate that no service outside the user's stacks uses."""
         others = (
@@ -264,7 +281,7 @@ class _StackIsolationChecker:
         return ORDERED_FROM in secret.spec.annotations.labels and secret.name.lower() not in others
 
     def _check_service_references(self) -> Iterator[Problem]:
-        """Reject affinity, anti-affinity, and dependency references to services outside the user's stacks.
+        """Reject affinity, dependency, and forward-auth references to services outside the user's stacks.
 
         Such a reference could keep the other service off a node, or reveal information about it.
         """
@@ -315,6 +332,19 @@ def _referenced_services(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     yield from (("task.placement.affinity", name) for name in placement.affinity)
     yield from (("task.placement.anti_affinity", name) for name in placement.anti_affinity)
     yield from (("depends_on", each.service) for each in spec.depends_on)
+    for _, http in iter_http_configs(spec):
+        if http.forward_auth:
+            yield "endpoint.ports", http.forward_auth.partition(":")[0]
+
+
+def _list_port_references(spec: ServiceSpec) -> list[tuple[str, str]]:
+    """Return the kind and name of each htpasswd secret and error page config."""
+    return [
+        (kind, name)
+        for _, http in iter_http_configs(spec)
+        for kind, name in (("secret", http.basic_auth_secret), ("config", http.error_page_config))
+        if name
+    ]
 
 
 def _get_requested_ports(spec: ServiceSpec) -> list[PortConfig]:

@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 import os.path
 from binascii import crc32
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-VERSION = 19
+from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
+
+VERSION = 20
 BUILD = crc32(f"{VERSION} {os.path.basename(os.path.abspath(f'{__file__}/../../../..'))}".encode())
 """Identifies the release, based on the directory that the node stores it in (``supervisor/release_snapshot.py``).
 
@@ -91,6 +93,9 @@ class PortSettings(NamedTuple):
     """Whether tasks use HTTP/2 without TLS."""
     compress: bool = False
     """Whether text responses are compressed."""
+    allow: list[str] = []
+    """The networks that clients must connect from. Empty allows all."""
+    policy: HttpPolicySettings | None = None
 
 
 class PortRoute(NamedTuple):
@@ -316,6 +321,11 @@ def encode(message: Message) -> bytes:
     return json.dumps([_NAMES[type(message)], *message], separators=(",", ":")).encode() + b"\n"
 
 
+def _decode_settings(fields: list[Any]) -> PortSettings:
+    settings = PortSettings(*fields)
+    return settings if settings.policy is None else settings._replace(policy=HttpPolicySettings(*settings.policy))
+
+
 def decode(line: bytes) -> Message:
     """Parse one line into a message. Raises MalformedLine if the line is invalid."""
     try:
@@ -325,7 +335,7 @@ def decode(line: bytes) -> Message:
         raise MalformedLine(f"{type(error).__name__}: {line[:80]!r}") from error
     if isinstance(message, RouteTableUpdate):
         routes = [
-            PortRoute(key, [BackendEndpoint(*endpoint) for endpoint in endpoints], PortSettings(*settings))
+            PortRoute(key, [BackendEndpoint(*endpoint) for endpoint in endpoints], _decode_settings(settings))
             for key, endpoints, settings in message.routes
         ]
         return message._replace(routes=routes)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Container
 from functools import partial
+from typing import TYPE_CHECKING
 
 from swarmbus.gateway.core.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.proxy_protocol import Address
@@ -25,6 +26,10 @@ from swarmbus.gateway.plane.tcp_flow import TcpProxyFlow, send_rejection
 from swarmbus.gateway.plane.tls_stream import create_server_tls_context
 from swarmbus.gateway.plane.udp import DatagramPath, UdpListener, UdpSession
 from swarmbus.gateway.plane.udp_multiplexer import IncomingUdpTunnel, OutgoingUdpTunnel
+
+if TYPE_CHECKING:
+    from swarmbus.gateway.core.http_hooks import RequestPolicy
+    from swarmbus.gateway.plane.route_policy import PolicyResources
 
 PORT_SHARE = 3 / 4
 """The fraction of a worker's connection limit that one port may use, unless its settings specify a limit."""
@@ -48,6 +53,7 @@ class PublishedPortTable:
         self._removed_targets: list[BackendTarget] = []
         """Tasks that were removed from their routes but still have connections."""
         self._closes_lost = False
+        self._policies: PolicyResources | None = None
         self._awaiting_route = RouteWaitQueue(loop, self._reject_relayed_connection)
         self._trunks: dict[str, OutgoingUdpTunnel] = {}
         """The connections that carry UDP datagrams to other gateways, by the address of the remote gateway."""
@@ -59,6 +65,7 @@ class PublishedPortTable:
         if settings == before:
             settings = before  # Pooled connections are valid for as long as the settings object is the same.
         published.configure(settings)
+        published.policy = self._build_request_policy(published, targets)
         if settings.tls_ends or published.pool.targets.keys() != {target.task_id for target in targets}:
             published.unserved = ""
         if route_key_to_port_key(key) != key:
@@ -93,6 +100,20 @@ class PublishedPortTable:
             published.leave()
             del self._ports[key]
             self._remove_port_if_unused(self._ports[route_key_to_port_key(key)])
+
+    def _build_request_policy(self, published: PublishedPort, targets: list[BackendTarget]) -> RequestPolicy | None:
+        """Return the policy for a route's HTTP requests.
+
+        A route without HTTP also needs one for its allow list if it shares a TLS port, because a Host header can name it.
+        """
+        settings = published.settings
+        if settings.policy is None and not (settings.allow and (settings.http_head_bytes_max or settings.is_tls)):
+            return None
+        if self._policies is None:
+            from swarmbus.gateway.plane.route_policy import PolicyResources  # noqa: PLC0415 - few ports have a policy
+
+            self._policies = PolicyResources(self.connections, self._ports)
+        return self._policies.build_policy(published, (target.task_id for target in targets))
 
     def list_route_keys(self) -> list[str]:
         return [key for key, published in self._ports.items() if key != MESH and not published.members]

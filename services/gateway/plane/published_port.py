@@ -48,6 +48,7 @@ class PortListener(Protocol):
 
 class PublishedPort:
     __slots__ = (
+        "_allowed",
         "_hosts",
         "_share",
         "_trusted",
@@ -103,6 +104,7 @@ class PublishedPort:
         """The reason that the most recent client wasn't served."""
         self.unserved_until = 0.0
         self._trusted: tuple[Network, ...] = ()
+        self._allowed: tuple[Network, ...] = ()
 
     def join_shared_port(self, shared_port: PublishedPort) -> None:
         """Add this service to a shared port, or update that port after this service's settings have changed."""
@@ -148,6 +150,7 @@ class PublishedPort:
         self.is_simple = not (
             settings.logged_as or settings.rate_per_s or settings.https_port or settings.compress or settings.h2c
         )
+        self._allowed = tuple(ipaddress.ip_network(network) for network in settings.allow)
         self.idle_s = settings.idle_timeout_s
         self.capacity = settings.connections_max or self._share
         self.pause_or_resume_listeners()
@@ -165,6 +168,17 @@ class PublishedPort:
     def is_at_stream_limit(self) -> bool:
         """Whether connections and HTTP/2 streams together use up this port's share of the worker."""
         return self.open + self.streams >= max(self._share, self.capacity)
+
+    def is_client_allowed(self, host: str) -> bool:
+        return not self._allowed or _contains(self._allowed, host)
+
+    def record_missing_proxy_header(self, host: str, now: float) -> None:
+        reason = (
+            f"{host} is in proxy-from but sent no PROXY protocol header: enable the PROXY protocol on that load "
+            "balancer, or use trusted-proxy if it sends X-Forwarded-For"
+        )
+        for route in self.members.values() or (self,):
+            route.record_failure_reason(reason, now)
 
     def expects_proxy_header(self, host: str) -> bool:
         """Return whether connections from this address start with a PROXY header."""
@@ -206,4 +220,5 @@ class PublishedPort:
 
 def _contains(networks: tuple[Network, ...], host: str) -> bool:
     address = ipaddress.ip_address(host)
+    address = getattr(address, "ipv4_mapped", None) or address
     return any(address.version == network.version and address in network for network in networks)

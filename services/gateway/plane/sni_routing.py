@@ -84,7 +84,9 @@ class TlsHandshake:
                     self._forward_decrypted(self._tls)
         except BlockingIOError:
             return
-        except (OSError, ValueError, InvalidHeader, InvalidClientHello):
+        except (OSError, ValueError, InvalidHeader, InvalidClientHello) as error:
+            if isinstance(error, InvalidHeader):
+                self.published.record_missing_proxy_header(self._source.host, self._connections.loop.now)
             self._connections.rejected += 1
             self.abort()
 
@@ -117,6 +119,9 @@ class TlsHandshake:
         service = self.published.virtual_hosts.owner_of_name(name)
         if service is None:
             raise ConnectionRefusedError("no service matches this TLS server name (SNI)")
+        # An HTTP service checks each request instead, because its client can be behind a trusted proxy.
+        if not service.settings.http_head_bytes_max and not service.is_client_allowed(self._source.host):
+            raise ConnectionRefusedError("the client is not in the service's allow list")
         if not service.settings.tls_ends:
             self._pass_through(service)
             return False

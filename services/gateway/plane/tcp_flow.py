@@ -104,10 +104,10 @@ class TcpProxyFlow(BackendDialer):
 
     def start(self) -> None:
         if not self.published.expects_proxy_header(self._source.host):
-            self.dial()
+            self._dial_if_allowed()
             return
         loop = self._connections.loop
-        self._header_timer = loop.call_later(HEADER_TIMEOUT_S, self._drop_client)
+        self._header_timer = loop.call_later(HEADER_TIMEOUT_S, self._drop_without_proxy_header)
         loop.watch_fd(self._client.fileno(), self._on_proxy_header_readable, BOTH_ON_EDGE)
 
     def announce_shutdown(self) -> None:
@@ -147,7 +147,10 @@ class TcpProxyFlow(BackendDialer):
                 return
         except BlockingIOError:
             return
-        except (OSError, InvalidHeader):
+        except InvalidHeader:
+            self._drop_without_proxy_header()
+            return
+        except OSError:
             header = None
         if header is None:
             self._drop_client()
@@ -156,7 +159,17 @@ class TcpProxyFlow(BackendDialer):
         self._source = header.source or self._source
         self._cancel_header_timer()
         self._connections.loop.unwatch_fd(self._client.fileno())
-        self.dial()
+        self._dial_if_allowed()
+
+    def _drop_without_proxy_header(self) -> None:
+        self.published.record_missing_proxy_header(self._source.host, self._connections.loop.now)
+        self._drop_client()
+
+    def _dial_if_allowed(self) -> None:
+        if self.published.is_client_allowed(self._source.host):
+            self.dial()
+        else:
+            self._drop_client()
 
     def _on_connected(self, events: int) -> None:
         connections, upstream = self._connections, self._upstream

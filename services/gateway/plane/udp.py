@@ -123,6 +123,9 @@ class UdpListener:
             session.close()
 
     def _forward_datagram(self, data: bytes, source: DatagramSource) -> None:
+        if self.published.settings.allow and not self.published.is_client_allowed(source.client[0]):
+            self._connections.rejected += 1
+            return
         sessions = self._sessions
         session = sessions.get(source)
         if session is not None and not session.is_backend_eligible:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
+from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
 from swarmbus.gateway.plane.messages import (
     BackendEndpoint,
     PortRoute,
@@ -12,6 +13,8 @@ from swarmbus.gateway.plane.messages import (
 )
 from swarmbus.kit.messages.routes import TASK_PORTS, Backend, Route
 from swarmbus.kit.model.networking.ingress import WEBSOCKET, is_tls, list_hostnames
+from swarmbus.kit.model.networking.port_policies import parse_forward_auth
+from swarmbus.kit.model.specs import HttpConfig
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 
@@ -44,6 +47,8 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
         route.service_name or route.service_id if http is not None and http.access_log else "",
         [] if http is None else [protocol.lower() for protocol in (WEBSOCKET, *http.upgrades)],
         route.is_uncertified,
+        allow=list(ingress.allow),
+        policy=None if http is None else _build_policy_settings(route, http),
     )
     if http is not None:
         settings = settings._replace(
@@ -51,6 +56,26 @@ def to_data_plane_route(route: Route, node_id: str, workers: int) -> PortRoute:
         )
     endpoints = [end for backend in route.backends if (end := _build_backend_endpoint(backend, node_id)) is not None]
     return PortRoute(route.key, endpoints, settings)
+
+
+def _build_policy_settings(route: Route, http: HttpConfig) -> HttpPolicySettings | None:
+    """Return a route's policy, or None if it has none, which enables the data plane's fast paths."""
+    login = parse_forward_auth(http.forward_auth)
+    settings = HttpPolicySettings(
+        redirect_from=list(http.redirect_from),
+        redirect_to=route.redirect_host,
+        request_headers=list(http.request_headers),
+        response_headers=list(http.response_headers),
+        strip_prefix=http.strip_prefix,
+        password_hashes=route.password_hashes if http.basic_auth_secret else None,
+        forward_auth_path=(login.path if login else "/") if http.forward_auth else "",
+        forward_auth_route=route.forward_auth_route,
+        forward_auth_headers=list(http.forward_auth_headers),
+        error_page=route.error_page.decode("latin-1"),
+        maintenance=http.maintenance,
+        sticky_cookie=http.sticky_cookie,
+    )
+    return None if settings == HttpPolicySettings() else settings
 
 
 def _may_use_loopback(backend: Backend, node_id: str) -> bool:

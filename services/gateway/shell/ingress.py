@@ -190,7 +190,7 @@ class IngressController:
         """Apply route table updates. If an update was missed, reopen the stream to get a full table."""
         back_off = BackOff()
         while True:
-            request = WatchRoutes(mesh_port=self._mesh_port(), in_parts=True)
+            request = WatchRoutes(mesh_port=self._mesh_port(), in_parts=True, has_policies=True)
             async with connection.open(routes.WATCH, request) as parts, aclosing(join_stream_parts(parts)) as updates:
                 async for update in updates:
                     change = self.table.apply(update)

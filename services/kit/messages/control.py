@@ -181,6 +181,11 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
     rollback: bool = False
     pause: bool = False
     resume: bool = False
+    knows_port_policies: bool = False
+    """Whether the client preserves port options such as ``allow``. An older client drops them when it reads a spec.
+
+    Clients set this only for a service that has such options, because older managers reject the field.
+    """
 
 
 class RemoveServiceRequest(Order, frozen=True, kw_only=True):

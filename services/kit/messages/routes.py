@@ -91,6 +91,13 @@ class Route(Value, frozen=True, kw_only=True):
     """If set, the route has no backends, and clients are redirected to this HTTPS port on the same hostname."""
     is_uncertified: bool = False
     """Whether ``redirect_port`` has no certificate yet, in which case clients get a response to retry later."""
+    redirect_host: str = ""
+    """The host name that the names in ``redirect_from`` are redirected to."""
+    password_hashes: dict[str, str] = {}
+    """The bcrypt hashes for basic authentication, by user name. They are sent only to nodes that serve the port."""
+    forward_auth_route: str = ""
+    """The key of the login service's route, or empty if that service has no usable port."""
+    error_page: bytes = b""
 
     @property
     def port_key(self) -> str:
@@ -120,6 +127,8 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     """The port on the node's address for connections from other gateways, or 0 if the gateway accepts none."""
     in_parts: bool = False
     """Whether the gateway accepts large tables in parts."""
+    has_policies: bool = False
+    """Whether the gateway supports access controls and request rewriting. If not, such routes have no backends."""
 
 
 class RouteTable(Part, frozen=True, kw_only=True):

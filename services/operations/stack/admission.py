@@ -20,6 +20,13 @@ from swarmbus.kit.messages.deployments import (
 )
 from swarmbus.kit.messages.quotas import CheckQuotasRequest, PlannedService
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
+from swarmbus.kit.model.networking.port_policies import (
+    HTPASSWD_HINT,
+    find_error_page_problem,
+    find_htpasswd_problem,
+    get_basic_auth_secret_names,
+    get_error_page_config_names,
+)
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec
@@ -71,6 +78,7 @@ def _build_check_request(plan: DeploymentPlan, file: StackFile, expiry: PlannedC
         if (action := cast("PayloadAction | None", verbs.get((payload.noun, payload.name)))) is None:
             continue
         with name_rejected_object(payload.noun, payload.name):
+            _validate_port_payload(payload, file)
             if payload.noun == "secret":
                 secrets.append(PlannedSecret(action=action, spec=_validate_secret(payload, certificates)))
             else:
@@ -87,6 +95,17 @@ def _build_check_request(plan: DeploymentPlan, file: StackFile, expiry: PlannedC
         configs=tuple(configs[:CHECKED_OBJECTS_MAX]),
         services=_list_changed_services(plan)[:CHECKED_OBJECTS_MAX] if is_complete else (),
     )
+
+
+def _validate_port_payload(payload: StackSecretOrConfig, file: StackFile) -> None:
+    """Raise InvalidArgument if a port uses the data as an htpasswd file or error page, and gateways would reject it."""
+    is_secret = payload.noun == "secret"
+    get_names = get_basic_auth_secret_names if is_secret else get_error_page_config_names
+    find_problem = find_htpasswd_problem if is_secret else find_error_page_problem
+    if any(payload.name.lower() in get_names(spec) for spec in file.services) and (
+        reason := find_problem(payload.data or b"")
+    ):
+        raise InvalidArgument.at("data", reason, hint=HTPASSWD_HINT if is_secret else "")
 
 
 def _validate_secret(payload: StackSecretOrConfig, certificates: Iterable[str]) -> SecretSpec:

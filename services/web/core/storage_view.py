@@ -14,6 +14,7 @@ from msgspec import Struct
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE, LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret
+from swarmbus.kit.model.networking.port_policies import iter_http_configs
 from swarmbus.kit.model.objects import CertificateOrder, Config, Secret, Service, Volume
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
@@ -57,10 +58,17 @@ def build_storage_view(
     for service in services:
         container = service.spec.task.container
         secrets = (*(each.secret_name for each in container.secrets), *tls_secrets.get(service.name, ()))
+        ports = [http for _, http in iter_http_configs(service.spec)]
         mounted = (each.source for each in container.mounts if each.type is MountType.CLUSTER)
         for noun, names_of in (
-            ("secret", secrets),
-            ("config", (each.config_name for each in container.configs)),
+            ("secret", (*secrets, *filter(None, (http.basic_auth_secret for http in ports)))),
+            (
+                "config",
+                (
+                    *(each.config_name for each in container.configs),
+                    *filter(None, (http.error_page_config for http in ports)),
+                ),
+            ),
             ("volume", mounted),
         ):
             for name in dict.fromkeys(names_of):

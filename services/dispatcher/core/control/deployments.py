@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.networks import create_network
+from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.control.results import RequestResult, conflict_to_user_error
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config
 from swarmbus.dispatcher.core.control.services import create_service, remove_service, update_service
@@ -24,9 +25,6 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction
-
-PLACEHOLDER_DATA = b"-----BEGIN CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----\n"
-"""A stand-in for data that a plan doesn't have. It passes validation for any use, including as a certificate."""
 
 
 def check_deployment(state: StoreState, request: CheckDeploymentRequest, now: float, raft: RaftStatus | None) -> Empty:
@@ -74,5 +72,7 @@ def _plan_service_write(
         return create_service(state, CreateServiceRequest(spec=planned.spec), fresh_id, now, raft)
     if planned.spec is None:
         return remove_service(state, RemoveServiceRequest(service_id=old.id))
-    request = UpdateServiceRequest(service_id=old.id, version=old.meta.version, spec=planned.spec)
+    request = UpdateServiceRequest(
+        service_id=old.id, version=old.meta.version, spec=planned.spec, knows_port_policies=True
+    )
     return update_service(state, request, now, raft)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.object_lookup import find_by_id_or_name, format_name_list
+from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
 from swarmbus.dispatcher.core.control.results import (
     RequestResult,
     build_idempotent_create,
@@ -32,6 +33,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
+from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, Secret, Service, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
@@ -104,17 +106,17 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
     versions = list_versions(view, kind, payload)
     ids: set[str] = {each.id for each in versions}
     name = payload.name.lower()
+    get_port_names = get_port_secret_names if kind is SECRETS else get_error_page_config_names
     users = [
         s.name
         for s in view.services.values()
-        if _is_used_by_service(view, kind, s, ids) or (kind is SECRETS and name in get_tls_secret_names(s.spec))
+        if _is_used_by_service(view, kind, s, ids) or name in get_port_names(s.spec)
     ]
     volumes = [volume.name for volume in find_volumes_using_secrets(view, ids)]
     if users or volumes:
         reason = f"is used by {_format_dependent_objects('service', users) if users else _format_dependent_objects('volume', volumes)}"
         is_current = volumes or any(
-            kind.used_by(s.spec) & ids or (kind is SECRETS and name in get_tls_secret_names(s.spec))
-            for s in view.services.values()
+            kind.used_by(s.spec) & ids or name in get_port_names(s.spec) for s in view.services.values()
         )
         hint = (
             "remove it from them first"
@@ -164,6 +166,7 @@ def rotate_secret_or_config(
         if reason:
             hint = "published ports use this secret as a TLS certificate: put the chain and its key in one PEM file"
             raise InvalidArgument.at("data", reason, hint=hint)
+    check_rotated_policy_data(view, old, data)
     number = list_versions(view, kind, old)[0].number + 1
     fresh = kind.object_class(id=version_id, spec=spec, number=number)  # type: ignore[arg-type]
     replaced = replace(old, superseded_by=version_id)

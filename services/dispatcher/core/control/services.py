@@ -10,6 +10,12 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.diagnosis.certificates import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import validate_network_attachments, with_network_ids
 from swarmbus.dispatcher.core.control.object_lookup import find_service, find_task
+from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
+from swarmbus.dispatcher.core.control.port_policies import (
+    check_client_knows_policies,
+    find_invalid_policy_data,
+    find_missing_policy_objects,
+)
 from swarmbus.dispatcher.core.control.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs
 from swarmbus.dispatcher.core.orchestrator.backups import clear_backup_history, is_same_repository
@@ -42,6 +48,7 @@ from swarmbus.kit.model.networking.ingress import (
     get_tls_secret_names,
     port_limit_problems,
 )
+from swarmbus.kit.model.networking.port_policies import has_policy_labels
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Service, UpdateStatus
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
@@ -72,7 +79,7 @@ def create_service(
     if known is not None:
         return RequestResult(obj=known)
     job_status = JobStatus(last_execution=now) if is_job(spec) else None
-    service = Service(id=service_id, spec=spec, job_status=job_status)
+    service = Service(id=service_id, spec=spec, job_status=job_status, has_policy_labels=has_policy_labels(spec))
     return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
 
 
@@ -91,7 +98,9 @@ def update_service(
     else:
         if request.spec is None:
             raise InvalidArgument.at("spec", "is required", hint="provide a spec, or request a rollback")
+        check_client_knows_policies(service, request.spec, knows_policies=request.knows_port_policies)
         fresh = _apply_new_spec(view, service, request.spec, now, raft)
+    fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
     template = get_unstored_spec_version(view, fresh)
     ops: tuple[Op, ...] = (build_update_op(fresh, base=service.meta.version),)
     ops = ops if template is None else (*ops, create(template))
@@ -270,6 +279,7 @@ def _validate_spec(
             *mounted_payload_problems(spec, _mounted_secrets_and_configs(view, spec)),
             *_validate_no_dependency_cycle(view, spec),
             *_find_invalid_certificates(view, spec, existing),
+            *find_invalid_policy_data(view, spec, before),
             *acme_setup_problems(view, spec, existing),
             *too_many_orders(view, spec, existing),
             *manager_port_conflicts(spec, before, raft),
@@ -304,6 +314,7 @@ def _find_dangling_references(view: StoreView, spec: ServiceSpec) -> Iterable[Pr
         path = f"task.container.configs[{index}]"
         yield from _validate_reference(path, "config", config.config_name, "" if known is None else known.name)
     yield from _find_missing_certificates(view, spec)
+    yield from find_missing_policy_objects(view, spec)
     yield from validate_network_attachments(view, spec)
 
 
@@ -319,7 +330,7 @@ def _find_invalid_certificates(view: StoreView, spec: ServiceSpec, existing: Con
     """Yield a problem for each certificate that gateways can't use. Secrets that a driver stores can't be checked."""
     check = cache(find_certificate_problem)  # Cache the check, because many ports can use the same certificate.
     for path, name, secret in _iter_port_tls_secrets(view, spec):
-        if secret is None or secret.driver.name or name.lower() in existing:
+        if secret is None or secret.driver.name or name.lower() in existing or secret.data == PLACEHOLDER_DATA:
             continue
         reason = check(secret.data)
         if reason:

@@ -29,7 +29,7 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.specs import iter_secret_and_config_ids
 from swarmbus.dispatcher.core.volume_affinity import iter_local_volume_mounts
 from swarmbus.kit.model.ids import ConfigId, NodeId
-from swarmbus.kit.model.networking.ingress import get_tls_secret_names
+from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Secret, Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -178,7 +178,8 @@ def _find_unused_stack_objects(
     networks = {use.target for spec in specs for use in spec.task.networks}
     payloads = {each for spec in specs for each in iter_secret_and_config_ids(spec.task.container)}
     payloads |= {secret.secret_id for volume in view.volumes.values() for secret in volume.spec.secrets}
-    tls = {name for spec in specs for name in get_tls_secret_names(spec)}
+    port_secrets = {name for spec in specs for name in get_port_secret_names(spec)}
+    error_pages = {name for spec in specs for name in get_error_page_config_names(spec)}
     for network in view.networks.values():
         if expires_with_stack(_get_labels(network), expiry.stack) and network.id not in networks:
             yield network
@@ -186,7 +187,7 @@ def _find_unused_stack_objects(
         if (
             expires_with_stack(_get_labels(secret), expiry.stack)
             and secret.id not in payloads
-            and secret.name.lower() not in tls
+            and secret.name.lower() not in port_secrets
         ):
             yield secret
     for config in view.configs.values():
@@ -194,6 +195,7 @@ def _find_unused_stack_objects(
             config.id != record.id
             and expires_with_stack(_get_labels(config), expiry.stack)
             and config.id not in payloads
+            and config.name.lower() not in error_pages
         ):
             yield config
 

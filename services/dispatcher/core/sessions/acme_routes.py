@@ -61,10 +61,12 @@ def _build_https_redirect_route(route: Route, hosts: tuple[str, ...], peer: Rout
     """Return a port 80 route that redirects to the TLS port of ``route``, with the port-wide settings of ``peer``."""
     peer_ingress = peer.ingress
     head = peer_ingress.http or HttpConfig()
+    redirected = set(map(str.lower, (route.ingress.http or HttpConfig()).redirect_from))
     http = HttpConfig(
         head_bytes_max=head.head_bytes_max,
         head_timeout_s=head.head_timeout_s,
-        hosts=hosts,
+        hosts=hosts,  # An older gateway ignores ``redirect_from``, and would match any name if this were empty.
+        redirect_from=tuple(host for host in hosts if host in redirected),
     )
     shared = {field: getattr(peer_ingress, field) for field in SHARED_PORT_FIELDS}
     return replace(
@@ -77,6 +79,9 @@ def _build_https_redirect_route(route: Route, hosts: tuple[str, ...], peer: Rout
         nodes=peer.nodes,
         backends=(),
         certificate=b"",
+        password_hashes={},
+        forward_auth_route="",
+        error_page=b"",
         redirect_port=route.published_port,
         is_uncertified=not route.certificate,
     )

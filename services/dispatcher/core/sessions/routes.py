@@ -19,6 +19,12 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.sessions.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
+from swarmbus.dispatcher.core.sessions.route_policies import (
+    has_references,
+    is_route_using,
+    read_current_data,
+    with_policy_data,
+)
 from swarmbus.kit.messages.routes import (
     FAKE_CONTAINER_PREFIX,
     TASK_PORTS,
@@ -31,7 +37,8 @@ from swarmbus.kit.messages.routes import (
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port
-from swarmbus.kit.model.objects import Cluster, Node, PortStatus, RevokedCertificate, Secret, Service, Task
+from swarmbus.kit.model.networking.port_policies import list_required_options
+from swarmbus.kit.model.objects import Cluster, Config, Node, PortStatus, RevokedCertificate, Secret, Service, Task
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, PublishMode, TaskState
 from swarmbus.kit.model.validation.validate import PORT_MAX
@@ -68,6 +75,8 @@ class RouteTableBuilder:
         """
         self._challenges: dict[str, str] = {}
         self._of_service: dict[ServiceId, tuple[str, ...]] = {}
+        self._dependent: dict[ServiceId, None] = {}
+        """The services with a port that can name other objects."""
         self._sizes: dict[ServiceId, int] = {}
         self._size = 0
         self._omitted: dict[ServiceId, tuple[str, ...]] = {}
@@ -91,10 +100,11 @@ class RouteTableBuilder:
                 self._stale[obj.service_id] = None
         elif isinstance(obj, Service):
             self._stale[obj.id] = None
+            self._mark_dependent_services_stale(obj)
         elif isinstance(obj, Node):
             self._on_node_change(view, event, obj)
-        elif isinstance(obj, Secret):
-            self._on_secret_change(obj.spec.annotations.name)
+        elif isinstance(obj, Secret | Config):
+            self._mark_dependent_services_stale(obj)
         elif isinstance(obj, Cluster):
             self._is_cluster_stale = True
             if self._ingress_config != _cluster_ingress_config(view):
@@ -113,6 +123,9 @@ class RouteTableBuilder:
             removed |= dict.fromkeys(key for key in self._of_service.get(service_id, ()) if key not in routes)
             changed |= {key: route for key, route in routes.items() if self._routes.get(key) != route}
             self._of_service.pop(service_id, None)
+            self._dependent.pop(service_id, None)
+            if any(map(has_references, routes.values())):
+                self._dependent[service_id] = None
             if routes:
                 self._of_service[service_id] = tuple(routes)
         removed_keys = [key for key in removed if key not in changed and not self._is_port_still_published(key)]
@@ -162,6 +175,18 @@ class RouteTableBuilder:
             for port_key in port_keys[:1]
         )
 
+    def get_outdated_gateway_problems(self, node: NodeId) -> tuple[PortProblem, ...]:
+        """Return a problem for each port that a node can't serve because its gateway is too old."""
+        return tuple(
+            PortProblem(
+                port=route.port_key,
+                service_id=route.service_id,
+                cause=f"the node's release does not support {options[0]}, so it rejects all clients: upgrade the node",
+            )
+            for route in self._routes.values()
+            if (route.nodes is None or node in route.nodes) and (options := list_required_options(route.ingress))
+        )
+
     def build_full_table(self) -> RouteTable:
         return RouteTable(
             epoch=self.epoch,
@@ -198,10 +223,11 @@ class RouteTableBuilder:
         keys = self._of_service.get(service_id, ())
         return max((self._routes[key].ingress.drain_s for key in keys if key in self._routes), default=0.0)
 
-    def _on_secret_change(self, name: str) -> None:
-        for service_id, keys in self._of_service.items():
-            secrets = [self._routes[key].ingress.tls_secret for key in keys if key in self._routes]
-            if name.lower() in [secret.lower() for secret in secrets]:
+    def _mark_dependent_services_stale(self, obj: Secret | Config | Service) -> None:
+        """Mark the services whose ports name an object: a certificate, htpasswd file, error page, or login service."""
+        for service_id in self._dependent:
+            keys = self._of_service.get(service_id, ())
+            if any(key in self._routes and is_route_using(self._routes[key], obj) for key in keys):
                 self._stale[service_id] = None
 
     def _on_node_change(self, view: StoreView, event: ObjectChangeEvent, node: Node) -> None:
@@ -224,7 +250,7 @@ class RouteTableBuilder:
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
         tasks.sort(key=lambda task: (task.slot, task.id))
         for port in ports:
-            yield Route(
+            route = Route(
                 service_id=service.id,
                 service_name=service.spec.annotations.name,
                 published_port=port.published_port,
@@ -235,8 +261,9 @@ class RouteTableBuilder:
                 labels=_get_reverse_proxy_labels(service),
                 nodes=_find_nodes_serving_port(view, port),
                 backends=_drain_disconnected_backends(view, list(self._build_backends(view, port, tasks))),
-                certificate=_read_tls_secret(view, port.ingress.tls_secret),
+                certificate=read_current_data(view.secrets, port.ingress.tls_secret),
             )
+            yield with_policy_data(view, route)
 
     def _resolve_ingress_config(self, port: PortConfig) -> IngressConfig:
         """Return a port's settings, with the cluster-wide settings applied."""
@@ -306,15 +333,23 @@ def _revoked_node_ids(revoked: tuple[RevokedCertificate, ...]) -> tuple[NodeId, 
     return tuple(each.node_id for each in revoked)
 
 
-def filter_table_for_node(table: RouteTable, node: NodeId) -> RouteTable:
-    """Return a table for one node, without the certificates of ports that the node doesn't serve."""
-    if not any(route.certificate and route.nodes is not None and node not in route.nodes for route in table.routes):
+def filter_table_for_node(table: RouteTable, node: NodeId, *, has_policies: bool = True) -> RouteTable:
+    """Return a table for one node, without the certificates and password hashes of ports that the node doesn't serve.
+
+    An older gateway would ignore a route's access controls, so unless ``has_policies`` is set, such a route has no
+    backends. The route stays in the table, so that its requests don't go to another service.
+    """
+
+    def filter_route(route: Route) -> Route:
+        if not has_policies and list_required_options(route.ingress):
+            route = replace(route, backends=(), password_hashes={})
+        if (route.certificate or route.password_hashes) and route.nodes is not None and node not in route.nodes:
+            route = replace(route, certificate=b"", password_hashes={})
+        return route
+
+    if has_policies and all(route.nodes is None for route in table.routes):
         return table
-    routes = tuple(
-        route if route.nodes is None or node in route.nodes else replace(route, certificate=b"")
-        for route in table.routes
-    )
-    return replace(table, routes=routes)
+    return replace(table, routes=tuple(map(filter_route, table.routes)))
 
 
 def split_large_routes(table: RouteTable) -> RouteTable:
@@ -334,16 +369,6 @@ def _get_acme_challenge_responses(view: StoreView) -> dict[str, str]:
     """Return the ACME HTTP challenge responses that gateways serve."""
     orders = () if view.cluster is None else view.cluster.certificate_orders
     return {path: text for order in orders for path, text in order.answers.items()}
-
-
-def _read_tls_secret(view: StoreView, name: str) -> bytes:
-    """Return the data of a secret's current version, or empty bytes if there is no such secret."""
-    if not name:
-        return b""
-    for secret in view.secrets.values():
-        if secret.superseded_by is None and secret.spec.annotations.name.lower() == name.lower():
-            return secret.spec.data
-    return b""
 
 
 def _find_nodes_serving_port(view: StoreView, port: PortConfig) -> tuple[NodeId, ...] | None:

@@ -63,6 +63,7 @@ from swarmbus.kit.model.validation.template_fields import check_container_templa
 from swarmbus.kit.model.validation.template_limits import PATH_LENGTH_MAX, payload_size_problems, template_size_problems
 from swarmbus.kit.model.validation.validate_external_servers import check_external_servers
 from swarmbus.kit.model.validation.validate_ingress import check_ingress_config
+from swarmbus.kit.model.validation.validate_port_policies import check_port_policies
 from swarmbus.kit.model.validation.validate_tls import HTTPS
 from swarmbus.kit.model.workloads.confinement import find_confinement_problems
 from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_constraint
@@ -555,6 +556,7 @@ def _check_endpoint_spec(problems: Problems, path: str, endpoint: EndpointSpec, 
                 "0 lets swarmbus choose",
             )
         check_ingress_config(problems, f"{where}.ingress", port.ingress)
+        check_port_policies(problems, where, port)
         _check_ingress_nodes(problems, f"{where}.ingress.nodes", port.ingress.nodes)
         if port.ingress.plane is DataPlane.NFT and port.protocol is not Protocol.TCP:
             problems.add(f"{where}.protocol", "the nft plane supports only TCP", port.protocol)

@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.control.backup_stores import (
 )
 from swarmbus.dispatcher.core.control.diagnosis.certificates import diagnose_certificates
 from swarmbus.dispatcher.core.control.diagnosis.placement import PlacementAnalyzer, PlacementResult
+from swarmbus.dispatcher.core.control.diagnosis.port_policies import diagnose_port_policies
 from swarmbus.dispatcher.core.control.diagnosis.rejected_writes import why_write_rejected
 from swarmbus.dispatcher.core.control.diagnosis.remedies import format_logs_command, format_restart_command
 from swarmbus.dispatcher.core.control.diagnosis.responses import diagnose_responses
@@ -105,6 +106,7 @@ def why(
                 *why_write_rejected(view, obj, rejections),
                 *diagnose_service(view, obj, placements, now),
                 *diagnose_certificates(view, obj, now),
+                *diagnose_port_policies(view, obj),
                 *diagnose_published_ports(view, obj, gateways),
                 *diagnose_responses(obj, traffic, now),
             ]

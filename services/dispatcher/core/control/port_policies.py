@@ -1,0 +1,108 @@
+"""Checks the port options that name secrets and configs, and those that older releases would drop or ignore."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
+from swarmbus.dispatcher.core.sessions.route_policies import find_current_version
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
+from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.ingress import effective_port, port_limit_problems
+from swarmbus.kit.model.networking.port_policies import (
+    HTPASSWD_HINT,
+    find_error_page_problem,
+    find_htpasswd_problem,
+    get_basic_auth_secret_names,
+    get_error_page_config_names,
+    has_policy_fields,
+    iter_http_configs,
+    list_required_options,
+)
+from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.state.view import StoreView
+
+
+def find_missing_policy_objects(view: StoreView, spec: ServiceSpec) -> Iterator[Problem]:
+    """Yield a problem for each missing secret or config. A login service may be created later."""
+    for path, noun, name, found in _iter_policy_objects(view, spec):
+        if found is None:
+            yield Problem(path=path, reason=f"there is no such {noun}", value=name)
+
+
+def find_invalid_policy_data(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:
+    """Yield a problem for each newly named secret or config that gateways can't use."""
+    known = set() if before is None else {(noun, name) for _, noun, name, _ in _iter_policy_objects(view, before)}
+    for path, noun, name, found in _iter_policy_objects(view, spec):
+        if found is not None and (noun, name) not in known and found.spec.data != PLACEHOLDER_DATA:
+            known.add((noun, name))
+            if reason := _describe_invalid_data(found, found.spec.data):
+                yield Problem(path=path, reason=reason, value=name, hint=HTPASSWD_HINT if noun == "secret" else "")
+
+
+def check_rotated_policy_data(view: StoreView, old: Secret | Config, data: bytes) -> None:
+    """Raise InvalidArgument if a port uses a secret or config, and gateways couldn't use its new data."""
+    get_names = get_basic_auth_secret_names if isinstance(old, Secret) else get_error_page_config_names
+    user = next((each for each in view.services.values() if old.name.lower() in get_names(each.spec)), None)
+    if user is not None and (reason := _describe_invalid_data(old, data)):
+        raise InvalidArgument.at("data", reason, hint=HTPASSWD_HINT if isinstance(old, Secret) else "")
+
+
+def _iter_policy_objects(view: StoreView, spec: ServiceSpec) -> Iterator[tuple[str, str, str, Secret | Config | None]]:
+    """Yield the field path, kind, name, and current version of each htpasswd secret and error page config."""
+    for path, http in iter_http_configs(spec):
+        if name := http.basic_auth_secret:
+            yield f"{path}.basic_auth_secret", "secret", name, find_current_version(view.secrets, name)
+        if name := http.error_page_config:
+            yield f"{path}.error_page_config", "config", name, find_current_version(view.configs, name)
+
+
+def _describe_invalid_data(obj: Secret | Config, data: bytes) -> str:
+    if isinstance(obj, Config):
+        if obj.spec.templating:
+            return "is a template, which gateways cannot use as an error page"
+        return find_error_page_problem(data)
+    return (
+        "is stored by a secret driver, which gateways cannot use"
+        if obj.spec.driver.name
+        else find_htpasswd_problem(data)
+    )
+
+
+def check_client_knows_policies(service: Service, spec: ServiceSpec, *, knows_policies: bool) -> None:
+    """Reject an update that may have lost a service's port options because the client is too old to read them."""
+    if not knows_policies and has_policy_fields(service.spec) and not has_policy_fields(spec):
+        raise FailedPrecondition(
+            f"cannot update service {service.name}: this client is too old for the options of its published ports, "
+            "and would remove them: upgrade the client"
+        )
+
+
+def check_gateways_support(view: StoreView, spec: ServiceSpec | None, outdated: Collection[NodeId]) -> None:
+    """Reject a new option if a node that serves the port would have to reject all clients because it is too old.
+
+    ``spec`` must already be valid.
+    """
+    if spec is None or not outdated or port_limit_problems(spec):
+        return
+    nodes = [node for node_id in sorted(outdated) if (node := view.nodes.get(node_id)) is not None]
+    old = view.find_service_by_name(spec.annotations.name)
+    known = set() if old is None else {option for option, _ in _iter_required_options(old.spec)}
+    for option, constraints in _iter_required_options(spec):
+        serving = (node for node in nodes if satisfies_all_constraints(node, parse_constraints(constraints)))
+        node = next((each for each in serving if each.status.state is not NodeState.DOWN), None)
+        if option not in known and node is not None:
+            raise FailedPrecondition(
+                f"cannot use {option} in service {spec.annotations.name}: node {node.name or node.id} runs an older "
+                "release that does not support it: upgrade the node, or exclude it with the port option node"
+            )
+
+
+def _iter_required_options(spec: ServiceSpec) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield each option that older gateways can't ignore, with the constraints that select its port's nodes."""
+    for port in spec.endpoint.ports:
+        ingress = effective_port(port, spec.annotations.labels).ingress
+        yield from ((option, ingress.nodes) for option in list_required_options(ingress))

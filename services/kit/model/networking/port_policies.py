@@ -1,0 +1,164 @@
+"""Interprets the options of published ports that restrict access or refer to other objects.
+
+Invariant: a port with an access control is reachable only through a gateway that enforces the control.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from swarmbus.kit.model.networking.ingress import COOKIE, HEADER_OPTIONS, LABELS, effective_port, get_tls_secret_names
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.states import Protocol, PublishMode
+
+PAYLOAD_BYTES_MAX = 64 << 10
+"""The maximum size of an error page or an htpasswd file. The route table has a copy for each port."""
+BCRYPT_COST_MAX = 14
+"""A check at this cost takes about a second, and all services of a gateway worker share one thread for checks."""
+HTPASSWD_HINT = "create the file with `htpasswd -nB USER`"
+POLICY_OPTIONS = frozenset(
+    {
+        "allow", "basic-auth", "compress", "error-page", "forward-auth", "forward-auth-header", "h2c", "http2",
+        "maintenance", "redirect-from", "strip-prefix", "trusted-proxy", *HEADER_OPTIONS,
+    }
+)  # fmt: skip
+"""The options that older releases don't know."""
+_POLICY_FIELDS = (
+    "basic_auth_secret", "compress", "error_page_config", "forward_auth", "h2c", "http2", "maintenance",
+    "redirect_from", "request_headers", "response_headers", "sticky_cookie", "strip_prefix", "trusted_proxies",
+)  # fmt: skip
+_NO_HTTP = HttpConfig()
+_FORWARD_AUTH = re.compile(r"([a-zA-Z0-9][a-zA-Z0-9_.-]*):([a-zA-Z0-9][a-zA-Z0-9_.-]*)(/[!-~]*)?")
+_HTPASSWD_LINE = re.compile(r"([^\x00-\x20:\x7f][^\x00-\x1f:\x7f]*):(\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{53})(?::.*)?")
+
+
+class ForwardAuthTarget(NamedTuple):
+    service: str
+    port: str
+    """The target port or the name of one of the service's published ports."""
+    path: str
+
+
+def parse_forward_auth(text: str) -> ForwardAuthTarget | None:
+    """Parse ``SERVICE:PORT/PATH``. Return None if the text is empty or invalid."""
+    match = _FORWARD_AUTH.fullmatch(text)
+    return None if match is None else ForwardAuthTarget(match[1], match[2], match[3] or "/")
+
+
+def find_login_port(login: Service, target: ForwardAuthTarget) -> PortConfig | None:
+    """Return the published port through which gateways can send HTTP/1.1 requests to a login service's tasks."""
+    for each in () if login.endpoint is None else login.endpoint.ports:
+        port = effective_port(each, login.spec.annotations.labels)
+        ingress = port.ingress
+        is_http1 = not (ingress.http or _NO_HTTP).h2c and not (ingress.sni and not ingress.tls_secret)
+        is_routed = port.protocol is Protocol.TCP and port.publish_mode is PublishMode.INGRESS and port.published_port
+        if target.port in {str(port.target_port), port.name} and is_routed and is_http1:
+            return port
+    return None
+
+
+def parse_htpasswd(data: bytes) -> dict[str, str]:
+    """Return the bcrypt hashes in an htpasswd file by user name. Raises ValueError, which never quotes the data."""
+    if len(data) > PAYLOAD_BYTES_MAX:
+        raise ValueError(f"it is larger than {PAYLOAD_BYTES_MAX >> 10} KiB")
+    try:
+        lines = data.decode("utf-8-sig").split("\n")
+    except UnicodeDecodeError:
+        raise ValueError("it is not UTF-8 text") from None
+    hashes: dict[str, str] = {}
+    for number, line in enumerate(map(str.strip, lines), 1):
+        if not line or line.startswith("#"):
+            continue
+        match = _HTPASSWD_LINE.fullmatch(line)
+        if match is None:
+            raise ValueError(f"line {number} is not a user name with a bcrypt hash")
+        if not 4 <= int(match[3]) <= BCRYPT_COST_MAX:
+            raise ValueError(f"line {number} has a bcrypt cost that is not between 4 and {BCRYPT_COST_MAX}")
+        if match[1] in hashes:
+            raise ValueError(f"line {number} repeats a user name")
+        hashes[match[1]] = match[2]
+    if not hashes:
+        raise ValueError("it has no users")
+    return hashes
+
+
+def find_htpasswd_problem(data: bytes) -> str:
+    """Return the reason that gateways can't use an htpasswd file, or an empty string."""
+    try:
+        parse_htpasswd(data)
+    except ValueError as error:
+        return f"is not an htpasswd file for basic-auth: {error}"
+    return ""
+
+
+def find_error_page_problem(data: bytes) -> str:
+    """Return the reason that gateways can't use an error page, or an empty string."""
+    is_too_large = len(data) > PAYLOAD_BYTES_MAX
+    return f"is larger than {PAYLOAD_BYTES_MAX >> 10} KiB, the limit for an error page" if is_too_large else ""
+
+
+def list_access_controls(ingress: IngressConfig) -> list[str]:
+    """Return the names of the options that keep some clients from a port's tasks."""
+    http = ingress.http or _NO_HTTP
+    options = {
+        "allow": ingress.allow,
+        "basic-auth": http.basic_auth_secret,
+        "forward-auth": http.forward_auth,
+        "maintenance": http.maintenance,
+    }
+    return [name for name, value in options.items() if value]
+
+
+def list_required_options(ingress: IngressConfig) -> list[str]:
+    """Return the names of the options without which a gateway must not forward a port's traffic."""
+    http = ingress.http or _NO_HTTP
+    options = {"h2c": http.h2c, "request-header": http.request_headers, "strip-prefix": http.strip_prefix}
+    return list_access_controls(ingress) + [name for name, value in options.items() if value]
+
+
+def has_policy_fields(spec: ServiceSpec) -> bool:
+    """Return whether a service's ports, without its labels, have options that older clients don't know."""
+    return any(
+        port.ingress.allow
+        or any(getattr(port.ingress.http or _NO_HTTP, field) != getattr(_NO_HTTP, field) for field in _POLICY_FIELDS)
+        for port in spec.endpoint.ports
+    )
+
+
+def has_policy_labels(spec: ServiceSpec | None) -> bool:
+    """Return whether a service has port labels that an older manager can't parse, and would therefore ignore."""
+    labels = {} if spec is None else spec.annotations.labels
+    options = ((key.rpartition(".")[2], value) for key, value in labels.items() if key.startswith(LABELS))
+    return any(
+        name in POLICY_OPTIONS or (name, value.strip().lower()) == ("balance", COOKIE) for name, value in options
+    )
+
+
+def iter_http_configs(spec: ServiceSpec) -> Iterator[tuple[str, HttpConfig]]:
+    """Yield the field path and the settings of each of a service's HTTP ports, with its labels applied."""
+    for index, port in enumerate(spec.endpoint.ports):
+        if (http := effective_port(port, spec.annotations.labels).ingress.http) is not None:
+            yield f"endpoint.ports[{index}].ingress.http", http
+
+
+def get_basic_auth_secret_names(spec: ServiceSpec) -> set[str]:
+    """Return the lowercase names of a service's htpasswd secrets."""
+    return {http.basic_auth_secret.lower() for _, http in iter_http_configs(spec)} - {""}
+
+
+def get_port_secret_names(spec: ServiceSpec) -> set[str]:
+    """Return the lowercase names of all secrets that gateways read for a service's ports."""
+    return get_tls_secret_names(spec) | get_basic_auth_secret_names(spec)
+
+
+def get_error_page_config_names(spec: ServiceSpec) -> set[str]:
+    """Return the lowercase names of a service's error page configs."""
+    return {http.error_page_config.lower() for _, http in iter_http_configs(spec)} - {""}
+
+
+def get_login_service_names(spec: ServiceSpec) -> set[str]:
+    """Return the lowercase names of the services that authorize a service's requests."""
+    return {http.forward_auth.partition(":")[0].lower() for _, http in iter_http_configs(spec)} - {""}

@@ -1,0 +1,131 @@
+"""Tests the decisions for redirects, header rules, path prefixes, and logins."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from swarmbus.gateway.core.http_headers import ForwardingHeaders, GatewayResponse
+from swarmbus.gateway.core.http_hooks import Admission
+from swarmbus.gateway.core.http_logins import ForwardAuthRules, accept_basic_login, parse_basic_credentials
+from swarmbus.gateway.core.http_messages import HttpMessageParser, Response
+from swarmbus.gateway.core.http_policy import HttpPolicy, strip_path_prefix
+from swarmbus.gateway.core.http_policy_settings import HttpPolicySettings
+
+
+def admit(target: str = "/", *headers: str, host: str = "example.org", scheme: str = "http") -> Admission:
+    """Return the admission of a request from a trusted proxy."""
+    parser = HttpMessageParser(32768)
+    parser.data = "\r\n".join([f"GET {target} HTTP/1.1", f"Host: {host}", *headers, "", ""]).encode()
+    request = parser.request()
+    assert request is not None
+    forwarding = ForwardingHeaders("10.0.0.1", scheme=scheme, local_address="10.0.0.2", port=80, is_trusted=True)
+    lines = forwarding.header_lines(request.known)
+    return Admission(request, client_ip="192.0.2.7", scheme=scheme, forwarding_lines=lines)
+
+
+def find_redirect(admission: Admission, **route: Any) -> str:
+    settings = HttpPolicySettings(redirect_from=["www.example.org", "*.old.example"], redirect_to="example.org")
+    policy = HttpPolicy(settings, hosts=["example.org", "api.old.example", *settings.redirect_from], **route)
+    try:
+        policy.check_redirect(admission)
+    except GatewayResponse as response:
+        return f"{response.status} {response.location}"
+    return ""
+
+
+def test_redirect_preserves_scheme_port_path_and_query() -> None:
+    assert find_redirect(admit("/a?b=1", host="WWW.example.org.:8080")) == "308 http://example.org:8080/a?b=1"
+    assert find_redirect(admit("//other.example", host="a.old.example", scheme="https")) == (
+        "308 https://example.org//other.example"
+    )
+    assert find_redirect(admit("/", "X-Forwarded-Proto: https", host="www.example.org")) == "308 https://example.org/"
+    assert find_redirect(admit(host="example.org")) == find_redirect(admit(host="api.old.example")) == ""
+
+
+def test_redirect_from_plain_http_reaches_https_in_one_hop() -> None:
+    assert find_redirect(admit("/a", host="www.example.org:80"), https_port=443) == "308 https://example.org/a"
+    assert find_redirect(admit("/a", host="www.example.org"), https_port=8443) == "308 https://example.org:8443/a"
+
+
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [
+        ("/api/v1", "/"),
+        ("/api/v1?a=/api", "/?a=/api"),
+        ("/api/v1/", "/"),
+        ("/api/v1/a%2Fb%20c/", "/a%2Fb%20c/"),
+        ("//%61pi//v1/x", "/x"),
+        ("/api/v1/a/../b", "/a/../b"),
+    ],
+)
+def test_strip_prefix_preserves_encoding_of_remaining_path(target: str, expected: str) -> None:
+    assert strip_path_prefix(target.encode(), "/api/v1") == expected.encode()
+
+
+@pytest.mark.parametrize("target", ["/api/../api/x", "/x/../api/y", "/api%2Fx", "/./api/x", "/api/%2e%2e/api/x"])
+def test_strip_prefix_rejects_path_that_crosses_prefix(target: str) -> None:
+    with pytest.raises(GatewayResponse, match="ambiguous path"):
+        strip_path_prefix(target.encode(), "/api")
+
+
+def test_request_rules_replace_every_spelling_of_header() -> None:
+    settings = HttpPolicySettings(request_headers=["X-Tier: a, b", "Cookie:"], strip_prefix=True)
+    admission = admit("/a/b/c", "x_tier: 1", "X.Tier: 2", "X-Tiers: 3", "Cookie: c", "X-Forwarded-Prefix: /other")
+    HttpPolicy(settings, paths=["/a", "/a/b/"]).rewrite_request(admission)
+    assert admission.request.target == b"/c"
+    assert admission.request.lines == b"\r\nX-Tiers: 3\r\nx-forwarded-prefix: /a/b\r\nx-tier: a, b"
+    assert b"x-forwarded-prefix" not in admission.request.known
+
+
+def test_response_rules_set_and_remove_headers() -> None:
+    admission = admit()
+    HttpPolicy(HttpPolicySettings(response_headers=["Server:", "Link: <a>", "Link: <b>"])).prepare_response(admission)
+    assert admission.rewrite_response is not None
+    rewritten = admission.rewrite_response(b"\r\nSERVER: x\r\nLink: <old>\r\nETag: 1", "task")
+    assert rewritten == b"\r\nETag: 1\r\nlink: <a>\r\nlink: <b>"
+
+
+def test_maintenance_responds_with_custom_page_and_retry_after() -> None:
+    with pytest.raises(GatewayResponse) as raised:
+        HttpPolicy(HttpPolicySettings(maintenance=True, error_page="caf\xc3\xa9")).check_maintenance()
+    assert (raised.value.status, raised.value.body, raised.value.retry_after_s) == (503, "café".encode(), 60)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ("Basic YTpiOmM=", ("a", b"b:c")),
+        ("bASIC  YTo=", ("a", b"")),
+        ("Basic YQ==", None),
+        ("Basic YTpiOmM", None),
+        ("Basic /zph", None),
+        ("Bearer YTpiOmM=", None),
+    ],
+)
+def test_basic_credentials_are_parsed_or_ignored(value: str, expected: object) -> None:
+    assert parse_basic_credentials(admit("/", f"Authorization: {value}").request.lines) == expected
+
+
+def test_basic_login_replaces_user_header_from_trusted_proxy() -> None:
+    admission = admit("/", "Authorization: Basic YTo=", "X-Forwarded-User: root", "X.Forwarded.User: root")
+    accept_basic_login(admission, "ada")
+    assert admission.request.lines == b"\r\nx-forwarded-user: ada"
+    assert b"x-forwarded-user" not in admission.request.known
+
+
+def test_forward_auth_request_ignores_forwarding_headers_from_trusted_proxy() -> None:
+    claims = ("X-Forwarded-Host: public", "X-Forwarded-Uri: /public", "X-Original-URL: /public", "Remote-User: public")
+    admission = admit("/admin", *claims, "If-None-Match: public", "Authorization: Bearer t", host="Example.ORG.:81")
+    request = ForwardAuthRules("/verify", ["Remote-User", "Authorization"]).build_request(admission)
+    assert b"public" not in request
+    for line in (b"x-forwarded-host: example.org:81", b"x-forwarded-uri: /admin", b"Authorization: Bearer t"):
+        assert b"\r\n%b\r\n" % line in request
+
+
+def test_forward_auth_removes_client_headers_that_login_service_does_not_set() -> None:
+    admission = admit("/", "Remote_Groups: admins", "X-Forwarded-Email: a@b", "X-Forwarded-User: root")
+    rules = ForwardAuthRules("/", ["Remote-Groups", "X-Forwarded-Email"])
+    assert rules.apply_response(admission, Response(204, b"", {}, b"", 0, is_last=True), b"") is None
+    assert (admission.request.lines, list(admission.request.known)) == (b"", [b"host"])
