@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,9 @@ from msgspec.structs import replace
 from swarmbus.client.parsing import port as parse_port
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.states import Protocol
 from tests.process.test_http_ports import http_tasks, send_raw
-from tests.support.plane_home import Server, backend, plane, route
+from tests.support.plane_home import HOST, Server, backend, plane, route, serving
 from tests.support.ports import free_port
 from tests.support.running import run_async
 from tests.support.waiting import eventually
@@ -173,5 +175,44 @@ def test_allow_list_rejects_other_http_and_tcp_clients(tmp_path: Path) -> None:
             assert await send_over_tcp(request) == b""
             problems = running.plane.problems
             await eventually(lambda: any("sent no PROXY protocol header" in each.cause for each in problems.found))
+
+    run_async(scenario())
+
+
+def test_allow_list_applies_to_udp_and_to_tls_passthrough(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        port, loop, connections = free_port(), asyncio.get_running_loop(), []
+
+        async def record_connection(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            connections.append(writer)
+
+        with socket.socket(type=socket.SOCK_DGRAM) as udp_task:
+            udp_task.bind((HOST, 0))
+            udp_task.setblocking(False)
+            async with plane(tmp_path) as running, serving(record_connection) as tls_port:
+                udp = build_route(port, "allow=127.0.0.3", backends=(backend("a", udp_task.getsockname()[1]),))
+                tls = build_route(port, "allow=127.0.0.3,sni=db", backends=(backend("b", tls_port),))
+                await running.show(replace(udp, protocol=Protocol.UDP), tls)
+                for source, expected in (("127.0.0.2", 0), ("127.0.0.3", 1)):
+                    with socket.socket(type=socket.SOCK_DGRAM) as client:
+                        client.bind((source, 0))
+                        client.sendto(source.encode(), (HOST, port))
+                    with pytest.raises(OSError):
+                        await asyncio.open_connection(
+                            HOST, port, ssl=True, server_hostname="db", local_addr=(source, 0)
+                        )
+                    assert len(connections) == expected
+                assert await loop.sock_recv(udp_task, 100) == b"127.0.0.3"
+
+    run_async(scenario())
+
+
+def test_basic_auth_limits_pending_checks_of_one_client(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        port, slow_hash = free_port(), hash_password("one").replace("$04$", "$10$", 1)
+        async with plane(tmp_path) as running, http_tasks("a") as (task,):
+            await running.show(build_route(port, "basic-auth=users", task, password_hashes={"ada": slow_hash}))
+            responses = await asyncio.gather(*(send(port, log_in(f"ada:{number}")) for number in range(20)))
+            assert {status for status, _ in responses} == {401, 429}
 
     run_async(scenario())

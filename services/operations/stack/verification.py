@@ -90,6 +90,7 @@ def select_checked_addresses(addresses: Iterable[PublishedAddress], built: Conta
         if each.port.protocol is Protocol.TCP
         and each.port.ingress.proxy_to is ProxyVersion.NONE
         and not (each.port.ingress.sni and not each.port.ingress.tls_secret)  # The task expects TLS.
+        and not (each.port.ingress.http is not None and each.port.ingress.http.h2c)  # The task expects HTTP/2.
         and (each.is_http or each.service in built)
     ]
 
@@ -121,7 +122,10 @@ async def check_http(
 
 
 def get_check_path(address: PublishedAddress, options: DeployOptions) -> str:
-    return (address.path if options.check_path == "/" else options.check_path) or "/"
+    """Return the path to request from a task. The check bypasses the gateway, which would strip a prefix."""
+    http = address.port.ingress.http
+    root = "" if http is not None and http.strip_prefix else address.path
+    return (root if options.check_path == "/" else options.check_path) or "/"
 
 
 async def find_unmet_wait(

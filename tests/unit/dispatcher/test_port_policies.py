@@ -51,6 +51,9 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import decode_object
 from swarmbus.kit.state.transaction import Op, Transaction, create
+from swarmbus.operations.stack.addresses import PublishedAddress, list_published_addresses
+from swarmbus.operations.stack.options import DeployOptions
+from swarmbus.operations.stack.verification import get_check_path, select_checked_addresses
 from swarmbus.raft.core.schema_compatibility import required_schema_names
 from swarmbus.spec.stack.file import parse_stack_files
 
@@ -226,6 +229,24 @@ def test_older_gateways_and_external_proxies_get_no_tasks_of_protected_port(opti
         assert filter_table_for_node(table, NodeId("n")).routes[0].backends
         assert json.dumps(json.loads(render_traefik_config([each]))).count("192.0.2.1") == count
         assert repr(Zone([each]).find(("web",))).count("192.0.2.1") == count
+
+
+def test_port_stays_protected_until_allocator_applies_update_that_moves_label_to_port() -> None:
+    old = build_service(build_spec(allow="10.0.0.0/8"))
+    pending = replace(old, spec=build_spec("http,allow=10.0.0.0/8"), previous_spec=old.spec)
+    opened = replace(old, spec=build_spec(), previous_spec=old.spec)
+    for service, expected in ((pending, ("10.0.0.0/8",)), (opened, ())):
+        assert RouteTableBuilder(build_state(service)).build_full_table().routes[0].ingress.allow == expected
+
+
+def test_deployment_check_follows_strip_prefix_and_skips_h2c_ports() -> None:
+    def list_addresses(options: str) -> list[PublishedAddress]:
+        addresses = list_published_addresses(build_service(build_spec(f"host=shop,{options}")), ())
+        return select_checked_addresses(addresses, ())
+
+    assert get_check_path(list_addresses("path=/api")[0], DeployOptions()) == "/api"
+    assert get_check_path(list_addresses("path=/api,strip-prefix")[0], DeployOptions()) == "/"
+    assert list_addresses("h2c") == []
 
 
 def test_access_control_is_rejected_while_serving_node_has_older_gateway() -> None:

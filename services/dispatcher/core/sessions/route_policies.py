@@ -12,17 +12,32 @@ from typing import Any
 from msgspec.structs import replace
 
 from swarmbus.kit.messages.routes import Route
+from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_policies import (
     PAYLOAD_BYTES_MAX,
     find_login_port,
+    list_access_controls,
     parse_forward_auth,
     parse_htpasswd,
 )
 from swarmbus.kit.model.objects import Config, Secret, Service
-from swarmbus.kit.model.specs import HttpConfig
+from swarmbus.kit.model.specs import HttpConfig, PortConfig
 from swarmbus.kit.state.view import StoreView
 
 _NO_HTTP = HttpConfig()
+
+
+def get_served_port(service: Service, port: PortConfig) -> PortConfig:
+    """Return one of a service's allocated ports, with its labels applied.
+
+    After an update, the allocated ports are briefly those of the previous spec, which the new labels may not match.
+    Such a port keeps the access controls of its previous labels until the allocator replaces it.
+    """
+    current, previous = effective_port(port, service.spec.annotations.labels), service.previous_spec
+    if previous is None or service.endpoint is None or service.endpoint.spec == service.spec.endpoint:
+        return current
+    before = effective_port(port, previous.annotations.labels)
+    return before if set(list_access_controls(before.ingress)) - set(list_access_controls(current.ingress)) else current
 
 
 def with_policy_data(view: StoreView, route: Route) -> Route:

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.sessions.acme_routes import build_port_80_routes
 from swarmbus.dispatcher.core.sessions.addresses import is_routable_address
 from swarmbus.dispatcher.core.sessions.forwarded_ports import get_forwarded_port, overlay_namespace_address
 from swarmbus.dispatcher.core.sessions.route_policies import (
+    get_served_port,
     has_references,
     is_route_using,
     read_current_data,
@@ -36,7 +37,6 @@ from swarmbus.kit.messages.routes import (
 )
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_policies import list_required_options
 from swarmbus.kit.model.objects import Cluster, Config, Node, PortStatus, RevokedCertificate, Secret, Service, Task
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
@@ -243,8 +243,7 @@ class RouteTableBuilder:
     def _build_service_routes(self, view: StoreView, service: Service) -> Iterable[Route]:
         if service.endpoint is None:
             return
-        labels = service.spec.annotations.labels
-        ports = [effective_port(port, labels) for port in service.endpoint.ports if _is_ingress_port(port)]
+        ports = [get_served_port(service, port) for port in service.endpoint.ports if _is_ingress_port(port)]
         if not ports:
             return
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
