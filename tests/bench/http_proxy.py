@@ -134,12 +134,12 @@ def configure_traefik(work_dir: Path, ports: dict[str, int], tasks: Sequence[int
     }
     certificate = dict.fromkeys(("certFile", "keyFile"), str(work_dir / "site.pem"))
     tls = {"stores": {"default": {"defaultCertificate": certificate}}}
-    (work_dir / "traefik.yaml").write_text(json.dumps({"http": http, "tls": tls}))
+    (work_dir / "routes.yaml").write_text(json.dumps({"http": http, "tls": tls}))
     return [
         "traefik",
         "--global.checknewversion=false",
         "--global.sendanonymoususage=false",
-        f"--providers.file.filename={work_dir}/traefik.yaml",
+        f"--providers.file.filename={work_dir}/routes.yaml",
         *(f"--entrypoints.{name}.address={HOST}:{port}" for name, port in ports.items()),
     ]
 

@@ -63,7 +63,7 @@ def build_metric_families(status: IngressStatus, routes: Iterable[Route]) -> lis
             ("epoch", "gauge", "Epoch of the applied route table", status.epoch),
             ("workers", "gauge", "Data plane processes; 0 until a port is published", status.workers),
             ("workers_lost_total", "counter", "Data plane processes that were lost", status.workers_lost),
-            ("open_connections", "gauge", "Currently open connections", status.open),
+            ("open_connections", "gauge", "Currently open connections and HTTP/2 streams", status.open),
             ("accepted_total", "counter", "Accepted connections", status.accepted),
             ("refused_total", "counter", "Connections rejected because no task was available", status.refused),
             ("retried_total", "counter", "Connection attempts that were retried on another task", status.retried),
@@ -81,7 +81,7 @@ def build_metric_families(status: IngressStatus, routes: Iterable[Route]) -> lis
             build_metric_family(name, "gauge", text, [MetricSample(value=1, labels=(port,)) for port in ports], "port")
         )
     for name, attribute, kind, text in (
-        ("open", "open", "gauge", "Currently open connections to the task"),
+        ("open", "open", "gauge", "Currently open connections to the task, or requests in progress on an HTTP port"),
         ("connections_total", "connections", "counter", "Connections to the task"),
         ("failures_total", "failures", "counter", "Failed connection attempts"),
         ("ejections_total", "ejections", "counter", "Times that the task was temporarily ejected from load balancing"),
